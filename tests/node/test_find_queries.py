@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
+from typing import Annotated, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -17,6 +18,7 @@ import pytest
 import trio
 
 import dynamo_py
+from dynamo_py.client.values.field_types import declared_types
 from dynamo_py.coordinator.multi_key import find as coordinator
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest
 from dynamo_py.replica.index import index, search
@@ -256,6 +258,21 @@ async def test_python_objects_are_found_and_sorted_by_value(node, model):
     assert await keys(orders, "price", Decimal("9.5")) == await keys(orders, "price", 9.5) == ["c"]
     assert await keys(orders, "price", 5, 20) == ["c", "b"]
     assert await keys(orders, "customer", UUID(int=2)) == ["a", "b"]
+
+
+class Line(msgspec.Struct, rename="camel"):
+    unit_price: Annotated[Decimal, "in euros"] | None
+
+
+class Invoice(TypedDict):
+    lines: list[Line]
+    taxes: dict[str, Decimal]
+    number: str
+
+
+def test_declared_types_are_found_through_lists_mappings_and_renamed_fields():
+    types = declared_types(Invoice, "lines.unitPrice+taxes.vat+number+other")
+    assert types == (Decimal, Decimal, str, None)
 
 
 async def test_texts_that_look_like_numbers_or_times_are_still_texts(node):

@@ -11,7 +11,7 @@ import msgspec
 
 from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
 from dynamo_py.client.scans.scanned import Found, Scanned
-from dynamo_py.errors import DeadlineExceeded, InvalidRequest, ProtocolError
+from dynamo_py.errors import DeadlineExceeded, InvalidRequest, ProtocolError, QuorumNotMet
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.terms import is_top_level
@@ -70,8 +70,9 @@ class Finding(Scanned):
         left = Countdown(self._requests, self._left_s)
         try:
             page = await self._page(left)
-        except DeadlineExceeded as error:
-            if self._is_building:
+        except (DeadlineExceeded, QuorumNotMet) as error:
+            # A node that is given almost no time reports that its replicas have not answered.
+            if self._is_building and (isinstance(error, DeadlineExceeded) or not left()):
                 raise self._still_building() from error
             raise
         finally:

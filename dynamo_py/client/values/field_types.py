@@ -15,6 +15,8 @@ import msgspec
 
 from dynamo_py.wire.terms import fields_of
 
+_WRAPPED = ("__supertype__", "__value__")
+"""The attributes that hold the type inside a `NewType` and inside a type alias."""
 _NESTING_MAX = 8
 """Maximum depth to which an annotation is unwrapped. A type alias can refer to itself."""
 
@@ -52,10 +54,6 @@ def _unwrapped(annotation: Any, depth: int = 0) -> Iterator[Any]:
     elif depth < _NESTING_MAX:
         for each in inner:
             yield from _unwrapped(each, depth + 1)
-
-
-_WRAPPED = ("__supertype__", "__value__")
-"""The attributes that hold the type inside a `NewType` and inside a type alias."""
 
 
 def _annotation(owner: Any, name: str) -> Any:

@@ -188,33 +188,28 @@ class FindCoordinator:
         seen = KeyRange(is_reversed=asked.reverse).until(end)
         entries = {entry for source in sources for entry in source.entries if entry in seen}
         is_degraded = any(source.degraded for source in sources)
-        page = await self._checked(
-            asked, sorted(entries, reverse=asked.reverse), end, match, deadline
-        )
+        page = await self._checked(asked, entries, end, match, deadline)
         is_empty = not entries and end is None and not is_scanned
         warning = match.selection.mismatch(answers.shapes) if is_empty else ""
         return msgspec.structs.replace(page, degraded=is_degraded or page.degraded, warning=warning)
 
     async def _checked(
-        self, asked: Find, entries: list[bytes], end: bytes | None, match: _Match, deadline: float
+        self, asked: Find, entries: set[bytes], end: bytes | None, match: _Match, deadline: float
     ) -> FoundPage:
-        """Read the records of the sorted ``entries``, and return a page of those that match."""
+        """Read the records of ``entries`` in order, and return a page of the matching records."""
         first: dict[bytes, bytes] = {}
-        for entry in entries:
+        for entry in sorted(entries, reverse=asked.reverse):
             first.setdefault(split_entry(entry)[1], entry)
         waiting, found = list(first), list[_Result]()
         now_ms, is_degraded = self._wall_ms(), False
         done, largest_bytes, batch = 0, 1, min(READ_FIRST, READ_TOGETHER)
         while done < len(waiting):
-            if (
-                len(found) >= asked.limit
-                or sum(len(each.record) for each in found) >= PAGE_BYTES_MAX
-            ):
+            size_bytes = sum(len(each.record) for each in found)
+            if len(found) >= asked.limit or size_bytes >= PAGE_BYTES_MAX:
                 end = first[waiting[done - 1]]
                 break
-            gets = [
-                Get(asked.bucket + key, asked.quorum, 0) for key in waiting[done : done + batch]
-            ]
+            keys = waiting[done : done + batch]
+            gets = [Get(asked.bucket + key, asked.quorum, 0) for key in keys]
             outcomes = await self._coordinator.get_all(gets, deadline=deadline)
             for get, fetched in zip(gets, outcomes, strict=True):
                 if isinstance(fetched, DynamoError):
