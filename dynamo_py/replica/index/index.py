@@ -46,7 +46,7 @@ from dynamo_py.replica.index.entries import (
 )
 from dynamo_py.replica.index.fields import indexed_columns, indexed_fields
 from dynamo_py.replica.index.index_parts import HEADER_PART, IndexParts, PartId
-from dynamo_py.replica.index.search import EntrySearch, Selection
+from dynamo_py.replica.index.search import EntrySearch, EntrySelection
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import KeyRange, RowChange, Space, with_prefix
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties
@@ -263,7 +263,7 @@ class Index:
             within = KeyRange(with_prefix(prefix + start).high, within.high)
 
     def _stored(
-        self, asked: GetEntries, selection: Selection, shape: str, end: bytes | None
+        self, asked: GetEntries, selection: EntrySelection, shape: str, end: bytes | None
     ) -> EntryPage:
         """Read the next entries of one shape, up to ``end``. "" stands for the first layout."""
         prefix = asked.bucket + _section(asked.field, shape)
@@ -302,7 +302,7 @@ def _section(name: str, shape: str) -> bytes:
     return (name if is_literal else f"{name},{shape}").encode() + SEPARATOR
 
 
-def _literal_range(selection: Selection) -> KeyRange:
+def _literal_range(selection: EntrySelection) -> KeyRange:
     """Narrow the range of a query to the types that it selects, among single literal terms."""
     # These terms start with the letter of their kind, except that all texts start with "t".
     first_bytes = [ord(kind) for kind in selection.kinds[0] if kind in "ntuvx"]

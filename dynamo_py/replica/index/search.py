@@ -75,7 +75,7 @@ _Steps: TypeAlias = Generator[tuple[()], None, list[bytes]]
 """A search that yields between its steps, and returns its result."""
 
 
-class Selection:
+class EntrySelection:
     """The entries of an index that a query selects: a range, and the kinds of each field."""
 
     def __init__(self, fields: IndexedFields, asked: Find | GetEntries) -> None:
@@ -131,7 +131,7 @@ class EntrySearch:
     def __init__(self, fields: IndexedFields, asked: Find | GetEntries) -> None:
         self._fields = fields
         self._asked = asked
-        self.selection = Selection(fields, asked)
+        self.selection = EntrySelection(fields, asked)
         self.left = KeyRange(is_reversed=asked.reverse).after(asked.start)
         """The range of entries that follow the previous page."""
         self._work = 0
