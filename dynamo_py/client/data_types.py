@@ -49,7 +49,11 @@ class TypedKey:
         self._get = get
 
     async def change(
-        self, change: Operation, ttl: TtlLike, timeout_s: float, bounds: wire.Bounds | None = None
+        self,
+        change: Operation,
+        ttl: TtlLike,
+        timeout_s: float,
+        bounds: wire.CounterBounds | None = None,
     ) -> wire.Stored:
         """Send the operation ``change`` to a node, which applies it."""
         message = wire.Put(
@@ -398,14 +402,14 @@ def _is_encodable(value: Any) -> bool:
     return True
 
 
-def _bounds(minimum: int | None, maximum: int | None) -> wire.Bounds | None:
+def _bounds(minimum: int | None, maximum: int | None) -> wire.CounterBounds | None:
     if minimum is None and maximum is None:
         return None
     low = None if minimum is None else _amount(minimum, "minimum")
     high = None if maximum is None else _amount(maximum, "maximum")
     if low is not None and high is not None and low > high:
         raise InvalidRequest(f"minimum: {low} is above the maximum of {high}")
-    return wire.Bounds(low, high)
+    return wire.CounterBounds(low, high)
 
 
 def _amount(amount: Any, name: str = "amount") -> int:

@@ -35,13 +35,13 @@ def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) 
 def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int) -> None:
     """Raise `ConditionFailed` unless a client that has read ``seen`` may change the expiry time.
 
-    The key must have a value, and must have no plain value that the client has not seen. Otherwise
-    a delayed request could change the expiry time of a value that was written long after it. A CRDT
+    The key must have a value, and must have no plain value that is newer than ``seen``. Otherwise a
+    delayed request could change the expiry time of a value that was written long after it. A CRDT
     is exempt, because it may change constantly and its expiry stamp gives the same protection.
 
     The error carries the record without its values, so that the client can retry without a read.
     """
-    unseen = held.siblings_surviving(seen)
+    unseen = [each for each in held.siblings_surviving(seen) if each.timestamp > seen.timestamp]
     # An earlier attempt may have been applied, and the value may have expired as a result.
     is_applied = any(each.expiry_stamp == (timestamp, True) for each in held.siblings)
     if any(each.is_value_at(now_ms) and not data_type_of(each) for each in unseen):

@@ -59,7 +59,7 @@ from dynamo_py.replica.expiry import (
 )
 from dynamo_py.replica.tombstones.collection_candidates import is_overgrown, trimmed
 from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.wire.client.values import Bounds
+from dynamo_py.wire.client.values import CounterBounds
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
@@ -86,7 +86,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """Additional values for the key, which are stored as siblings in the same step."""
     is_in_lane: bool = False
     """Whether this is a retry that records can recognize by its lane (a client's write series)."""
-    bounds: Bounds | None = None
+    bounds: CounterBounds | None = None
     """The limits for the new value of a counter in a strong bucket."""
     expiry_seen: int | None = None
     """If set, a change of the expiry time after this timestamp overrides ``expires_ms``."""

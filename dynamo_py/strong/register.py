@@ -59,7 +59,7 @@ from dynamo_py.replica.writes import Write, cannot_retry, with_change_applied, w
 from dynamo_py.strong.ballots import Proposal
 from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.receipts import Receipts, WriteReceipt, lane_of
-from dynamo_py.wire.client.values import Bounds
+from dynamo_py.wire.client.values import CounterBounds
 
 AGE_ERROR_MS = 5000
 """Margin for error in the age that a retry reports if its write id has no lane. Only
@@ -243,7 +243,7 @@ class StrongRegister:
         is_deleted = bool(siblings) and all(each.value is None for each in siblings)
         return (has_value or is_deleted) and all(each.attempt in seen.seen for each in siblings)
 
-    def _check_bounds(self, bounds: Bounds, state: bytes) -> None:
+    def _check_bounds(self, bounds: CounterBounds, state: bytes) -> None:
         """Raise `ConditionFailed` if the counter's new ``state`` lies outside ``bounds``."""
         amount, (minimum, maximum) = decode_state(state).amount(), bounds
         if minimum is not None and amount < minimum:

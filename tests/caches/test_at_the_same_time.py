@@ -149,6 +149,16 @@ def test_a_touch_brings_no_older_value_back(django_cache):
     assert len(django_cache.get("page")) == 5 * EACH - 1
 
 
+def test_a_touch_never_undoes_a_delete(django_cache):
+    for key in map(str, range(EACH)):
+        django_cache.set(key, "session", 60)
+        toucher = threading.Thread(target=django_cache.touch, args=(key, 600))
+        toucher.start()
+        django_cache.delete(key)
+        toucher.join()
+        assert key not in django_cache
+
+
 def test_what_is_deleted_is_gone_while_others_add_to_it(flask_cache):
     def inc():
         flask_cache.inc("visits")

@@ -10,7 +10,7 @@ import trio
 from dynamo_py.errors import ConditionFailed, InvalidRequest, ProtocolError, WrongState
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.testing import Simulation
-from dynamo_py.wire.client.values import Bounds, Put, Quorum
+from dynamo_py.wire.client.values import CounterBounds, Put, Quorum
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.keys import routing_key
 
@@ -77,7 +77,7 @@ def test_200_buyers_get_exactly_the_stock_although_the_coordinator_crashes() -> 
 
 
 def test_a_node_of_an_older_release_never_ignores_the_bounds() -> None:
-    put = Put(b"strong/s\0k", b"", b"", bytes(16), 0, Quorum(), 0, bounds=Bounds(0, None))
+    put = Put(b"strong/s\0k", b"", b"", bytes(16), 0, Quorum(), 0, bounds=CounterBounds(0, None))
     with pytest.raises(ProtocolError, match=r"release 0\.3, which has no counters with a minimum"):
         encode_body(put, 2)
 

@@ -188,6 +188,27 @@ def test_constant_writes_that_keep_the_expiry_do_not_undo_an_expire(name: str, k
     simulate(main)
 
 
+def test_expire_succeeds_on_a_key_that_is_rewritten_within_every_round_trip() -> None:
+    async def main(sim: Simulation) -> None:
+        async def keep_writing() -> None:
+            while True:
+                await near.update("k", lambda value: b"ann")
+
+        view = sim.nodes[1].view
+        first = view.route(view.partition_of(routing_key("sessions", "k"))).primaries[0]
+        (arbiter,) = (n for n, node in sim.nodes.items() if node.view.me == first)
+        near, distant = on_node(sim, arbiter), arbiter % 3 + 1
+        await near.overwrite("k", b"ann", ttl=100)
+        sim.slow(distant, delay_s=0.02)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_writing)
+            assert await on_node(sim, distant).expire("k", HOUR_S, timeout=0.6)
+            nursery.cancel_scope.cancel()
+        assert await near.ttl("k") == about(HOUR_S)
+
+    simulate(main)
+
+
 @both_kinds
 def test_an_update_keeps_an_expiry_that_changes_between_its_read_and_its_write(name: str) -> None:
     async def main(sim: Simulation) -> None:

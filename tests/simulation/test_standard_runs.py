@@ -82,6 +82,12 @@ def test_bulk_writes_and_backups_break_no_promise(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", [1, 2])
+def test_extended_sessions_break_no_promise(seed):
+    assert faults_of(StandardRun(seed, duration_s=15.0, workloads="sessions"))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ALONE)
 def test_one_kind_of_fault_by_itself_breaks_no_promise(kind):
     runs = [StandardRun(seed, duration_s=30.0, faults=kind) for seed in SEEDS_ALONE]

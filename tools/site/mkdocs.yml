@@ -117,6 +117,7 @@ nav:
           - Wire format: docs/design/wire-format.md
           - Contexts and retries: docs/design/contexts.md
           - CRDTs: docs/design/data-types.md
+          - Expiry: docs/design/expiry.md
           - Strong buckets: docs/design/strong-buckets.md
           - Locks: docs/design/locks.md
           - Groups and indexes: docs/design/groups-and-indexes.md

@@ -31,6 +31,11 @@ from dynamo_py.client.routing.writes import Ask, Writes
 from dynamo_py.errors import ConditionFailed, DynamoError, with_final_outcome
 from dynamo_py.wire.client import values as wire
 
+EXACT_ATTEMPTS = 2
+"""Number of attempts that apply only to values that the client has seen. A key may be rewritten
+within every round trip, so later attempts also apply to values that will be written soon: within as
+much time as the call has already taken."""
+
 
 def expiry_change(key: bytes, ttl_ms: int, quorum: wire.Quorum, ring: int) -> wire.Put:
     """Return the request for `change_expiry`. A ``ttl_ms`` of 0 removes the expiry time."""
@@ -67,19 +72,25 @@ async def change_expiry(
     get = wire.Get(put.key, wire.Quorum(), put.ring)
     found = expected(wire.Fetched, await ask(get, timeout_s=left()), get)
     seen, timestamp, may_be_applied = NOTHING_SEEN, 0, False
+    started_ms, conflicts = found.now_ms, 0
     while _has_value(record := _record_in(found), found.now_ms, is_last_write_wins):
         seen = seen.merge(record.context())
         latest = max(timestamp, seen.timestamp, record.expiry_timestamp())
         timestamp = later(timestamp_at(found.now_ms), latest)
-        value = timestamp.to_bytes(TIMESTAMP_BYTES, "big")
+        value, context = timestamp.to_bytes(TIMESTAMP_BYTES, "big"), seen
+        if conflicts >= EXACT_ATTEMPTS:
+            until = timestamp_at(found.now_ms + max(0, found.now_ms - started_ms) + 1)
+            context = replace(seen, timestamp=max(seen.timestamp, until))
+        attempt = replace(put, value=value, context=encode_context(context))
         try:
-            await writes.put(ask, replace(put, value=value, context=encode_context(seen)), left())
+            await writes.put(ask, attempt, left())
         except DynamoError as error:
             current = strong.found_by(error) if isinstance(error, ConditionFailed) else None
             if current is None:
                 raise with_final_outcome(error, has_earlier_attempt=may_be_applied) from None
             # There is no need to back off, because this call never makes another write fail.
             found, may_be_applied = current, may_be_applied or error.outcome == "unknown"
+            conflicts += 1
         else:
             return True
     return False

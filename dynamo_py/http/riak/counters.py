@@ -14,7 +14,7 @@ from dynamo_py.http.serving.descriptions import CHANGED, COUNT, DONE, NUMBER, RE
 from dynamo_py.http.serving.parameters import check_choices, is_chosen
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_key
-from dynamo_py.wire.client.values import Bounds
+from dynamo_py.wire.client.values import CounterBounds
 from dynamo_py.wire.keys import routing_key
 
 _COUNTER = "counter"
@@ -60,12 +60,12 @@ class CounterRoutes(Resource):
         return key
 
 
-def _bounds_in(query: Mapping[str, str]) -> Bounds | None:
+def _bounds_in(query: Mapping[str, str]) -> CounterBounds | None:
     minimum, maximum = (
         _amount_in(query[name].encode(errors="replace"), name) if name in query else None
         for name in ("minimum", "maximum")
     )
-    return None if minimum is None and maximum is None else Bounds(minimum, maximum)
+    return None if minimum is None and maximum is None else CounterBounds(minimum, maximum)
 
 
 def _amount_in(body: bytes, name: str = "the body") -> int:

@@ -43,7 +43,7 @@ class Quorum(NamedTuple):
     for a write."""
 
 
-class Bounds(NamedTuple):
+class CounterBounds(NamedTuple):
     """The range in which a counter's value must lie after an addition."""
 
     minimum: int | None
@@ -152,7 +152,7 @@ class Put(Request[Stored], frozen=True):
     expires_ms: Counter | None = None
     """The exact expiry time in milliseconds since 1970, or 0 for no expiry. Unless it is None, it
     overrides ``ttl_ms`` and the bucket's TTL. It is meant for restoring backups."""
-    bounds: Bounds | None = None
+    bounds: CounterBounds | None = None
     """The limits for a change to a counter in a strong bucket. If the new value would lie outside
     them, the put fails with `ConditionFailed`."""
     expiry_seen: Counter | None = None
