@@ -67,7 +67,7 @@ with dynamo_py.sync.open_node("data") as node:
         node.store.bucket("strong/b").counter("n").add(1)
 
 async def with_asyncio():
-    async with dynamo_py.aio.open_node("data") as node:
+    async with dynamo_py.aio.open_node("data", shared=True) as node:
         assert (await node.store.bucket("b").get("large")).one() == LARGE
 
 async def with_trio():
@@ -116,10 +116,8 @@ def test_a_dev_cluster_is_operated_from_any_time_zone(tmp_path):
         arguments = "-m", "dyn_cli", "--node", f"127.0.0.1:{port}", *line.split()
         return python(tmp_path, *arguments, SYNC_LOG=str(log), **variables)
 
-    try:
-        cli(f"dev up --detach --secure --base-port {port} --dir secure")
-    finally:
-        cli("dev down --dir secure")
+    cli(f"dev up --detach --secure --nodes 1 --base-port {port} --dir secure")
+    cli("dev down --dir secure")
     try:
         cli(f"dev up --detach --base-port {port}")
         cli("set greeting hello")

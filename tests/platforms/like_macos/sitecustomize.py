@@ -17,8 +17,8 @@ import signal
 import socket
 import sys
 import sysconfig
-import urllib.request  # noqa: F401  # Imported later, it would need a module that only macOS has.
 from importlib import reload
+from types import SimpleNamespace
 
 import kqueue_on_epoll
 
@@ -99,12 +99,15 @@ def getpriority(kind, number):
 sysconfig.get_config_vars()  # Loads a module whose name contains the real platform.
 sys.platform = "darwin"
 sys.modules["caio"] = None
+# On macOS, `urllib` imports this module.
+sys.modules["_scproxy"] = SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 for module, names in MISSING.items():
     for name in names.split():
         vars(module).pop(name, None)
 socket.__all__ = [name for name in socket.__all__ if hasattr(socket, name)]
 vars(select).update(kqueue_on_epoll.NAMES)
-reload(sys.modules["selectors"])  # It chose epoll when `socket` imported it.
+for name in {"selectors", "tempfile"} & sys.modules.keys():
+    reload(sys.modules[name])  # The imports above have let it choose facilities of Linux.
 fcntl.F_FULLFSYNC, fcntl.fcntl = F_FULLFSYNC, fcntl_with_full_sync
 os.fsync = lambda file: _record_sync("fsync", file)
 os.posix_spawn, os.getpriority = posix_spawn, getpriority

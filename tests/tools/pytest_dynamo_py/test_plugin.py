@@ -70,7 +70,8 @@ async def test_it(dynamo_aio_store, run):
 )
 def test_the_asyncio_store_works_with_each_plugin_while_all_are_loaded(tmp_path, mark, mode):
     plugins = "-ppytest_asyncio.plugin", "-panyio.pytest_plugin", "-ppytest_trio.plugin"
-    done = pytest_in(tmp_path, ASYNC.format(mark=mark), *plugins, f"--asyncio-mode={mode}")
+    options = f"--asyncio-mode={mode}", "-oasyncio_default_fixture_loop_scope=function"
+    done = pytest_in(tmp_path, ASYNC.format(mark=mark), *plugins, *options)
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
