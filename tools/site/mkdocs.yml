@@ -75,6 +75,7 @@ nav:
       - Glossary: docs/GLOSSARY.md
   - Guides:
       - The Python API: docs/PYTHON.md
+      - Embedded stores: docs/EMBEDDED.md
       - Typed buckets and models: docs/MODELS.md
       - Compare-and-set and locks: docs/STRONG.md
       - Ordered scans: docs/SORTED.md
@@ -114,6 +115,7 @@ nav:
           - The request path: docs/design/hot-path.md
           - Tail latency: docs/design/tail-latency.md
           - Clients: docs/design/clients.md
+          - Shared directories: docs/design/shared-directories.md
           - Wire format: docs/design/wire-format.md
           - Contexts and retries: docs/design/contexts.md
           - CRDTs: docs/design/data-types.md
