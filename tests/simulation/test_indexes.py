@@ -1,4 +1,4 @@
-"""Secondary indexes on a simulated cluster in which some nodes run release 0.3."""
+"""Secondary indexes on a simulated cluster, during a build and with nodes of release 0.3."""
 
 from __future__ import annotations
 
@@ -38,6 +38,18 @@ async def downgraded(sim: Simulation, *numbers: int):
         sim.restart(number)
         await sim.wait_converged()
     return bucket
+
+
+def test_a_find_during_the_build_misses_no_key() -> None:
+    async def main(sim: Simulation) -> None:
+        bucket = sim.store.bucket("b", codec="json")
+        values = {f"{number:03}": {"a": 1, "in": {"n": number}} for number in range(100)}
+        await bucket.overwrite_many(values)
+        await sim.store.admin.set_bucket("b", codec="json", index="a+in.n")
+        found = bucket.find("a+in.n", (1,))
+        assert [each.key async for each in found] == list(values)
+
+    Simulation(nodes=3, partitions=16).run(main)
 
 
 @pytest.mark.parametrize("older", [(1,), (1, 2)])
