@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -22,6 +23,9 @@ log = get_logger(__name__)
 _parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
 _format = msgspec.json.encode
 
+ORDER_CHECKS_MAX = 256
+"""Maximum number of times that an update decodes a stored value to check the order of its lists."""
+
 
 class _Unknown(NamedTuple):
     """An unknown field, and the object in the new document to which it belongs."""
@@ -29,6 +33,46 @@ class _Unknown(NamedTuple):
     owner: dict[str, Any]
     name: str
     value: Any
+
+
+class _Order:
+    """Tests whether the model keeps the order of the lists in one stored value."""
+
+    def __init__(self, known: bytes, are_read_alike: Callable[[bytes, bytes], bool]) -> None:
+        self.document = _parse(known)
+        """The stored value after conversion to the model and back."""
+        self._is_read_alike = partial(are_read_alike, known)
+        self._checks_left = ORDER_CHECKS_MAX
+
+    def is_kept(self, old: list[Any], known: list[Any]) -> bool:
+        """Return whether ``known[i]``, which is in `document`, was read from ``old[i]`` for all i.
+
+        Two elements at the same index can differ because the model sorts the list, or because it
+        normalizes a field, for example from ``1`` to ``1.0``. Only in the second case can any of
+        the old elements be put back without an effect. One subset per bit of their numbers is
+        enough, because it separates each pair of elements at least once.
+        """
+        if len(old) != len(known):
+            return False
+        differing = [
+            i
+            for i, (before, read) in enumerate(zip(old, known, strict=True))
+            if isinstance(before, dict) and isinstance(read, dict) and not _agree(before, read)
+        ]
+        return all(
+            self._can_put_back(old, known, [i for n, i in enumerate(differing) if n >> bit & 1])
+            for bit in range(max(len(differing) - 1, 0).bit_length())
+        )
+
+    def _can_put_back(self, old: list[Any], known: list[Any], indexes: list[int]) -> bool:
+        if not self._checks_left:
+            return False
+        self._checks_left -= 1
+        original = known[:]
+        for i in indexes:
+            known[i] = known[i] | old[i]
+        mixed, known[:] = _format(self.document), original
+        return self._is_read_alike(mixed)
 
 
 def with_unknown_fields(
@@ -48,9 +92,10 @@ def with_unknown_fields(
         return data
     try:
         new = _parse(data)
-        unknown = [
-            each for old, known in pairs for each in _unknown(_parse(old), _parse(known), new)
-        ]
+        unknown: list[_Unknown] = []
+        for old, known in pairs:
+            order = _Order(known, are_read_alike)
+            unknown += _unknown(_parse(old), order.document, new, order)
     except msgspec.DecodeError:  # pydantic can be configured to write NaN, which is not JSON.
         log.warning("an update cannot keep unknown fields of a value that is not standard JSON")
         return data
@@ -78,37 +123,43 @@ def with_unknown_fields(
     return _format(new)
 
 
-def _unknown(old: Any, known: Any, new: Any) -> Iterator[_Unknown]:
+def _unknown(old: Any, known: Any, new: Any, order: _Order) -> Iterator[_Unknown]:
     """Yield the fields that are in ``old`` but not in ``known``, with their owners in ``new``."""
     if isinstance(old, dict) and isinstance(known, dict) and isinstance(new, dict):
         for name, value in old.items():
             if name not in known:
                 yield _Unknown(new, name, value)
             elif name in new:
-                yield from _unknown(value, known[name], new[name])
+                yield from _unknown(value, known[name], new[name], order)
     elif isinstance(old, list) and isinstance(known, list) and isinstance(new, list):
-        if len(old) == len(known) and all(map(_may_be_same, old, known)):
-            yield from _unknown_in_list(old, known, new)
-        elif _names_in(old) - _names_in(known):  # The model reorders the list, as a set does.
-            _warn_of_loss(_names_in(old) - _names_in(known))
+        if order.is_kept(old, known):
+            yield from _unknown_in_list(old, known, new, order)
+        elif lost := _names_in(old) - _names_in(known):  # The model reorders it, as a set does.
+            _warn_of_loss(lost)
 
 
-def _may_be_same(old: Any, known: Any) -> bool:
-    """Return whether two list elements agree in all fields of a simple type that both have."""
-    if not (isinstance(old, dict) and isinstance(known, dict)):
-        return True
-    return all(
-        _may_be_same(value, known[name]) if isinstance(value, dict | list) else value == known[name]
-        for name, value in old.items()
-        if name in known
-    )
+def _agree(old: Any, known: Any) -> bool:
+    """Return whether two documents are equal in all fields that both have."""
+    if isinstance(old, dict) and isinstance(known, dict):
+        return all(_agree(value, known[name]) for name, value in old.items() if name in known)
+    if isinstance(old, list) and isinstance(known, list):
+        return len(old) == len(known) and all(map(_agree, old, known))
+    return bool(old == known)
 
 
-def _names_in(elements: list[Any]) -> set[str]:
-    return {name for element in elements if isinstance(element, dict) for name in element}
+def _names_in(document: Any) -> set[str]:
+    """Return the dotted paths of all fields in ``document``, without list indexes."""
+    if isinstance(document, list):
+        return set().union(*map(_names_in, document))
+    if not isinstance(document, dict):
+        return set()
+    inner = {f"{name}.{path}" for name, value in document.items() for path in _names_in(value)}
+    return inner | document.keys()
 
 
-def _unknown_in_list(old: list[Any], known: list[Any], new: list[Any]) -> Iterator[_Unknown]:
+def _unknown_in_list(
+    old: list[Any], known: list[Any], new: list[Any], order: _Order
+) -> Iterator[_Unknown]:
     """Yield the unknown fields of the elements that the update has not changed.
 
     Elements are matched by content, because positions shift. A changed element cannot be told from
@@ -120,9 +171,9 @@ def _unknown_in_list(old: list[Any], known: list[Any], new: list[Any]) -> Iterat
     lost: set[str] = set()
     for before, read in zip(old, known, strict=True):
         if same := unmatched[_format(read)]:
-            yield from _unknown(before, read, same.popleft())
+            yield from _unknown(before, read, same.popleft(), order)
         else:
-            lost.update(each.name for each in _unknown(before, read, read))
+            lost.update(each.name for each in _unknown(before, read, read, order))
     if lost and any(unmatched.values()):
         _warn_of_loss(lost)
 
