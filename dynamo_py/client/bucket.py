@@ -350,11 +350,17 @@ class Bucket(Generic[V]):
         """Decode the reply to a get, and merge its siblings if the bucket was given a resolver."""
         properties, resolver = self._properties(), self._resolver
         is_last_write_wins = self._is_last_write_wins(properties)
-        decode = self._codec(properties).decode
+        codec = self._codec(properties)
         try:
-            found = fetched(key, reply, decode, is_last_write_wins=is_last_write_wins)
+            found = fetched(
+                key,
+                reply,
+                codec.decode,
+                is_last_write_wins=is_last_write_wins,
+                are_same=codec.are_same,
+            )
         except UnreadableValue:
-            found = without_unreadable_losers(self._undecoded(key, reply), decode)
+            found = without_unreadable_losers(self._undecoded(key, reply), codec.decode)
         if self._model is not None:
             refuse_data_types(found)
         if resolver is None or is_last_write_wins or len(found.siblings) < 2:
@@ -577,6 +583,23 @@ class Bucket(Generic[V]):
         resolve = resolver_from(resolve)
         if self._is_strong:
             strong.refuse_resolver(resolve)
+        codec, left = self._current_codec(), Countdown(self._requests, timeout)
+        try:
+            return await self._update(key, change, resolve, ttl, timeout)
+        except InvalidRequest as error:
+            rejection = error
+        if rejection.outcome != "not_applied" or not await self._has_new_codec(codec, left):
+            raise rejection
+        return await self._update(key, change, resolve, ttl, left())
+
+    def _update(
+        self,
+        key: Key,
+        change: Callable[[Any], Any],
+        resolve: Resolver | None,
+        ttl: TtlLike,
+        timeout: float,
+    ) -> Awaitable[Updated]:
         properties = self._properties()
         # If the last write wins, readers pick one of the siblings, so there is nothing to merge.
         merges_siblings = resolve is not None or not self._is_last_write_wins(properties)
@@ -596,7 +619,7 @@ class Bucket(Generic[V]):
             self._write,
         )
         update = Update(self._requests, self._queues, target, change, resolve, ttl, timeout)
-        return await update.run(merges_siblings=merges_siblings)
+        return update.run(merges_siblings=merges_siblings)
 
     async def expire(self, key: Key, ttl: TtlLike, *, timeout: float = TIMEOUT_S) -> bool:
         """Make ``key`` expire ``ttl`` seconds from now, or never if ``ttl`` is None.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar, overload
 
@@ -216,8 +217,9 @@ def fetched(
     decode: Callable[[bytes], Any],
     *,
     is_last_write_wins: bool = False,
+    are_same: Callable[[Any, Any], bool] = operator.eq,
 ) -> Fetched:
-    """Build the result of a get from a node's reply. ``decode`` comes from the bucket's codec."""
+    """Build the result of a get from a node's reply, with the functions of the bucket's codec."""
     record = EMPTY if reply.record is None else decode_record(reply.record)
     values = record.values(reply.now_ms)
     siblings: tuple[Sibling, ...] = ()
@@ -233,7 +235,7 @@ def fetched(
         winner = record.winner(reply.now_ms)
         chosen = () if winner is None else (siblings[values.index(winner)],)
     elif len(siblings) > 1:
-        are_equal = _are_equal(values, siblings)
+        are_equal = _are_equal(values, siblings, are_same)
     elif not values and record.vector.number:
         record = Record(record.vector)  # Drop the tombstone from one replica of a strong key.
     return Fetched(
@@ -248,7 +250,11 @@ def fetched(
     )
 
 
-def _are_equal(records: Sequence[RecordSibling], siblings: Sequence[Sibling]) -> bool:
+def _are_equal(
+    records: Sequence[RecordSibling],
+    siblings: Sequence[Sibling],
+    are_same: Callable[[Any, Any], bool],
+) -> bool:
     """Return whether the siblings are the same value, written several times.
 
     Equal results of two updates do not count as the same value. If two clients each add an apple
@@ -257,7 +263,7 @@ def _are_equal(records: Sequence[RecordSibling], siblings: Sequence[Sibling]) ->
     changes = sum(record.write_id.endswith(CHANGE) for record in records)
     first, *others = zip(records, siblings, strict=True)
     return changes < 2 and all(
-        record.value == first[0].value or sibling.value == first[1].value
+        record.value == first[0].value or are_same(sibling.value, first[1].value)
         for record, sibling in others
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 import pytest
@@ -17,6 +17,7 @@ from dynamo_py import (
     DynamoError,
     InvalidRequest,
     NodeUnavailable,
+    SiblingsFound,
     SomeFailed,
     Store,
     Stored,
@@ -134,6 +135,28 @@ async def test_an_unreadable_sibling_does_not_matter_if_a_later_write_wins(store
     await documents.put("ann", {"newer": "form"})
     with pytest.raises(UnreadableValue):
         await newest.get("ann")
+
+
+@dataclass
+class Account:
+    id: int
+    email: str = field(compare=False)
+
+
+async def test_siblings_are_the_same_value_only_if_all_of_their_fields_are_equal(store):
+    raw, accounts = store.bucket("accounts"), store.bucket("accounts", model=Account)
+    await raw.put("ann", b'{"id":1,"email":"old"}')
+    await raw.put("ann", b'{"email":"old","id":1}')
+    assert (await accounts.get("ann")).one().email == "old"
+    await accounts.put("ann", Account(1, "new"))
+    for bucket in (accounts, store.bucket("accounts", codec=AccountCodec())):
+        with pytest.raises(SiblingsFound):
+            await bucket.update("ann", lambda same: same)
+
+
+class AccountCodec:
+    encode = staticmethod(msgspec.json.encode)
+    decode = msgspec.json.Decoder(Account).decode
 
 
 async def test_a_failed_condition_has_the_current_instance(store):
@@ -276,6 +299,7 @@ def test_a_client_that_only_writes_learns_of_a_new_codec(run, address, name):
         writes = {
             "put": lambda bucket: bucket.put("a", [1]),
             "overwrite": lambda bucket: bucket.overwrite("a", [1]),
+            "update": lambda bucket: bucket.update("a", lambda _: [1]),
             "many": lambda bucket: bucket.overwrite_many({"a": [1], "b": [2]}),
         }
         with sync.connect(address) as other:

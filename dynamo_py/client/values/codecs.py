@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import operator
 from collections.abc import Callable, Iterable, Sequence
 from inspect import getattr_static, iscoroutine, isfunction
 from itertools import chain
@@ -42,6 +43,9 @@ class Codec(msgspec.Struct, frozen=True):
     encoded result. None if ``decode`` ignores nothing."""
     model: object = None
     """The type of the values, if this is the codec of a typed bucket."""
+    are_same: Callable[[Any, Any], bool] = operator.eq
+    """Tests whether two siblings with different bytes hold the same data. The ``==`` of a user's
+    class is unsuitable, because it may compare only an id."""
 
 
 _BYTES = (bytes, bytearray, memoryview)
@@ -222,7 +226,7 @@ def codec_from(given: str | ValueCodec[Any]) -> Codec:
         except Exception as error:
             raise UnreadableValue(f"cannot be decoded: {type(error).__name__}: {error}") from error
 
-    return Codec("custom", encode, decode)
+    return Codec("custom", encode, decode, are_same=lambda first, second: False)
 
 
 _decode = msgspec.msgpack.Decoder().decode

@@ -6,15 +6,29 @@ model that contains one of its types, in which case the program has imported it 
 
 from __future__ import annotations
 
+import ipaddress
+import json
 import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from pathlib import PurePath
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
+from zoneinfo import ZoneInfo
 
 import msgspec
 import msgspec.inspect
+
+_STORED_AS_TEXT = (
+    PurePath,
+    ZoneInfo,
+    ipaddress.IPv4Address,
+    ipaddress.IPv6Address,
+    ipaddress.IPv4Network,
+    ipaddress.IPv6Network,
+)
+"""Standard classes that msgspec does not support. They are stored as pydantic stores them."""
 
 
 class Converter(NamedTuple):
@@ -28,14 +42,37 @@ class Converter(NamedTuple):
 
 def converter_for(model: Any) -> Converter:
     """Return the converter for ``model``. Raises the library's error if it is not supported."""
+    if is_pydantic_1(model):
+        return _pydantic_1_converter(model)
     if "pydantic" in sys.modules and any(map(_is_from_pydantic, _types_in(model, set()))):
         return _pydantic_converter(model)
     if isinstance(msgspec.inspect.type_info(model), msgspec.inspect.CustomType):
         raise TypeError(
-            "pass the class of a pydantic 2 model, dataclass, attrs class, msgspec struct or"
+            "pass the class of a pydantic model, dataclass, attrs class, msgspec struct or"
             " TypedDict. For other classes, pass an object with encode and decode as codec="
         )
-    return Converter(msgspec.json.encode, msgspec.json.Decoder(model).decode, _explain_msgspec)
+    dump = partial(msgspec.json.encode, enc_hook=_to_text)
+    load = msgspec.json.Decoder(model, dec_hook=_from_text).decode
+    return Converter(dump, load, _explain_msgspec)
+
+
+def is_pydantic_1(model: object) -> bool:
+    """Return whether ``model`` is a model class of pydantic 1 or ``pydantic.v1``."""
+    return isinstance(model, type) and hasattr(model, "__custom_root_type__")
+
+
+def _to_text(value: object) -> str:
+    if not isinstance(value, _STORED_AS_TEXT):
+        raise TypeError(f"msgspec cannot convert a field of type {type(value).__name__}")
+    return str(value)
+
+
+def _from_text(kind: Any, stored: object) -> object:
+    if not (isinstance(kind, type) and issubclass(kind, _STORED_AS_TEXT)):
+        return stored  # msgspec accepts it only if it is an instance of the class.
+    if not isinstance(stored, str):
+        raise TypeError(f"Expected `str`, got `{type(stored).__name__}`")
+    return kind(stored)
 
 
 def _types_in(annotation: Any, seen: set[int]) -> Iterator[Any]:
@@ -86,20 +123,46 @@ def _pydantic_converter(model: Any) -> Converter:
     aliases = list(_aliases_in(schemas))
     if aliases and tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11):
         load = partial(adapter.validator.validate_json, by_alias=True, by_name=True)
+    if _is_sql_table(model):  # Only this method of a table validates its input.
+        load = lambda data: model.model_validate(json.loads(data))  # noqa: E731
+    if any(each is not model and _is_sql_table(each) for each in _classes_in(schemas)):
+        raise TypeError(
+            "SQLModel does not validate a class with table=True inside another type. Use its base"
+            " class without table=True"
+        )
     # An alias that is only for output cannot be read back, so such a model is stored by field name.
     by_alias = all(_can_read(read, written) for read, written in aliases)
     round_trip = any(map(_needs_round_trip_mode, schemas))
     # Warnings are off, because the caller checks the result.
     dump = partial(adapter.dump_json, by_alias=by_alias, round_trip=round_trip, warnings=False)
+    return Converter(dump, load, _explain_pydantic)
 
-    def explain(error: Exception) -> tuple[str, str]:
-        if not isinstance(error, pydantic.ValidationError):
-            return "", f"{type(error).__name__}: {error}"
-        first, *others = error.errors()
-        more = f" (and {len(others)} more)" if others else ""
-        return _path(first["loc"]), first["msg"] + more
 
-    return Converter(dump, load, explain)
+def _pydantic_1_converter(model: Any) -> Converter:
+    def dump(value: Any) -> bytes:
+        if not isinstance(value, model):
+            raise TypeError("it is not an instance of the model")
+        text: str = value.json(by_alias=True, separators=(",", ":"), allow_nan=False)
+        return text.encode()
+
+    return Converter(dump, model.parse_raw, _explain_pydantic)
+
+
+def _explain_pydantic(error: Any) -> tuple[str, str]:
+    kind = type(error)
+    if kind.__name__ != "ValidationError" or not kind.__module__.startswith("pydantic"):
+        return "", f"{kind.__name__}: {error}"
+    first, *others = error.errors()
+    more = f" (and {len(others)} more)" if others else ""
+    return _path([step for step in first["loc"] if step != "__root__"]), first["msg"] + more
+
+
+def _is_sql_table(model: object) -> bool:
+    return hasattr(model, "__sqlmodel_relationships__") and hasattr(model, "__table__")
+
+
+def _classes_in(schemas: list[dict[str, Any]]) -> Iterator[object]:
+    return (schema.get("cls") for schema in schemas if schema.get("type") == "model")
 
 
 def _schemas_in(schema: object) -> Iterator[dict[str, Any]]:
@@ -140,6 +203,6 @@ def _can_read(read: object, written: str | None) -> bool:
     return written in (None, read) or (isinstance(read, list) and [written] in read)
 
 
-def _path(location: tuple[int | str, ...]) -> str:
+def _path(location: list[int | str]) -> str:
     steps = (f"[{step}]" if isinstance(step, int) else f".{step}" for step in location)
     return "".join(steps).removeprefix(".")

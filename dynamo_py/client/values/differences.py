@@ -16,6 +16,8 @@ from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
+from dynamo_py.client.values.converters import is_pydantic_1
+
 CLASSES_CACHED_MAX = 1024
 """Maximum number of classes whose field names are cached."""
 
@@ -29,7 +31,7 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
     The reason never contains a value, which may be confidential.
     """
     if read is _ABSENT:
-        return path, "the model has no such field, or does not store it"
+        return path, "the model has no such field or key, or does not store it"
     before, after = _parts(written), _parts(read)
     if before is None or after is None:
         return None if _is_equivalent(written, read) else (path, _reason(written, read))
@@ -42,9 +44,34 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
         if type(part) in _PLAIN and part == other:
             continue
         inner = f"{path}[{name}]" if isinstance(name, int) else f"{path}.{name}".removeprefix(".")
-        if difference := first_difference(part, other, inner):
+        difference = first_difference(part, other, inner)
+        if difference and not _is_only_validated(written, name, part, other):
             return difference
     return None
+
+
+def are_alike(first: Any, second: Any) -> bool:
+    """Return whether two instances that were read hold the same data."""
+    return not (first_difference(first, second) or first_difference(second, first))
+
+
+def _is_only_validated(owner: Any, name: Any, written: Any, read: Any) -> bool:
+    """Return whether ``read`` is just the validated form of a field of a pydantic 2 model.
+
+    pydantic validates neither defaults nor assignments. So a field can hold an enum member despite
+    ``use_enum_values``, or the default of ``url: HttpUrl = "https://example.com"`` as a string.
+    """
+    model = type(owner)
+    if not hasattr(model, "__pydantic_generic_metadata__") or name not in model.model_fields:
+        return False
+    if isinstance(written, Enum):
+        return bool(model.model_config.get("use_enum_values") and written.value == read)
+    return (
+        written is model.model_fields[name].default
+        and type(written) in (str, int, float)
+        and type(read) not in (type(written), type(None))
+        and not hasattr(read, "get_secret_value")
+    )
 
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:
@@ -55,6 +82,8 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
         return fields | (getattr(value, "__pydantic_extra__", None) or {})
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
+    if is_pydantic_1(kind):
+        return dict(vars(value))
     return value if isinstance(value, Mapping) else None
 
 

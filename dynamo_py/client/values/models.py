@@ -7,13 +7,14 @@ fields of a subclass or a pydantic secret.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
 from dynamo_py.client.values.codecs import Codec, refuse_coroutine
 from dynamo_py.client.values.converters import converter_for
-from dynamo_py.client.values.differences import first_difference
+from dynamo_py.client.values.differences import are_alike, first_difference
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 
@@ -32,7 +33,7 @@ def model_codec(model: object) -> Codec:
 
 def _new_codec(model: object) -> Codec:
     typed = _Model(model)
-    return Codec("json", typed.encode, typed.decode, typed.keep_unknown, model)
+    return Codec("json", typed.encode, typed.decode, typed.keep_unknown, model, typed.are_same)
 
 
 _cached_codec = lru_cache(MODELS_CACHED_MAX)(_new_codec)
@@ -46,7 +47,9 @@ class _Model:
         try:
             converter = converter_for(model)
         except Exception as error:
-            raise InvalidRequest(f"model: cannot use {self._name}: {error}") from error
+            # msgspec raises a bare `KeyError` for an ``attr.ib()`` without an annotation.
+            reason = f"field {error} has no annotation" if type(error) is KeyError else error
+            raise InvalidRequest(f"model: cannot use {self._name}: {reason}") from error
         self._dump, self._load, self._explain = converter
 
     def decode(self, data: bytes) -> Any:
@@ -60,8 +63,11 @@ class _Model:
     def encode(self, value: Any) -> bytes:
         refuse_coroutine(value)
         try:
-            data = self._dump(value)
-            difference = first_difference(value, self._load(data))
+            read = self._load(self._dump(value))
+            difference = first_difference(value, read)
+            # The caller's instance may hold an outdated cached computed field, or an int in place
+            # of a `Decimal`. Indexes must see the same values as readers.
+            data = self._dump(read)
         except Exception as error:
             raise self._rejection(value, *self._explain(error)) from error
         if difference is not None:
@@ -77,15 +83,19 @@ class _Model:
     def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
         return with_unknown_fields(data, replaced, self._round_trip, self._are_read_alike)
 
+    def are_same(self, first: Any, second: Any) -> bool:
+        # `are_alike` cannot compare a field whose class has no ``==``, but its JSON shows its data.
+        documents = [json.loads(self._dump(each)) for each in (first, second)]
+        return documents[0] == documents[1] and are_alike(first, second)
+
     def _round_trip(self, data: bytes) -> bytes:
         return self._dump(self._load(data))
 
     def _are_read_alike(self, first: bytes, second: bytes) -> bool:
         try:
-            one, other = self.decode(first), self.decode(second)
+            return are_alike(self.decode(first), self.decode(second))
         except UnreadableValue:
             return False
-        return not (first_difference(one, other) or first_difference(other, one))
 
 
 def _about(field: str, reason: str) -> str:

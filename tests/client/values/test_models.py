@@ -11,6 +11,10 @@ import sys
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
+from enum import Enum
+from functools import cached_property
+from ipaddress import IPv4Address
+from pathlib import Path
 from typing import Annotated, Any, Generic, NotRequired, TypedDict, TypeVar
 from uuid import UUID
 
@@ -149,6 +153,21 @@ def test_times_decimals_and_uuids_have_their_standard_forms(model):
     ]
 
 
+@dataclass
+class Upload:
+    path: Path
+    sender: IPv4Address | None
+
+
+def test_paths_and_ip_addresses_are_stored_as_text():
+    upload = Upload(Path("a/b"), IPv4Address("127.0.0.1"))
+    assert stored(upload) == {"path": "a/b", "sender": "127.0.0.1"}
+    for sender in (b'"nowhere"', b"5"):
+        with pytest.raises(UnreadableValue, match="field 'sender'"):
+            model_codec(Upload).decode(b'{"path": "a", "sender": %b}' % sender)
+    assert "would be read as str" in rejection({"a": Path("a")}, dict[str, Any])
+
+
 class EndOfSummer(tzinfo):
     def utcoffset(self, at):
         return timedelta(hours=2 - at.fold)
@@ -209,6 +228,78 @@ def test_a_computed_field_is_stored_and_follows_updates():
     assert stored(Line(count=1)) == {"count": 1, "total": 2}
     new = after_update(Line, lambda _: Line(count=2), {"count": 1, "total": 2})
     assert new == {"count": 2, "total": 4}
+
+
+class CachedLine(BaseModel):
+    count: int
+
+    @pydantic.computed_field
+    @cached_property
+    def total(self) -> int:
+        return 2 * self.count
+
+
+def test_the_stored_json_describes_the_instance_that_readers_get():
+    line = CachedLine(count=1)
+    assert line.total == 2
+    line.count = 5
+    assert model_codec(CachedLine).encode(line) == b'{"count":5,"total":10}'
+    assert stored([1], list[Decimal]) == ["1"]
+
+
+class State(Enum):
+    NEW = "new"
+    PAID = "paid"
+
+
+class Unvalidated(BaseModel, use_enum_values=True):
+    state: State = State.NEW
+    wait: timedelta = 30
+    folder: Path = "files"
+
+
+def test_defaults_and_enum_members_that_pydantic_has_not_validated_are_accepted():
+    value, codec = Unvalidated(), model_codec(Unvalidated)
+    assert codec.encode(value) == b'{"state":"new","wait":"PT30S","folder":"files"}'
+    value.state = State.PAID
+    assert codec.decode(codec.encode(value)).state == "paid"
+    value.wait = 5
+    assert "'wait'" in rejection(value)
+
+
+def test_a_model_of_pydantic_1_is_stored_and_checked():
+    v1 = pytest.importorskip("pydantic.v1")
+    model = v1.create_model(
+        "Old", day=(date, v1.Field(alias="Day")), secret=(v1.SecretStr | None, None)
+    )
+    assert stored(model(Day=date.min)) == {"Day": "0001-01-01", "secret": None}
+    assert "asterisks" in rejection(model(Day=date.min, secret="a"))
+    assert "not an instance" in rejection({}, model)
+    with pytest.raises(UnreadableValue, match="field 'Day'"):
+        model_codec(model).decode(b"{}")
+    assert after_update(model, lambda same: same, {"Day": "2026-01-02", "nick": "a"})["nick"] == "a"
+
+
+class Table(BaseModel):
+    """Behaves like an SQLModel class with ``table=True``, whose constructor does not validate."""
+
+    __sqlmodel_relationships__ = __table__ = ()
+    day: date
+
+    def __init__(self, **fields):
+        self.__setstate__(self.model_construct(**fields).__getstate__())
+
+    @classmethod
+    def model_validate(cls, fields):
+        return cls.__pydantic_validator__.validate_python(fields, self_instance=cls.__new__(cls))
+
+
+def test_a_table_of_sqlmodel_is_validated():
+    assert stored(Table(day=date.min)) == {"day": "0001-01-01"}
+    with pytest.raises(UnreadableValue, match="field 'day'"):
+        model_codec(Table).decode(b'{"day": "never"}')
+    with pytest.raises(InvalidRequest, match="table=True"):
+        model_codec(list[Table])
 
 
 def test_extra_fields_and_json_fields_are_stored():
@@ -395,6 +486,26 @@ def test_list_elements_keep_their_own_unknown_fields_wherever_they_move(data):
     old = [{"city": city, "zip": f"zip of {city}"} for city in cities]
     new = after_update(list[Address], lambda _: [Address(city) for city in kept], old)
     assert new == [{"city": city, "zip": f"zip of {city}"} for city in kept]
+
+
+@dataclass(order=True)
+class Price:
+    amounts: list[float]
+
+
+SortedPrices = Annotated[list[Price], pydantic.AfterValidator(sorted)]
+
+
+@pytest.mark.parametrize("model", [list[Price], SortedPrices])
+@settings(derandomize=True, max_examples=50, deadline=None)
+@given(st.lists(st.integers(0, 9), unique=True, max_size=6))
+def test_elements_that_the_model_normalizes_keep_their_own_unknown_fields(model, amounts):
+    old = [{"amounts": [amount], "note": amount} for amount in amounts]
+    new = after_update(model, lambda same: same, old)
+    if model is SortedPrices and amounts != sorted(amounts):
+        assert new == [{"amounts": [amount]} for amount in sorted(amounts)]
+    else:
+        assert new == old
 
 
 Sorted = Annotated[
