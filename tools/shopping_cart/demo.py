@@ -1,7 +1,7 @@
 """The scripted demo that `make demo` runs: one cart, two devices and three real nodes.
 
-One node is killed and later restarted. Each step prints what happens and checks the result. At the
-end, the cart is read from every node. The exit status is 0 only if every check passed.
+One node is killed and later restarted. Each step prints what happens and checks the result. The cart
+is read from every node, and finally checked out. The exit status is 0 only if every check passed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal, wait_until
 from dyn_cli.framework.failures import Failed
 from dynamo_py import carts
-from shopping_cart.shop import BUCKET, Shop
+from shopping_cart.checkout import Checkout, SoldOut
+from shopping_cart.shop import BUCKET, Shop, listed
 
 CUSTOMER = "alice"
 NODES = ("n1", "n2", "n3")
@@ -45,24 +46,21 @@ def expect(condition: bool, message: str) -> None:
         raise Failed(message)
 
 
-def listed(cart: carts.Cart) -> str:
-    """Format a cart's contents as text, such as ``2 apples, 1 bread``."""
-    return ", ".join(f"{n} {item}" for item, n in cart.contents().items()) or "nothing"
-
-
 @dataclass
 class Device:
     """One of the customer's devices, with the version of the cart that its screen shows."""
 
     name: str
     shop: Shop
+    checkout: Checkout
     bucket: dynamo_py.Bucket
     seen: dynamo_py.Fetched | None = None
 
     @classmethod
     def at(cls, name: str, store: dynamo_py.Store) -> Device:
         """Create a device that shops through ``store``."""
-        return cls(name, Shop(store, device=name), store.bucket(BUCKET, codec="raw"))
+        shop = Shop(store, device=name)
+        return cls(name, shop, Checkout(store, shop), store.bucket(BUCKET, codec="raw"))
 
     async def look(self) -> carts.Cart:
         """Read the cart, and remember this version as the one on the screen."""
@@ -78,6 +76,12 @@ class Device:
         done = await self.bucket.put(CUSTOMER, carts.encode_cart(cart), context=self.seen)
         removed = f" and removes the {remove}" if remove else ""
         say(f"{self.name} adds 1 {add}{removed}: stored on {' and '.join(done.acked)}")
+
+    async def check_out(self) -> None:
+        """Order the cart, and print the result."""
+        order = await self.checkout.place_order(CUSTOMER)
+        result = f"places order {order.number}" if order else "finds the cart already ordered"
+        say(f"{self.name} {result}")
 
 
 class Story:
@@ -105,6 +109,9 @@ class Story:
         await self.shopping_continues()
         await self.the_node_comes_back()
         await self.another_node_fails()
+        await self.an_item_is_sold_out()
+        await self.both_devices_check_out()
+        await self.orders_are_listed_newest_first()
 
     async def alice_shops_on_her_phone(self) -> None:
         """Add two items, and check that both devices show them."""
@@ -177,6 +184,46 @@ class Story:
         say(f"laptop shows: {listed(cart)}")
         expect(cart.contents() == FINAL, "the cart is wrong")
 
+    async def an_item_is_sold_out(self) -> None:
+        """Check that a checkout with one missing item orders nothing and keeps the stock."""
+        self._heading("Alice checks out while n1 is dead, but the tea is sold out")
+        await self._phone.checkout.restock("cheese", 1)
+        await self._phone.checkout.restock("coffee", 5)
+        await self._expect_stock(cheese=1, coffee=5, tea=0)
+        try:
+            await self._phone.checkout.place_order(CUSTOMER)
+        except SoldOut as error:
+            say(f"phone: {error}")
+        else:
+            raise Failed("tea was sold without stock")
+        await self._expect_stock(cheese=1, coffee=5, tea=0)
+
+    async def both_devices_check_out(self) -> None:
+        """Check that two concurrent checkouts of one cart place a single order."""
+        self._heading("Tea is delivered, and both devices check out at the same time")
+        await self._phone.checkout.restock("tea", 2)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._phone.check_out)
+            nursery.start_soon(self._laptop.check_out)
+        await self._expect_stock(cheese=0, coffee=2, tea=1)
+
+    async def orders_are_listed_newest_first(self) -> None:
+        """Place a second order, and check the list of orders."""
+        self._heading("Alice orders more coffee, and lists her orders, newest first")
+        await self._laptop.shop.add(CUSTOMER, "coffee", 2)
+        await self._laptop.check_out()
+        orders = await self._phone.checkout.orders(CUSTOMER, limit=10)
+        for order in orders:
+            say(f"order {order.number}: {listed(order.cart)}")
+        ordered = [order.cart.contents() for order in orders]
+        expect(ordered == [{"coffee": 2}, FINAL], "the orders are wrong")
+        await self._expect_stock(cheese=0, coffee=0, tea=1)
+
+    async def _expect_stock(self, **wanted: int) -> None:
+        stock = {item: await self._phone.checkout.stock(item) for item in wanted}
+        say(f"in stock: {', '.join(f'{left} {item}' for item, left in stock.items())}")
+        expect(stock == wanted, "the stock is wrong")
+
     async def _wait_repaired(self) -> None:
         """Read from all replicas, which triggers read repair, until every node has the final
         cart."""
@@ -218,16 +265,17 @@ async def play() -> None:
                     print(f"--- {node.name}", *lines, sep="\n", file=sys.stderr)
                 raise
     seconds = trio.current_time() - started_s
-    heading(f"\nNo added item was lost, and no removed one came back. ({seconds:.1f} s)")
+    heading("\nNothing was oversold, and nothing was ordered twice.")
+    heading(f"No added item was lost, and no removed one came back. ({seconds:.1f} s)")
 
 
 def main() -> None:
     """The entry point of `python -m shopping_cart.demo`."""
     try:
         trio.run(until_signal, play)
-    except (Failed, dynamo_py.DynamoError) as error:
-        sys.exit(f"\nFAILED: {error}")
-    except KeyboardInterrupt:
+    except* (Failed, SoldOut, dynamo_py.DynamoError) as errors:
+        sys.exit(f"\nFAILED: {errors.exceptions[0]}")
+    except* KeyboardInterrupt:
         sys.exit(INTERRUPTED)
 
 

@@ -1,4 +1,4 @@
-"""The `shopping-cart` command, which changes and shows customers' carts."""
+"""The `shopping-cart` command, which fills customers' carts and checks them out."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ import click
 
 from dyn_cli import main as dyn_cli
 from dyn_cli.framework.command import CommandGroup
-from dyn_cli.framework.failures import AnswerIsNo
+from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.options import Number, Settings
 from dyn_cli.framework.output import Answer
 from dynamo_py import Store, carts
-from shopping_cart.shop import Shop
+from shopping_cart.checkout import Checkout, Order, SoldOut
+from shopping_cart.shop import Shop, listed
 
 PROGRAM = "shopping-cart"
+CHECKOUT_TIMEOUT_S = 30.0
+"""Default timeout of a checkout, which may have to wait for the lock of a crashed checkout."""
 
 
 def _checked_text(ctx: click.Context, param: click.Parameter, value: str) -> str:
@@ -33,15 +36,17 @@ _item = click.argument("item", callback=_checked_text)
 
 @click.group(cls=CommandGroup, context_settings={"help_option_names": ["--help", "-h"]})
 def cli() -> None:
-    """Fill customers' shopping carts.
+    """Fill customers' shopping carts, and check them out.
 
     A demo of dynamo-py: no item is lost, even if two devices change a cart at the same moment or
-    nodes fail.
+    nodes fail. No item is oversold or ordered twice.
 
     \b
     Start a cluster first:
       dyn-cli dev up --detach
       shopping-cart add alice apples 2
+      shopping-cart restock apples 10
+      shopping-cart checkout alice
     """
 
 
@@ -77,6 +82,48 @@ async def show(store: Store, timeout_s: float, customer: str) -> Answer:
     return _shown(await _shop(store).show(customer))
 
 
+@cli.command("restock")
+@_item
+@click.argument("quantity", type=Number(1, carts.QUANTITY_MAX))
+async def restock(store: Store, timeout_s: float, item: str, quantity: int) -> Answer:
+    """Add units of an item to the stock."""
+    return _in_stock(item, await _checkout(store).restock(item, quantity))
+
+
+@cli.command("stock")
+@_item
+async def stock(store: Store, timeout_s: float, item: str) -> Answer:
+    """Show how many units of an item are in stock."""
+    return _in_stock(item, await _checkout(store).stock(item))
+
+
+@cli.command("checkout", timeout_s=CHECKOUT_TIMEOUT_S)
+@_customer
+async def checkout(store: Store, timeout_s: float, customer: str) -> Answer:
+    """Order everything in a cart.
+
+    It is safe to repeat this command after any failure. The exit status is 1 if there is nothing
+    left to order, and 5 if an item is sold out.
+    """
+    try:
+        order = await _checkout(store).place_order(customer)
+    except SoldOut as error:
+        raise Refused(str(error)) from None
+    if order is None:
+        raise AnswerIsNo(f"{customer}'s cart is empty or already ordered; see `{PROGRAM} orders`")
+    return Answer(_order_document(order), [_order_line(order)])
+
+
+@cli.command("orders")
+@_customer
+@click.option("--limit", type=Number(1, 1000), default=20, help="Maximum number of orders.")
+async def orders(store: Store, timeout_s: float, customer: str, limit: int) -> Answer:
+    """List a customer's orders, newest first."""
+    found = await _checkout(store).orders(customer, limit=limit)
+    lines = [_order_line(order) for order in found]
+    return Answer({"orders": [_order_document(order) for order in found]}, lines or ["no orders"])
+
+
 @cli.command("web")
 @click.option(
     "--port",
@@ -98,6 +145,23 @@ def web(settings: Settings, port: int | None) -> None:
 def _shop(store: Store) -> Shop:
     """Return a shop with a new device ID, so that each command acts as a separate device."""
     return Shop(store, device=secrets.token_hex(8))
+
+
+def _checkout(store: Store) -> Checkout:
+    return Checkout(store, _shop(store))
+
+
+def _in_stock(item: str, left: int) -> Answer:
+    return Answer({"item": item, "left": left}, [f"{left} {item} in stock"])
+
+
+def _order_document(order: Order) -> dict[str, object]:
+    created = order.created.isoformat()
+    return {"number": order.number, "created": created, "items": order.cart.contents()}
+
+
+def _order_line(order: Order) -> str:
+    return f"order {order.number}  {order.created:%Y-%m-%d %H:%M:%S} UTC  {listed(order.cart)}"
 
 
 def _shown(cart: carts.Cart) -> Answer:

@@ -6,6 +6,8 @@ change merges them. See `dynamo_py.carts` for the merge rules.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import dynamo_py
 from dynamo_py import carts
 
@@ -38,15 +40,11 @@ class Shop:
         Call `show` to check before you retry.
         """
         tag = self.new_tag()
-        cart = carts.Cart()
+        return await self._update(customer, lambda cart: cart.add(tag, item, quantity))
 
-        def change(value: bytes | None) -> bytes:
-            nonlocal cart
-            cart = _cart_of(value).add(tag, item, quantity)
-            return carts.encode_cart(cart)
-
-        await self._carts.update(customer, change, resolve=dynamo_py.resolve.cart)
-        return cart
+    async def merge(self, customer: str, other: carts.Cart) -> carts.Cart:
+        """Merge ``other`` into the customer's cart, and return the cart as it was stored."""
+        return await self._update(customer, other.merge)
 
     async def remove(self, customer: str, item: str) -> bool:
         """Remove ``item`` from the cart. Return False if it was not in the cart."""
@@ -62,6 +60,21 @@ class Shop:
 
         await self._carts.update(customer, change, resolve=dynamo_py.resolve.cart)
         return was_there
+
+    async def _update(
+        self, customer: str, change: Callable[[carts.Cart], carts.Cart]
+    ) -> carts.Cart:
+        updated = await self._carts.update(
+            customer,
+            lambda value: carts.encode_cart(change(_cart_of(value))),
+            resolve=dynamo_py.resolve.cart,
+        )
+        return carts.decode_cart(updated.value)
+
+
+def listed(cart: carts.Cart) -> str:
+    """Format a cart's contents as text, such as ``2 apples, 1 bread``."""
+    return ", ".join(f"{n} {item}" for item, n in cart.contents().items()) or "nothing"
 
 
 def _cart_of(value: bytes | None) -> carts.Cart:

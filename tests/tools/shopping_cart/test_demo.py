@@ -21,4 +21,5 @@ def test_the_demo_succeeds_and_leaves_nothing_behind(tmp_path):
     assert done.stderr == ""
     assert "sibling 2" in done.stdout
     assert "No added item was lost, and no removed one came back." in done.stdout
+    assert "Nothing was oversold, and nothing was ordered twice." in done.stdout
     assert list(tmp_path.iterdir()) == []

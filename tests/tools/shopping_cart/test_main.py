@@ -1,7 +1,8 @@
-"""`shopping-cart`: wrong command lines, and errors of the store."""
+"""`shopping-cart`: the checkout's commands, wrong command lines, and errors of the store."""
 
 from __future__ import annotations
 
+import json
 import socket
 
 import pytest
@@ -25,6 +26,8 @@ from shopping_cart.main import run
         ["add", "alice", "two\nlines"],
         ["add", "alice", "x" * 201],
         ["show"],
+        ["restock", "tea", "0"],
+        ["orders", "alice", "--limit", "0"],
     ],
 )
 def test_a_wrong_command_line_is_one_line_and_status_2(arguments, capsys):
@@ -53,6 +56,21 @@ def test_an_error_of_the_store_is_one_line_and_a_status(monkeypatch, capsys, err
     assert run(["show", "alice"]) == status
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith(f"shopping-cart: {error}")
+
+
+def test_a_cart_is_checked_out_once_its_items_are_in_stock(dynamo_store, capsys):
+    def ask(line, status=0):
+        assert run(["--node", dynamo_store.address, "--json", *line.split()]) == status
+        return None if status else json.loads(capsys.readouterr().out.splitlines()[-1])
+
+    assert ask("add alice tea 2") == {"tea": 2}
+    ask("checkout alice", status=5)
+    assert ask("restock tea 3") == {"item": "tea", "left": 3}
+    order = ask("checkout alice")
+    assert (order["number"], order["items"]) == (1, {"tea": 2})
+    ask("checkout alice", status=1)
+    assert ask("orders alice") == {"orders": [order]}
+    assert ask("stock tea") == {"item": "tea", "left": 1}
 
 
 def test_a_port_in_use_is_one_line_and_status_5(capsys):

@@ -74,7 +74,7 @@ async def _listen(port: int | None) -> Listening:
 
 
 async def _open_shop(cluster: Cluster, stack: AsyncExitStack) -> Demonstration:
-    """Connect both devices, and put the initial items into the cart."""
+    """Connect both devices, put the initial items into the cart, and fill the stock."""
     visit = secrets.token_hex(4)
     shoppers = {
         name: await stack.enter_async_context(shopper(name, cluster.side(side), visit=visit))
@@ -82,6 +82,7 @@ async def _open_shop(cluster: Cluster, stack: AsyncExitStack) -> Demonstration:
     }
     demonstration = Demonstration(cluster, shoppers)
     await demonstration.reset()
+    await demonstration.restock()
     return demonstration
 
 

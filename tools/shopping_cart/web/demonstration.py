@@ -9,6 +9,7 @@ import trio
 
 from dynamo_py import DynamoError, carts
 from shopping_cart.web.cluster import Cluster
+from shopping_cart.web.sales import DELIVERY, SHELF, Sales, check_out, read_sales
 from shopping_cart.web.shoppers import CUSTOMER, Shopper
 from shopping_cart.web.store_view import CartCopy, Version, read_view
 from shopping_cart.web.story import GuidedStory, Step
@@ -38,6 +39,10 @@ class ShownState(msgspec.Struct, frozen=True):
     devices: dict[str, Screen]
     copies: list[CartCopy]
     versions: list[Version]
+    sales: Sales | None
+    """None while the stock and the orders cannot be read."""
+    notices: dict[str, str]
+    """The result of each device's last checkout, until its cart is changed again."""
 
 
 class Demonstration:
@@ -54,6 +59,7 @@ class Demonstration:
         self._monotonic = monotonic
         self._story = GuidedStory()
         self._authors: dict[bytes, str] = {}
+        self._notices: dict[str, str] = {}
         self._state_lock = trio.Lock()
 
     async def state(self) -> ShownState:
@@ -63,6 +69,9 @@ class Demonstration:
             # next to an outdated screen.
             view = await read_view(self._shoppers.values(), self._authors)
             screens = {name: await _screen_of(each) for name, each in self._shoppers.items()}
+            # During a split, each strong key is readable on only one side.
+            is_cut = self._cluster.network.is_cut
+            sales = None if is_cut else await read_sales(self._shoppers["phone"].checkout)
         step = self._story.next_step(
             self._monotonic(), versions=len(view.versions), are_equal=view.are_equal
         )
@@ -73,6 +82,8 @@ class Demonstration:
             screens,
             view.copies,
             sorted(view.versions.values(), key=lambda v: ([*self._shoppers, ""].index(v.by), v.id)),
+            sales,
+            dict(self._notices),
         )
 
     def cut(self) -> None:
@@ -95,6 +106,20 @@ class Demonstration:
         await self._shoppers[device].shop.remove(CUSTOMER, item)
         await self._record_change(device)
 
+    async def check_out(self, device: str) -> None:
+        """Order the cart on a device, and show the result on its screen."""
+        self._notices[device] = "Checking out …"
+        try:
+            notice = await check_out(self._shoppers[device].checkout)
+        finally:
+            self._notices.pop(device, None)
+        self._notices[device] = notice
+
+    async def restock(self) -> None:
+        """Add a delivery of every item to the stock. Raises `DynamoError` on failure."""
+        for item in SHELF:
+            await self._shoppers["phone"].checkout.restock(item, DELIVERY)
+
     async def merge(self) -> None:
         """Replace the cart's siblings with the merged cart. Raises `DynamoError` on failure."""
         await self._shoppers["phone"].merge()
@@ -107,9 +132,11 @@ class Demonstration:
                 await trio.sleep(POLL_S)
         await self._shoppers["phone"].reset()
         self._story.reset()
+        self._notices.clear()
 
     async def _record_change(self, device: str) -> None:
         self._story.change(device)
+        self._notices.pop(device, None)
         if len(self._authors) >= AUTHORS_MAX:
             self._authors.clear()
         self._authors[carts.encode_cart(await self._shoppers[device].show())] = device

@@ -51,8 +51,9 @@ class WebPages:
         for path in FILES:
             routes.add("GET", f"/{path}", self.show_file)
         routes.add("GET", "/state", self.show_state)
-        of_devices = [f"{device}/{what}" for device in DEVICES for what in ("add", "remove")]
-        for path in ("network", "merge", "again", *of_devices):
+        actions = ("add", "remove", "checkout")
+        of_devices = [f"{device}/{action}" for device in DEVICES for action in actions]
+        for path in ("network", "merge", "again", "restock", *of_devices):
             routes.add("POST", f"/{path}", self.change)
 
     async def show_file(self, request: HttpRequest) -> HttpResponse:
@@ -77,6 +78,10 @@ class WebPages:
                 await demonstration.merge()
             case ["again"]:
                 await demonstration.reset()
+            case ["restock"]:
+                await demonstration.restock()
+            case [device, "checkout"]:
+                await demonstration.check_out(device)
             case [device, "add"]:
                 item = asked.item.strip()
                 if not 0 < len(item) <= carts.ITEM_CHARACTERS_MAX:

@@ -14,6 +14,7 @@ from dynamo_py.client.connecting import connect_in
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.tcp.real_environment import TcpTransport, real_environment
 from dynamo_py.runtime.environment import Connection
+from shopping_cart.checkout import Checkout
 from shopping_cart.shop import BUCKET, Shop
 from shopping_cart.web.sides import DemoNode
 
@@ -54,6 +55,11 @@ class Shopper:
     def bucket(self) -> dynamo_py.Bucket:
         """The bucket that holds the carts, with values as raw bytes."""
         return self.store.bucket(BUCKET, codec="raw")
+
+    @property
+    def checkout(self) -> Checkout:
+        """The stock and the orders, as this device reaches them."""
+        return Checkout(self.store, self.shop)
 
     async def show(self) -> carts.Cart:
         """Return the cart as this device sees it, with any siblings merged."""

@@ -109,3 +109,21 @@ def test_the_page_works_by_keyboard_and_on_a_phone_and_shows_input_as_text(shop)
         page.wait_for_selector("body[data-step=done]")
         assert typed in page.locator(".phone .cart bdi").all_text_contents()
         assert page.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+@pytest.mark.long
+@needs_chromium
+def test_the_page_checks_out_a_cart_and_reports_a_sold_out_item(shop):
+    ask(shop, "again", {})
+    for _ in range(2):
+        ask(shop, "phone/add", {"item": "apples"})
+    with open_page(shop) as page:
+        page.get_by_role("button", name="Check out on the phone").click()
+        page.wait_for_selector(".phone .notice:has-text('not enough apples in stock (3 left)')")
+        page.get_by_role("button", name="Deliver more").click()
+        page.wait_for_selector("#stock li:text-is('tea: 6')")
+        page.get_by_role("button", name="Check out on the laptop").dblclick()
+        page.wait_for_selector("#stock li:text-is('apples: 2')")
+        page.wait_for_selector("#orders li:has-text('Order 1')")
+        assert page.locator("#orders li").all_text_contents() == ["Order 1: 4 apples, 1 bread"]
+        page.wait_for_selector(".phone .empty")

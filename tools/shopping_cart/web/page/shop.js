@@ -94,6 +94,9 @@ function makeSide(side) {
     }
     input.focus();
   });
+  const checkout = find(".checkout");
+  checkout.ariaLabel = `Check out on the ${device}`;
+  checkout.addEventListener("click", () => press(checkout, `${device}/checkout`, {}));
   return { device, find, items: null };
 }
 
@@ -107,6 +110,7 @@ function showSide(side, state) {
   side.find(".empty").hidden = Boolean(names.length || error);
   side.find(".error").hidden = !error;
   side.find(".error").textContent = error;
+  fill(side.find(".notice"), state.notices[side.device] ?? "");
   side.items = items;
   if (focused >= 0) {
     // The focused row may have been removed, so focus the row at the same position.
@@ -158,12 +162,17 @@ function nameOf(version, state) {
   return version.by ? `the ${version.by}’s version` : "the previous version";
 }
 
-function versionCard(title, items, className) {
-  const parts = Object.entries(items).flatMap(([item, count], at) => [
+/** Return the text and elements for a list such as "2 apples, 1 bread". */
+function listed(items) {
+  return Object.entries(items).flatMap(([item, count], at) => [
     at ? ", " : "",
     `${count} `,
     make("bdi", {}, item),
   ]);
+}
+
+function versionCard(title, items, className) {
+  const parts = listed(items);
   const list = make("p", {}, ...(parts.length ? parts : ["nothing"]));
   return make("div", { className }, make("h3", {}, title), list);
 }
@@ -202,6 +211,22 @@ function summaryOf(state) {
   }
 }
 
+// --- stock and orders ----------------------------------------------------------------------------
+
+function showSales(sales) {
+  byId("sales").hidden = !sales;
+  byId("no-sales").hidden = Boolean(sales);
+  if (!sales) return;
+  const stock = Object.entries(sales.stock).map(([item, left]) =>
+    make("li", { className: left ? "" : "sold-out" }, `${item}: ${left || "sold out"}`),
+  );
+  const orders = sales.orders.map(({ number, items }) =>
+    make("li", {}, make("strong", {}, `Order ${number}: `), ...listed(items)),
+  );
+  fill(byId("stock"), ...stock);
+  fill(byId("orders"), ...(orders.length ? orders : [make("li", {}, "No orders yet.")]));
+}
+
 // --- the page ------------------------------------------------------------------------------------
 
 function show(state) {
@@ -219,6 +244,7 @@ function show(state) {
   });
   for (const side of sides) showSide(side, state);
   showVersions(state);
+  showSales(state.sales);
   byId("merge").hidden = state.step !== "merge";
   byId("again").hidden = state.step !== "done";
 }
@@ -228,4 +254,5 @@ byId("network").addEventListener("click", (event) =>
 );
 byId("merge").addEventListener("click", (event) => press(event.currentTarget, "merge", {}));
 byId("again").addEventListener("click", (event) => press(event.currentTarget, "again", {}));
+byId("restock").addEventListener("click", (event) => press(event.currentTarget, "restock", {}));
 poll();
