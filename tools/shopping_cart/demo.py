@@ -1,7 +1,8 @@
 """The scripted demo that `make demo` runs: one cart, two devices and three real nodes.
 
-One node is killed and later restarted. Each step prints what happens and checks the result. The cart
-is read from every node, and finally checked out. The exit status is 0 only if every check passed.
+One node is killed and later restarted. Each step prints what happens and checks the result. The
+cart is read from every node, and finally checked out. The exit status is 0 only if every check
+passed.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ class ShownState(msgspec.Struct, frozen=True):
     sales: Sales | None
     """None while the stock and the orders cannot be read."""
     notices: dict[str, str]
-    """The result of each device's last checkout, until its cart is changed again."""
+    """The result of each device's last checkout, until the cart is changed again."""
 
 
 class Demonstration:
@@ -108,11 +108,15 @@ class Demonstration:
 
     async def check_out(self, device: str) -> None:
         """Order the cart on a device, and show the result on its screen."""
+        shopper = self._shoppers[device]
+        before = await shopper.show()
         self._notices[device] = "Checking out …"
         try:
-            notice = await check_out(self._shoppers[device].checkout)
+            notice = await check_out(shopper.checkout)
         finally:
             self._notices.pop(device, None)
+        if await shopper.show() != before:
+            await self._record_change(device)
         self._notices[device] = notice
 
     async def restock(self) -> None:
@@ -136,7 +140,7 @@ class Demonstration:
 
     async def _record_change(self, device: str) -> None:
         self._story.change(device)
-        self._notices.pop(device, None)
+        self._notices.clear()
         if len(self._authors) >= AUTHORS_MAX:
             self._authors.clear()
         self._authors[carts.encode_cart(await self._shoppers[device].show())] = device

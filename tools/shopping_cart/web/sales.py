@@ -50,7 +50,7 @@ async def check_out(checkout: Checkout) -> str:
     try:
         order = await checkout.place_order(CUSTOMER)
     except SoldOut as error:
-        return f"Sorry, there is {error}."
+        return f"Sorry: {error}."
     except DynamoError as error:
         if not error.retryable:
             raise
