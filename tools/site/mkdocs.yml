@@ -81,6 +81,8 @@ nav:
       - Ordered scans: docs/SORTED.md
       - Secondary indexes: docs/INDEXES.md
       - Recipes: docs/RECIPES.md
+      - A shop in FastAPI: docs/SHOP.md
+      - The shopping-cart demo: docs/DEMO.md
       - Caches for Flask and Django: docs/CACHES.md
       - The HTTP API: docs/HTTP.md
       - Import and export: docs/IMPORT.md
