@@ -107,13 +107,13 @@ class Checkout:
                 await self._take(item, quantity)
                 taken[item] = quantity
         except (SoldOut, DynamoError):
-            await self._give_back(taken)
+            await self._give_back(taken)  # noqa: ASYNC120 - cancelling counts as a crash.
             raise
         try:
             await self._orders.put(f"{_prefix(customer)}{order.number:09}", order, if_absent=True)
         except DynamoError as error:
             if error.outcome == "not_applied":  # Otherwise, the order may exist and need its units.
-                await self._give_back(taken)
+                await self._give_back(taken)  # noqa: ASYNC120 - cancelling counts as a crash.
             raise
 
     async def _take(self, item: str, quantity: int) -> None:
