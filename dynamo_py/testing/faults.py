@@ -128,13 +128,20 @@ class FaultInjector:
 
         A node that has lost its disk is readmitted only at the address that the other members know.
         """
-        addresses = {host.name: host.config.peer_listen for host in self.victims}
+        peers = {host.name: host.config.peer_listen for host in self.victims}
+        # A peer address may be known only from a handshake, and is then dropped with the link. The
+        # client address always comes from gossip, so it shows whether the move has spread.
+        clients = {host.name: host.config.listen for host in self.victims}
         moved = {
             seen.name
             for host in self.hosts
             if host.is_member and host.node is not None
             for seen in host.node.view.nodes.values()
-            if seen.name != host.name and seen.peer_address not in ("", addresses.get(seen.name))
+            if seen.name != host.name
+            and (
+                seen.peer_address not in ("", peers.get(seen.name))
+                or seen.client_address not in ("", clients.get(seen.name))
+            )
         }
         return [host for host in self.victims if host.name not in moved]
 

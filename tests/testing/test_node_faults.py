@@ -296,6 +296,22 @@ def test_nodes_swap_addresses_or_one_gets_another(run):
     simulate(main, seed=run)
 
 
+def test_a_node_keeps_its_disk_until_gossip_has_spread_its_new_address():
+    async def main(sim):
+        moved = sim.host(2)
+        member = moved.node.view.me
+        injector = injector_of(sim)
+        injector.crash(moved)
+        moved.move(moved.machine, 7800)
+        for k in (1, 3):
+            sim.host(k).node.membership.record_address(member, moved.config.peer_listen)
+        assert moved not in injector.victims_in_place
+        moved.start()
+        await wait_for(lambda: moved in injector.victims_in_place)
+
+    simulate(main)
+
+
 def test_a_node_without_its_disk_keeps_its_address_until_it_is_a_member_again():
     """The others refuse an empty directory at any other address."""
 
