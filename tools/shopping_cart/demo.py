@@ -272,12 +272,14 @@ async def play() -> None:
 
 def main() -> None:
     """The entry point of `python -m shopping_cart.demo`."""
+    status: str | int = 0
     try:
         trio.run(until_signal, play)
     except* (Failed, SoldOut, dynamo_py.DynamoError) as errors:
-        sys.exit(f"\nFAILED: {errors.exceptions[0]}")
+        status = f"\nFAILED: {errors.exceptions[0]}"
     except* KeyboardInterrupt:
-        sys.exit(INTERRUPTED)
+        status = INTERRUPTED
+    sys.exit(status)
 
 
 if __name__ == "__main__":
