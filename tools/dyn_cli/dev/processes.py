@@ -110,9 +110,12 @@ def _reap(pid: int) -> None:
 
 def _look_up(pid: int) -> tuple[str, str] | None:
     """Return a process's state letter and start time, or None if there is no such process."""
-    if (_PROC / "self").exists():
-        return _look_up_in_proc(pid)
-    return _look_up_by_ps(pid)
+    try:
+        # A sandbox may show /proc without letting this process read it.
+        has_proc = _look_up_in_proc(os.getpid()) is not None
+    except PermissionError:
+        has_proc = False
+    return _look_up_in_proc(pid) if has_proc else _look_up_by_ps(pid)
 
 
 def _look_up_in_proc(pid: int) -> tuple[str, str] | None:

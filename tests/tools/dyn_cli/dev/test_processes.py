@@ -75,3 +75,13 @@ def test_without_proc_the_state_comes_from_ps(sleeper):
     assert state in ("S", "R")
     assert started
     assert processes._look_up_by_ps(2**22 + 1) is None
+
+
+@pytest.mark.parametrize("error", [FileNotFoundError, PermissionError])
+def test_ps_is_used_if_proc_is_visible_but_unreadable(sleeper, monkeypatch, error):
+    def read_text(*arguments, **options):
+        raise error
+
+    monkeypatch.setattr(processes.Path, "read_text", read_text)
+    _, started = processes._look_up_by_ps(sleeper.pid) or ("", "")
+    assert state_of(ProcessEntry(sleeper.pid, started)) is ProcessState.RUNNING
