@@ -75,6 +75,17 @@ async def with_trio():
         assert await node.store.bucket("strong/b").counter("n").add(1) == 2
     print(trio.lowlevel.current_statistics().io_statistics.backend)
 
+async def get(connect, address):
+    async with connect(address) as store:
+        return (await store.bucket("b").get("large")).one()
+
+with dynamo_py.sync.open_node("data", listen="127.0.0.1:0") as node:
+    address = node.addresses["client"]
+    with dynamo_py.sync.connect(address) as store:
+        assert store.bucket("b").get("large").one() == LARGE
+    assert asyncio.run(get(dynamo_py.aio.connect, address)) == LARGE
+    assert trio.run(get, dynamo_py.connect, address) == LARGE
+
 asyncio.run(with_asyncio())
 trio.run(with_trio)
 assert not is_password("wrong", "4:1:1:AAAA:AAAA")
