@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Self
 
@@ -16,7 +17,7 @@ from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S
 from dynamo_py.client.values.codecs import ValueCodec
-from dynamo_py.embedded.memory import advance_clock
+from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
 from dynamo_py.embedded.sharing.directory import SharedDirectory
@@ -25,8 +26,9 @@ from dynamo_py.embedded.sharing.requests import RequestsToOwner
 from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.tcp.sockets import CONNECT_S
+from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import as_given
-from dynamo_py.runtime.loop.real_clock import RealClock, clock_and_random
+from dynamo_py.runtime.loop.real_clock import RealClock
 
 
 @answers(NODE_SUGGESTIONS)
@@ -45,7 +47,7 @@ class EmbeddedNode:
         Empty for a standalone node that opens no port."""
         return self._node.addresses
 
-    def advance_clock(self, seconds: float) -> None:
+    def advance_clock(self, seconds: float | timedelta) -> None:
         """Move the clock of an in-memory node forward, so that values and locks expire sooner.
 
         Use it in tests instead of sleeping. Raises `WrongState` if the node has a data directory.
@@ -69,10 +71,10 @@ class EmbeddedNode:
 class _OneNode(RequestsToOneNode, AsyncioRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
-    def __init__(self, address: str, connect: Connect) -> None:
+    def __init__(self, address: str, connect: Connect, node: Node | None) -> None:
         AsyncioRequests.__init__(
             self,
-            clock_and_random(),
+            client_environment(node),
             (address,),
             cluster=None,
             access=OPEN,
@@ -84,7 +86,7 @@ class _OneNode(RequestsToOneNode, AsyncioRequests):
 class _SharedRequests(RequestsToOwner, _OneNode):
     def __init__(self, directory: SharedDirectory) -> None:
         self._directory = directory
-        _OneNode.__init__(self, directory.address, self._connect_to_owner)
+        _OneNode.__init__(self, directory.address, self._connect_to_owner, None)
 
     async def _connect_to_owner(self, address: str) -> socket.socket:
         until_s = RealClock.monotonic() + CONNECT_S
@@ -133,7 +135,7 @@ def open_node(
 
         try:
             await asyncio.to_thread(node.wait_started)
-            requests = _OneNode("this process", connect)
+            requests = _OneNode("this process", connect, node.node)
             return EmbeddedNode(node, await connected(requests, codec))
         except BaseException:
             await asyncio.to_thread(node.close)

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from datetime import timedelta
 
 from dynamo_py.client.locks import NODE_DRIFT
+from dynamo_py.client.properties import TTL_S_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.node.node import Node
-from dynamo_py.runtime.environment import Environment
-from dynamo_py.runtime.loop.real_clock import RealClock
+from dynamo_py.runtime.environment import ClockAndRandom, Environment
+from dynamo_py.runtime.loop.real_clock import RealClock, clock_and_random
 from dynamo_py.storage.engine import Engine
 from dynamo_py.storage.engines.memory import MemoryEngine
+
+AHEAD_S_MAX = 2 * TTL_S_MAX
+"""Maximum total by which a clock can be advanced. It outlasts any TTL, and timestamps still fit."""
 
 
 class MemoryStorage:
@@ -47,28 +53,63 @@ def memory_storage(environment: Environment) -> Iterator[MemoryStorage]:
 
 
 class MovableClock(RealClock):
-    """The machine's clocks, with a wall clock that can be moved forward.
+    """The clocks of an in-memory node, with a wall clock that can be moved forward.
 
     The monotonic clock stays real. It times requests, which would fail if it jumped.
+
+    The machine's wall clock is read only once. Tests often set it back with freezegun or
+    time-machine, and values would then outlive their TTL.
     """
 
     def __init__(self) -> None:
         self.ahead_s = 0.0
+        self._boot_ms = super().wall_ms() - _uptime_ms()
 
     def wall_ms(self) -> int:
         """Return the milliseconds since 1970, plus `ahead_s`."""
-        return super().wall_ms() + math.ceil(self.ahead_s * 1000)
+        return self._boot_ms + _uptime_ms() + math.ceil(self.ahead_s * 1000)
 
 
-def advance_clock(node: Node | None, seconds: float) -> None:
+class _ClientClock:
+    """The clock of an in-memory node's clients. It jumps too, because clients time their leases."""
+
+    def __init__(self, clock: MovableClock) -> None:
+        self._clock = clock
+
+    def monotonic(self) -> float:
+        return self._clock.monotonic() + self._clock.ahead_s
+
+    def wall_ms(self) -> int:
+        return self._clock.wall_ms()
+
+
+def _uptime_ms() -> int:
+    """Return the time since the machine started, including any time that it was suspended."""
+    clock_id = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS has no BOOTTIME.
+    return time.clock_gettime_ns(clock_id) // 1_000_000
+
+
+def client_environment(node: Node | None) -> ClockAndRandom:
+    """Return the clock and a new random generator for a client in the same process as ``node``."""
+    real = clock_and_random()
+    if node is None or not isinstance(clock := node.environment.clock, MovableClock):
+        return real
+    return ClockAndRandom(_ClientClock(clock), real.random)
+
+
+def advance_clock(node: Node | None, seconds: object) -> None:
     """Make the values and the locks of an in-memory node older. Any thread may call this.
 
     Raises `WrongState` for any other node. None stands for the node of a shared directory.
     """
     if node is None or not isinstance(clock := node.environment.clock, MovableClock):
         raise WrongState("only the clock of an in-memory node (data_dir=None) can be advanced")
-    if not 0 <= seconds < math.inf:
-        raise InvalidRequest(f"seconds: a finite number, 0 or more, not {seconds!r}")
+    if isinstance(seconds, timedelta):
+        seconds = seconds.total_seconds()
+    if not isinstance(seconds, int | float) or not 0 <= seconds <= AHEAD_S_MAX - clock.ahead_s:
+        raise InvalidRequest(
+            f"seconds: a number, 0 or more, and at most {AHEAD_S_MAX} in total, not {seconds!r}"
+        )
     clock.ahead_s += seconds
     # A client allows for a node's clock that runs too fast. Cancel that margin, so that a lock
     # becomes free exactly when its ttl has passed.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractContextManager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +12,14 @@ import msgspec
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
+from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.values.codecs import ValueCodec
-from dynamo_py.embedded.memory import MovableClock, advance_clock, memory_storage
+from dynamo_py.embedded.memory import (
+    MovableClock,
+    advance_clock,
+    client_environment,
+    memory_storage,
+)
 from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.embedded.running import open_directory, running_node
 from dynamo_py.embedded.settings import embedded_config, shared_config
@@ -55,12 +62,25 @@ class EmbeddedNode:
         Empty for a standalone node that opens no port."""
         return self._node.addresses
 
-    def advance_clock(self, seconds: float) -> None:
+    def advance_clock(self, seconds: float | timedelta) -> None:
         """Move the clock of an in-memory node forward, so that values and locks expire sooner.
 
         Use it in tests instead of sleeping. Raises `WrongState` if the node has a data directory.
         """
         advance_clock(self._node if isinstance(self._node, Node) else None, seconds)
+
+
+class _MemoryRequests(EmbeddedRequests):
+    """The requests to an in-memory node, whose clock jumps with `EmbeddedNode.advance_clock`."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        self._clock = client_environment(node).clock
+        self.writes = Writes(self.write_id, self.monotonic)
+        self.writes.lanes.observe_time(self._clock.wall_ms())
+
+    def monotonic(self) -> float:
+        return self._clock.monotonic()
 
 
 @for_trio
@@ -98,14 +118,14 @@ async def open_node(
     if "log_level" in config.given:
         set_logging(config.log_level, config.log_format)
     opened: AbstractContextManager[NodeStorage]
-    if config.data_dir == IN_MEMORY:
+    if is_in_memory := config.data_dir == IN_MEMORY:
         environment = msgspec.structs.replace(environment, clock=MovableClock())
         opened = memory_storage(environment)
     else:
         opened = open_directory(config, environment, in_use_advice=_USE_SHARED)
     with opened as storage:
         async with running_node(config, environment, storage) as node:
-            requests = EmbeddedRequests(node)
+            requests = _MemoryRequests(node) if is_in_memory else EmbeddedRequests(node)
             try:
                 yield EmbeddedNode(node, Store(requests, codec=codec))  # noqa: ASYNC119 - `for_trio`
             finally:

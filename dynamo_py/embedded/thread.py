@@ -18,8 +18,11 @@ from dynamo_py.net.tcp.real_environment import TcpConnection
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, event_loop
+from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, RealTrioClock, event_loop
 from dynamo_py.runtime.process_id import process_id
+
+_Tokens = SimpleQueue[trio.lowlevel.TrioToken | BaseException]
+"""Passes on the token of a new `trio.run`, or the error that kept it from starting."""
 
 
 class NodeThread:
@@ -42,12 +45,15 @@ class NodeThread:
         self._starting = trio.CancelScope()
         self._ending = trio.Event()
         self._arrived, self._arriving = trio.open_memory_channel[socket.socket](math.inf)
-        tokens: SimpleQueue[trio.lowlevel.TrioToken] = SimpleQueue()
+        tokens: _Tokens = SimpleQueue()
         self._thread = threading.Thread(
             target=self._run, args=(tokens,), name="dynamo_py node", daemon=True
         )
         self._thread.start()
-        self._token = tokens.get()
+        token = tokens.get()
+        if isinstance(token, BaseException):
+            raise token
+        self._token = token
         atexit.register(self.close)  # Otherwise the thread would keep running during exit.
 
     def wait_started(self) -> None:
@@ -86,14 +92,15 @@ class NodeThread:
         if self.node is not None and self._failure is not None:
             raise self._failure
 
-    def _run(self, tokens: SimpleQueue[trio.lowlevel.TrioToken]) -> None:
+    def _run(self, tokens: _Tokens) -> None:
         try:
-            trio.run(self._main, tokens)
+            trio.run(self._main, tokens, clock=RealTrioClock())
         except BaseException as error:  # noqa: ASYNC103 - after the end of trio
             self._failure = error
+            tokens.put(error)
         self._started.put(self._failure or WrongState("the node was closed while it started"))
 
-    async def _main(self, tokens: SimpleQueue[trio.lowlevel.TrioToken]) -> None:
+    async def _main(self, tokens: _Tokens) -> None:
         event_loop().delay_idle_trio(TRIO_DELAY_S)
         tokens.put(trio.lowlevel.current_trio_token())
         with self._starting:

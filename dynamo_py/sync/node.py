@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import ExitStack
+from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -14,7 +16,7 @@ from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S, ClosedLinks
 from dynamo_py.client.values.codecs import ValueCodec
-from dynamo_py.embedded.memory import advance_clock
+from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
 from dynamo_py.embedded.sharing.directory import SharedDirectory
@@ -22,7 +24,7 @@ from dynamo_py.embedded.sharing.requests import RequestsToOwner
 from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.net.tcp.sockets import CONNECT_S, Endpoint
-from dynamo_py.runtime.loop.real_clock import clock_and_random
+from dynamo_py.node.node import Node
 from dynamo_py.sync import Store, connected
 
 
@@ -42,7 +44,7 @@ class EmbeddedNode:
         Empty for a standalone node that opens no port."""
         return self._node.addresses
 
-    def advance_clock(self, seconds: float) -> None:
+    def advance_clock(self, seconds: float | timedelta) -> None:
         """Move the clock of an in-memory node forward, so that values and locks expire sooner.
 
         Use it in tests instead of sleeping. Raises `WrongState` if the node has a data directory.
@@ -66,10 +68,10 @@ class EmbeddedNode:
 class _OneNode(RequestsToOneNode, ThreadedRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
-    def __init__(self, address: str, connect: Connect) -> None:
+    def __init__(self, address: str, connect: Connect, node: Node | None) -> None:
         ThreadedRequests.__init__(
             self,
-            clock_and_random,
+            partial(client_environment, node),
             (address,),
             cluster=None,
             access=OPEN,
@@ -90,7 +92,7 @@ class _OwnNode(_OneNode):
 class _SharedRequests(RequestsToOwner, _OneNode):
     def __init__(self, directory: SharedDirectory) -> None:
         self._directory = directory
-        _OneNode.__init__(self, directory.address, directory.connect)
+        _OneNode.__init__(self, directory.address, directory.connect, None)
 
 
 def _in_another_process() -> WrongState:
@@ -131,7 +133,7 @@ def open_node(
     node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
     try:
         node.wait_started()
-        requests = _OwnNode("this process", node.connect)
+        requests = _OwnNode("this process", node.connect, node.node)
         store = AsyncStore(requests, codec=codec)
         return EmbeddedNode(node, Store(store, connected(requests)))
     except BaseException:

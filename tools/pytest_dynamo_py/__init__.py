@@ -57,7 +57,7 @@ def dynamo_aio_store(_dynamo_node: MemoryNode) -> Iterator[AioMemoryStore]:
     from pytest_dynamo_py.any_loop import any_loop_requests
     from pytest_dynamo_py.stores import AioMemoryStore
 
-    with any_loop_requests(_dynamo_node.address, _dynamo_node.client_environment) as requests:
+    with any_loop_requests(_dynamo_node) as requests:
         yield AioMemoryStore(_dynamo_node, requests)
 
 

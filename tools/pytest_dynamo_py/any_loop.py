@@ -9,7 +9,7 @@ there. Everything else, such as the function of an ``update``, runs in the calle
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from threading import Thread
 from typing import Any, TypeVar
@@ -18,11 +18,20 @@ from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests, AsyncioWakeup
 from dynamo_py.client.routing.requests import opened_before_fork, store_closed
 from dynamo_py.errors import WrongState
-from dynamo_py.runtime.environment import ClockAndRandom
+from dynamo_py.net.tcp.sockets import Endpoint
+from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.messages import Message
+from pytest_dynamo_py.stores import MemoryNode
 
 T = TypeVar("T")
+
+
+class _HomeLoop(asyncio.SelectorEventLoop):
+    """A loop whose clock keeps running while a test has frozen the time."""
+
+    def time(self) -> float:
+        return RealClock.monotonic()
 
 
 class _ThreadSafeWakeup(AsyncioWakeup):
@@ -70,13 +79,21 @@ class _AnyLoopRequests(AsyncioRequests):
 
 
 @contextmanager
-def any_loop_requests(
-    address: str, environment: Callable[[], ClockAndRandom]
-) -> Iterator[AsyncioRequests]:
-    """Connect to the node at ``address`` for the duration of the block."""
+def any_loop_requests(node: MemoryNode) -> Iterator[AsyncioRequests]:
+    """Connect to ``node`` for the duration of the block."""
+
+    async def look_up(address: str) -> Sequence[Endpoint]:
+        return [node.endpoint]
 
     async def create() -> AsyncioRequests:
-        return _AnyLoopRequests(environment(), (address,), cluster=None, access=OPEN)
+        return _AnyLoopRequests(
+            node.client_environment(),
+            (node.endpoint,),
+            cluster=None,
+            access=OPEN,
+            look_up=look_up,
+            connect=node.connect_async,
+        )
 
     def run(work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, home).result()
@@ -88,7 +105,7 @@ def any_loop_requests(
         await asyncio.gather(*others, return_exceptions=True)
 
     with ExitStack() as cleanup:
-        home = asyncio.SelectorEventLoop()
+        home = _HomeLoop()
         cleanup.callback(home.close)
         thread = Thread(target=home.run_forever, name="dynamo_aio_store", daemon=True)
         thread.start()

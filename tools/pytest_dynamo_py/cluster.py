@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -16,6 +17,8 @@ from dyn_cli.dev.cluster import READY_S, DevCluster
 from dyn_cli.dev.processes import ProcessState
 from dyn_cli.dev.temporary import cluster_directory, start_on_free_ports
 from dynamo_py import sync
+from dynamo_py.config import VARIABLE_PREFIX
+from dynamo_py.runtime.loop.event_loop import RealTrioClock
 
 T = TypeVar("T")
 
@@ -110,5 +113,9 @@ def local_cluster(plugins: pytest.PytestPluginManager) -> Iterator[LocalCluster]
 
 def _run(work: Callable[[], Awaitable[T]]) -> T:
     """Run ``work`` to its end in another thread, because this thread may have an event loop."""
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(trio.run, work).result()
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
+        # New nodes inherit the environment. Settings for the developer's own node, such as its
+        # seeds or certificates, must not reach them.
+        for name in [name for name in os.environ if name.startswith(VARIABLE_PREFIX)]:
+            patch.delenv(name)
+        return thread.submit(lambda: trio.run(work, clock=RealTrioClock())).result()

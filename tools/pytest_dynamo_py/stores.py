@@ -1,54 +1,77 @@
-"""The in-memory stores of the fixtures, and the node and the clock behind them."""
+"""The in-memory stores of the fixtures, and the node behind them."""
 
 from __future__ import annotations
 
-import time
+import socket
+import warnings
+from datetime import timedelta
 
 from dynamo_py import aio, sync
 from dynamo_py.client.arguments import OPEN
+from dynamo_py.client.backends import asyncio_links, blocking_sockets
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
+from dynamo_py.embedded.memory import advance_clock, client_environment
+from dynamo_py.embedded.thread import NodeThread
+from dynamo_py.errors import WrongState
+from dynamo_py.net.tcp.sockets import Endpoint
 from dynamo_py.runtime.environment import ClockAndRandom
-from dynamo_py.runtime.loop.real_clock import RealClock, clock_and_random
 
-
-class _ClientClock:
-    """The clock of a test's clients, which jumps together with the node's clock.
-
-    A client times its own leases, and dates its writes to strong buckets.
-    """
-
-    def __init__(self) -> None:
-        self.ahead_s = 0.0
-
-    def monotonic(self) -> float:
-        return RealClock.monotonic() + self.ahead_s
-
-    def wall_ms(self) -> int:
-        return int((time.time() + self.ahead_s) * 1000)
+HOST = "127.0.0.1"
 
 
 class MemoryNode:
-    """The in-memory node of one test. It listens on a loopback port that the system assigns."""
+    """The in-memory node of one test.
+
+    It listens on a loopback port, so that other processes can reach it. If the test may not use
+    the network, its clients connect through socket pairs instead.
+    """
 
     def __init__(self) -> None:
-        self._node = sync.open_node(None, listen="127.0.0.1:0")
-        self._clock = _ClientClock()
-        self.address = self._node.addresses["client"]
+        self._thread = NodeThread(data_dir=None, listen=f"{HOST}:0" if _can_listen() else None)
+        try:
+            self._thread.wait_started()
+        except BaseException:
+            self._thread.close()
+            raise
+        self.address = self._thread.addresses.get("client")
+        """The node's ``host:port``, or None if it has no port."""
+        self.endpoint = Endpoint(self.address or "this process", HOST)
 
     def client_environment(self) -> ClockAndRandom:
         """Return the clock and a new random generator for a client of this node."""
-        return ClockAndRandom(self._clock, clock_and_random().random)
+        return client_environment(self._thread.node)
 
-    def advance_clock(self, seconds: float) -> None:
+    def connect(self, endpoint: Endpoint, timeout_s: float) -> socket.socket:
+        """Return a new connection for a sync client."""
+        connect = blocking_sockets.connect_tcp if self.address else self._thread.connect
+        return connect(endpoint, timeout_s)
+
+    async def connect_async(self, address: str) -> socket.socket:
+        """Return a new connection for an asyncio client."""
+        if self.address:
+            return await asyncio_links.connect_tcp(address)
+        connected = self._thread.connect(address, 0)
+        connected.setblocking(False)
+        return connected
+
+    def advance_clock(self, seconds: float | timedelta) -> None:
         """Move the clocks of the node and its clients forward."""
-        self._node.advance_clock(seconds)
-        self._clock.ahead_s += seconds
+        advance_clock(self._thread.node, seconds)
 
     def close(self) -> None:
         """Stop the node, which discards its data."""
-        self._node.close()
+        self._thread.close()
+
+
+def _can_listen() -> bool:
+    # A sandbox raises OSError. pytest-socket raises RuntimeError, and may also warn.
+    try:
+        with warnings.catch_warnings(action="ignore"), socket.create_server((HOST, 0)):
+            return True
+    except (OSError, RuntimeError):
+        return False
 
 
 class _OfMemoryNode:
@@ -58,10 +81,15 @@ class _OfMemoryNode:
 
     @property
     def address(self) -> str:
-        """The node's ``host:port``, for code under test that calls `connect` itself."""
+        """The node's ``host:port``, for code under test that calls `connect` itself.
+
+        Raises `WrongState` if the test may not use the network.
+        """
+        if self._node.address is None:
+            raise WrongState("the store has no address, because this test may not open TCP sockets")
         return self._node.address
 
-    def advance_clock(self, seconds: float) -> None:
+    def advance_clock(self, seconds: float | timedelta) -> None:
         """Let ``seconds`` pass for the store without sleeping, so that values and leases expire.
 
         The program's own clocks, such as `time.time`, do not change. Raises `InvalidRequest` if
@@ -74,8 +102,14 @@ class MemoryStore(_OfMemoryNode, sync.Store):
     """The value of the fixture ``dynamo_store``."""
 
     def __init__(self, node: MemoryNode) -> None:
-        addresses = (node.address,)
-        requests = ThreadedRequests(node.client_environment, addresses, cluster=None, access=OPEN)
+        requests = ThreadedRequests(
+            node.client_environment,
+            (node.endpoint,),
+            cluster=None,
+            access=OPEN,
+            look_up=lambda *_: [node.endpoint],
+            connect=node.connect,
+        )
         super().__init__(AsyncStore(requests), sync.connected(requests))
         self._node = node
 

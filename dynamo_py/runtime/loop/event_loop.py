@@ -26,6 +26,8 @@ from dynamo_py.runtime.loop.phases import PhaseQueues, Reader
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.runtime.loop.task_reader import fail_trio_run, read_in_phases
 
+POLL_S = 0.001
+"""Interval between checks of the sockets if the default selector is neither epoll nor kqueue."""
 TRIO_DELAY_S = 0.005
 """The usual argument of `EventLoop.delay_idle_trio`."""
 NODE_TRIO_DELAY_S = 0.05
@@ -60,6 +62,21 @@ class _TrioIdleness(trio.abc.Instrument):
         self.tasks_woken += 1
 
 
+class RealTrioClock(trio.abc.Clock):
+    """A clock for `trio.run` that keeps running while an application's test has frozen the time."""
+
+    def start_clock(self) -> None:
+        """Do nothing, because the clock is always running."""
+
+    def current_time(self) -> float:
+        """Return `RealClock.monotonic`."""
+        return RealClock.monotonic()
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        """Return the seconds until ``deadline``."""
+        return deadline - RealClock.monotonic()
+
+
 class EventLoop(trio.abc.Instrument):
     """Watches the sockets of one `trio.run`, and drives its phases."""
 
@@ -82,8 +99,10 @@ class EventLoop(trio.abc.Instrument):
 
     async def run(self) -> None:
         """Run iterations until `trio.run` ends."""
-        # An epoll or kqueue descriptor is readable while any of its sockets is readable.
-        selector, phases = self._selector.fileno(), self.phases
+        # An epoll or kqueue descriptor is readable while any of its sockets is readable. A selector
+        # that uses poll or select has no descriptor.
+        selector = self._selector.fileno() if hasattr(self._selector, "fileno") else None
+        phases = self.phases
         try:
             while True:
                 has_work_left = phases.run_iteration()
@@ -93,6 +112,8 @@ class EventLoop(trio.abc.Instrument):
                     await trio.lowlevel.cancel_shielded_checkpoint()
                 elif self._poll_while_trio_is_idle():
                     continue
+                elif selector is None:
+                    await trio.sleep(POLL_S)
                 else:
                     await trio.lowlevel.wait_readable(selector)
                 if not phases.readable:  # Otherwise the read phase might never finish.

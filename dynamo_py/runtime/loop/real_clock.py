@@ -6,6 +6,8 @@ from __future__ import annotations
 import random
 import secrets
 import time
+from functools import partial
+from types import BuiltinFunctionType
 
 from dynamo_py.runtime.environment import ClockAndRandom
 
@@ -23,7 +25,12 @@ def new_token() -> str:
 class RealClock:
     """The machine's clocks."""
 
-    monotonic = staticmethod(time.perf_counter)
+    monotonic: staticmethod[[], float] = staticmethod(
+        time.perf_counter
+        if isinstance(time.perf_counter, BuiltinFunctionType)
+        # A test has replaced that function, as freezegun does. No timer would ever fire.
+        else partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+    )
     """Returns the seconds since an arbitrary moment. Its origin differs from
     `trio.current_time`."""
 

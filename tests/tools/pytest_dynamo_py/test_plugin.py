@@ -108,7 +108,9 @@ def test_failing(dynamo_cluster):
 
 
 @pytest.mark.long
-def test_each_worker_gets_its_own_cluster_and_a_failure_shows_the_logs(tmp_path):
+def test_each_worker_gets_its_own_cluster_and_a_failure_shows_the_logs(tmp_path, monkeypatch):
+    # A node would refuse to start if this setting reached it.
+    monkeypatch.setenv("DYN_NODE_LOG_LEVEL", "invalid")
     done = pytest_in(tmp_path, CLUSTER, "-pxdist.plugin", "-n2")
     assert "1 failed, 1 passed" in done.stdout, done.stdout + done.stderr
     assert "assert None == b'only in" in done.stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -129,6 +130,26 @@ def test_an_application_may_close_the_stores(dynamo_store, dynamo_aio_store):
 async def test_in_trio_the_error_says_what_to_use(dynamo_aio_store):
     with pytest.raises(WrongState, match=r"open_node\(None\)"):
         await dynamo_aio_store.bucket("b").get("k")
+
+
+@pytest.fixture
+def _without_network(monkeypatch):
+    class LocalSocket(socket.socket):
+        def __init__(self, family=socket.AF_INET, *arguments, **options):
+            if family != socket.AF_UNIX:
+                raise PermissionError("no network")
+            super().__init__(family, *arguments, **options)
+
+    monkeypatch.setattr(socket, "socket", LocalSocket)
+    monkeypatch.delattr(socket, "getaddrinfo")
+
+
+@pytest.mark.usefixtures("_without_network")
+def test_the_stores_work_without_network_sockets(dynamo_store, dynamo_aio_store):
+    dynamo_store.bucket("b").put("k", b"v")
+    assert asyncio.run(dynamo_aio_store.bucket("b").get("k")).one() == b"v"
+    with pytest.raises(WrongState, match="no address"):
+        sync.connect(dynamo_store.address)
 
 
 @pytest.fixture
