@@ -7,6 +7,7 @@ value is editable only if its text can represent it exactly.
 
 from __future__ import annotations
 
+import codecs
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -31,7 +32,14 @@ grow with the square of its depth."""
 MERGED_CHARACTERS_MAX = 64 * 1024
 """Maximum total length of siblings for which a merged value is proposed. The time for the union of
 lists grows with the square of their length."""
+TAGGED_BYTES_MAX = 4096
+"""Maximum size of a CBOR value that is decoded even if it contains one of the `_SLOW_TAGS`."""
 
+_SLOW_TAGS = (4, 5, 30, 35, 36)
+"""The CBOR tags of decimals, big floats, fractions, regular expressions and MIME messages.
+Decoding a large item of these types can block the node for seconds."""
+_SLOW_CHARSETS = ("punycode", "idna")
+"""Python's encodings for host names, which take minutes to convert a long text."""
 _TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"|\[\s*+\]|\{\s*+\}|[\[\]{},:]|[^\s\[\]{},:"]++')
 _CHARSET = re.compile(r';\s*charset="?([\w-]{1,40})')
 _dumps = partial(json.dumps, ensure_ascii=False, default=str)
@@ -69,6 +77,8 @@ def value_text(data: bytes, fields: Mapping[str, bytes], codec: str) -> ValueTex
             _check_json(text := data.decode())
             return ValueText(text, "text", "json")
     try:
+        if codecs.lookup(charset).name in _SLOW_CHARSETS:
+            return _hex(data)
         text = data.decode(charset)
         text.encode()  # Some character sets can produce lone surrogates.
         if text.encode(charset) != data:
@@ -84,6 +94,8 @@ def _hex(data: bytes) -> ValueText:
 
 
 def _cbor_text(data: bytes) -> ValueText:
+    if len(data) > TAGGED_BYTES_MAX and _has_slow_tag(data):
+        raise ValueError("the value would take too long to decode")
     cbor = codec_named("cbor")
     value = cbor.decode(data)
     _check_size(value, TEXT_BYTES_MAX)
@@ -91,6 +103,24 @@ def _cbor_text(data: bytes) -> ValueText:
     text.encode()
     is_exact = cbor.encode(json.loads(text)) == cbor.encode(value)
     return ValueText(text, "text" if is_exact else "cbor", "cbor")
+
+
+def _has_slow_tag(data: bytes) -> bool:
+    """Return whether CBOR data contains one of the `_SLOW_TAGS`, without decoding its items."""
+    at = 0
+    while at < len(data):
+        major_type, argument = divmod(data[at], 32)
+        at += 1
+        if 24 <= argument <= 27:  # The argument follows in 1, 2, 4 or 8 bytes.
+            end = at + 2 ** (argument - 24)
+            argument, at = int.from_bytes(data[at:end], "big"), end
+        elif argument > 27:  # The item has an indefinite length, and its parts follow.
+            continue
+        if major_type == 6 and argument in _SLOW_TAGS:
+            return True
+        if major_type in (2, 3):  # Skip the contents of a string.
+            at += argument
+    return False
 
 
 def _check_size(value: Any, size_max: int) -> None:

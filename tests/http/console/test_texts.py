@@ -65,6 +65,23 @@ def test_a_value_that_text_cannot_represent_is_not_editable(data, codec):
         edited(data, "1", "2", codec)
 
 
+@pytest.mark.parametrize("tag", [4, 5, 30])
+def test_a_large_number_that_is_slow_to_decode_is_shown_as_bytes(tag):
+    def form(number: int) -> str:
+        data = cbor2.dumps(["x" * 300, 0.5, cbor2.CBORTag(tag, [1, number])])
+        return value_text(data, {}, "cbor").form
+
+    assert (form(7), form(7**20_000)) == ("cbor", "bytes")
+
+
+def test_a_text_in_cbor_is_not_mistaken_for_a_tag():
+    assert value_text(cbor2.dumps(["Ā" * 5000, 0xC4]), {}, "cbor").form == "text"
+
+
+def test_an_encoding_for_host_names_is_not_used_as_a_character_set():
+    assert value_text(b"abc", {"ct": b"text/plain; charset=Punycode"}, "").form == "bytes"
+
+
 def test_json_is_indented_like_the_standard_library_does():
     value = {"a": [1, {"é": None}, [], {}], "b": "x, y"}
     shown = value_text(json.dumps(value).encode(), {}, "json")
