@@ -29,6 +29,7 @@ from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.cluster import Explain, Explanation
 from dynamo_py.wire.client.values import Fetched, Stored
 from dynamo_py.wire.keys import split_routing_key
+from dynamo_py.wire.locks import LOCK_PREFIX
 
 
 class ObjectEdit(msgspec.Struct, forbid_unknown_fields=True):
@@ -89,6 +90,7 @@ class ObjectPage(Resource):
             "codec": properties.codec or "raw",
             "concurrency": concurrency,
             "ttl_s": properties.ttl_ms / 1000 or None,
+            "is_lock": routing.startswith(LOCK_PREFIX),
             "merged": merged,
             "replied": found.replied,
             "degraded": found.degraded,
@@ -127,7 +129,7 @@ class ObjectPage(Resource):
         found = await self.get(request, key)
         sources = _plain_values(found, [*edit.merged, edit.like])
         value = await offload(partial(_edited, sources[-1], edit.text, properties))
-        kept = {"fields": _merged_fields(sources), **_same_expiry(sources, found.now_ms)}
+        kept = {"fields": _merged_fields(sources), **_same_expiry(sources, found)}
         return _stored_response(await self.put(request, key, value, _context_of(edit), **kept))
 
     @route("POST", "/console/data/delete", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
@@ -148,7 +150,7 @@ class ObjectPage(Resource):
         if self._properties(key).ttl_ms:  # The bucket's TTL would otherwise start again.
             found = await self.get(request, key)
             if values := _record_in(found).values(found.now_ms):
-                kept = _same_expiry(values, found.now_ms)
+                kept = _same_expiry(values, found)
         stored = await self.put(request, key, change, data_type=step.data_type, **kept)
         return _stored_response(stored)
 
@@ -219,13 +221,18 @@ def _merged_fields(siblings: Sequence[Sibling]) -> dict[str, bytes]:
     return merged
 
 
-def _same_expiry(values: Sequence[Sibling], now_ms: int) -> dict[str, Any]:
-    """Return the fields of a `Put` whose value expires when the last of ``values`` would."""
+def _same_expiry(values: Sequence[Sibling], found: Fetched) -> dict[str, Any]:
+    """Return the fields of a `Put` whose value expires when the last of ``values`` would.
+
+    If `expire` changes that time after the read that returned ``found``, the new time applies.
+    """
+    kept = {"expires_ms": 0, "expiry_seen": _record_in(found).expiry_timestamp()}
     times_ms = [each.expires_ms for each in values]
     if not all(times_ms):
-        return {"expires_ms": 0}
+        return kept
     # A coordinator of release 0.3 understands only `ttl_ms`.
-    return {"expires_ms": max(times_ms), "ttl_ms": min(max(times_ms) - now_ms, TTL_S_MAX * 1000)}
+    ttl_ms = min(max(times_ms) - found.now_ms, TTL_S_MAX * 1000)
+    return kept | {"expires_ms": max(times_ms), "ttl_ms": ttl_ms}
 
 
 def _context_of(edit: ObjectEdit) -> bytes:

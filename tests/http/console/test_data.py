@@ -6,9 +6,10 @@ from itertools import count
 from urllib.parse import quote, unquote_to_bytes
 
 import pytest
+import trio
 
 from dynamo_py.causality import decode_record
-from dynamo_py.http.console.objects import verdict
+from dynamo_py.http.console.objects import ObjectPage, verdict
 from dynamo_py.wire.client.cluster import Explanation, Holding
 from dynamo_py.wire.keys import routing_key
 from tests.http.console.conftest import ODD
@@ -116,6 +117,26 @@ def test_an_edit_keeps_the_expiry_time_whatever_the_ttl_of_the_bucket(console, b
     assert edit(console, name, "plain", "new").status == 200
     after = stored(console, name, "plain")
     assert (after.value, after.expires_ms) == (b"new", before.expires_ms)
+
+
+@pytest.mark.parametrize("bucket", ["pages", "strong/pages"])
+@pytest.mark.parametrize(("old", "new"), [(60, 6000), (60, None), (None, 6000)])
+def test_an_edit_keeps_an_expiry_time_that_changes_during_the_edit(
+    console, monkeypatch, bucket, old, new
+):
+    pages, key, put = console.store.bucket(bucket), next(fresh), ObjectPage.put
+    pages.put(key, b"old", ttl=old)
+    changed = []
+
+    async def expire_and_put(*arguments, **named):
+        await trio.to_thread.run_sync(pages.expire, key, new)
+        changed.append(await trio.to_thread.run_sync(stored, console, bucket, key))
+        return await put(*arguments, **named)
+
+    monkeypatch.setattr(ObjectPage, "put", expire_and_put)
+    assert edit(console, bucket, key, "new").status == 200
+    after = stored(console, bucket, key)
+    assert (after.value, after.expires_ms) == (b"new", changed[0].expires_ms)
 
 
 def test_a_change_of_a_set_keeps_its_expiry_time(console):

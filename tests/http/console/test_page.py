@@ -185,6 +185,7 @@ def test_properties_are_changed_after_a_confirmation(page, console):
 
 
 def test_a_lock_is_shown_with_its_holder_and_can_be_released(page, console):
+    page = page.context.new_page()  # The shared page must log no errors, but one request fails.
     name = next(fresh)
     console.store.bucket(LOCKS).put(name, encode_claim(Claim("id", 600, "<b>host</b>:1")))
     open_view(page, "#/locks")
@@ -192,10 +193,23 @@ def test_a_lock_is_shown_with_its_holder_and_can_be_released(page, console):
     page.get_by_role("link", name=name).click()
     expect(page.locator("article")).to_contain_text("of 10 min left")
     expect(page.get_by_role("button", name="Edit")).to_have_count(0)
-    page.get_by_role("button", name="Release…").click()
-    page.get_by_role("dialog").get_by_role("button", name="Release").click()
-    expect(page.get_by_role("status").filter(has_text="Released on")).to_be_visible()
-    assert not console.store.bucket(LOCKS).get(name)
+    locks = console.store.bucket(LOCKS)
+    locks.put(name, encode_claim(Claim("id", 600)), context=locks.get(name))  # A renewal.
+    for outcome, is_held in (("Nothing was released", True), ("Released on", False)):
+        page.get_by_role("button", name="Release…").click()
+        expect(page.get_by_role("dialog")).to_contain_text("Stop the holder first")
+        page.get_by_role("dialog").get_by_role("button", name="Release").click()
+        expect(page.get_by_role("status").filter(has_text=outcome)).to_be_visible()
+        assert bool(locks.get(name)) == is_held
+    expect(page.get_by_text("This lock is free.")).to_be_visible()
+    expect(page.locator(".values button")).to_have_count(0)
+    page.close()
+
+
+def test_a_bookmark_of_a_removed_index_does_not_query_another_index(page, console):
+    console.store.admin.set_bucket("people", codec="json", index="name")
+    open_view(page, "#/data/people?tab=find&field=city&value=Paris")
+    expect(page.get_by_text("This bucket has no index city.")).to_be_visible()
 
 
 def test_a_read_only_node_shows_no_controls_for_changes(page, tmp_path):

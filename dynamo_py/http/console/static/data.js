@@ -44,11 +44,11 @@ function object(main, bucket, key, signal) {
       group && h("a", { href: groupPath(bucket, group) }, name(`${keyText(group)}/`))),
     h("h1", null, name(keyText(key))), values, where));
 
-  async function refresh(done) {
+  async function refresh(message, kind = "done") {
     try {
       const found = await get(ofKey("object", bucket, key), null, signal);
       values.replaceChildren(siblings(found, { bucket, key, refresh }));
-      if (done) values.prepend(h("p", { class: "told done", role: "status" }, done));
+      if (message) values.prepend(h("p", { class: `told ${kind}`, role: "status" }, message));
     } catch (error) {
       if (!signal.aborted) values.replaceChildren(problem(error));
     }
@@ -75,6 +75,10 @@ const CONCURRENT = {
   },
 };
 
+const RELEASE_WARNING = "Stop the holder first. It is not notified, and believes that it holds the lock until its next " +
+  "renewal, so two programs may work under this lock concurrently. If the holder has renewed the lock since you read " +
+  "it, nothing changes.";
+
 function siblings(found, at) {
   const values = found.siblings.filter((each) => found.values.includes(each.dot));
   const all = `${values.length > 1 ? `the ${values.length} values` : "the value"} that you have read`;
@@ -83,9 +87,19 @@ function siblings(found, at) {
     event.currentTarget.closest(".values").replaceWith(editor(found, text, sources, all, at));
   const isText = values.every((each) => each.form === "text");
   const remove = (question, text, act, done) => button(`${act}…`, async () => {
-    if (await confirmed([question, name(keyText(at.key)), "?"], text, act))
+    if (!(await confirmed([question, name(keyText(at.key)), "?"], text, act))) return;
+    try {
       await at.refresh(stored(done, await post(ofKey("delete", at.bucket, at.key), null, { context: found.context })));
+    } catch (error) {
+      if (error.status !== 412) throw error;
+      // Another attempt with the same context would fail again.
+      await at.refresh(`Nothing was ${done.toLowerCase()}, because ${found.is_lock
+        ? "a running program has renewed, released or taken this lock" : "the key has changed"
+      } since you read it. This is its current state.`, "problem");
+    }
   });
+  // Programs cannot take a lock whose key holds any other value.
+  if (found.is_lock && values.length === 0) return h("div", { class: "values" }, h("p", null, "This lock is free."));
   return h("div", { class: "values" },
     values.length === 0 && h("p", null, found.siblings.some((each) => each.form === "expired") ? "This key has expired."
       : found.siblings.length ? "This key was deleted." : "This key has no value."),
@@ -100,7 +114,7 @@ function siblings(found, at) {
         event.currentTarget.closest(".acts").replaceWith(emptyDataType(each, at)))),
       values.length > 1 && isText && button("Merge…", edit(found.merged ?? values.map((each) => each.text).join("\n"), values), "primary"),
       values.length > 0 && (values[0].lock
-        ? remove("Release the lock ", "Another program can then take the lock while its holder may still be working. If the holder has renewed the lock since you read it, nothing changes.", "Release", "Released")
+        ? remove("Release the lock ", RELEASE_WARNING, "Release", "Released")
         : remove("Delete ", `This deletes ${all} from all nodes, and cannot be undone. ${CONCURRENT[found.concurrency].remove}`, "Delete", "Deleted"))));
 }
 

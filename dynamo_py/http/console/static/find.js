@@ -72,7 +72,9 @@ function search(bucket, indexes, query, signal) {
   }
 
   arrange();
-  if (query.has("field")) submit();
+  // A bookmark may name an index that has been removed. The form then shows a different index.
+  if (query.get("field") === field.value) submit();
+  else if (query.has("field")) list.element.append(problem(new Error(`This bucket has no index ${query.get("field")}.`)));
   return h("div", null, form, list.element);
 }
 
