@@ -2,7 +2,7 @@
 
 The result is the union of the pages from R primaries. It is cut off where the shortest of these
 pages ends, so that no key before the cut is missing. Keys whose merged record has no value are left
-out.
+out, except that a scan which deletes keys also finds expired values.
 
 In a strong bucket, a write is acknowledged while most replicas still hold it only as a Paxos
 proposal, not as a regular record. Each replica's page therefore also lists its proposals. If a key
@@ -38,6 +38,7 @@ from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
 from dynamo_py.runtime.environment import Clock, Phases
 from dynamo_py.storage.engine import KeyRange, RowPage
 from dynamo_py.storage.overlay import cut as cut_page
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import Fetched, Get, Quorum, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
@@ -217,7 +218,7 @@ class ScanCoordinator:
         # A caller that asks for contexts in order to delete the keys must also see values that a
         # newer tombstone hides.
         has_one_winner = not scan.with_contexts and is_last_write_wins(bucket)
-        found = self._live_records(pages, seen, has_one_winner)
+        found = self._live_records(pages, seen, has_one_winner, with_expired=scan.deletes)
         if SEPARATOR not in scan.prefix:  # The scan covers several buckets.
             found = self._seen_by_readers(view, found)
         if scan.until:
@@ -255,14 +256,16 @@ class ScanCoordinator:
         contexts = [encode_context(row.record.context()) for row in context_rows]
         record_rows = live if scan.with_records else ()
         records = [row.encoded or encode_record(row.record) for row in record_rows]
+        now_ms = self._wall_ms()
         return ScanPage(
             [row.key for row in live],
             cut,
             contexts,
             fields,
             records=records,
-            now_ms=self._wall_ms(),
+            now_ms=now_ms,
             degraded=is_degraded,
+            expired=sum(not row.record.values(now_ms) for row in live) if scan.deletes else 0,
         )
 
     async def _read_strong_keys(
@@ -343,14 +346,18 @@ class ScanCoordinator:
         )
 
     def _live_records(
-        self, pages: Sequence[Page], seen: KeyRange, has_one_winner: bool
+        self, pages: Sequence[Page], seen: KeyRange, has_one_winner: bool, *, with_expired: bool
     ) -> Iterator[MergedRow]:
-        """Yield the merged records that have a value, in scan order."""
+        """Yield the merged records that have a value, in scan order.
+
+        With ``with_expired``, an expired value counts too, unless its key is strong.
+        """
         now_ms = self._wall_ms()
         for key, copies in _distinct_records(pages, seen):
             first, *others = copies
             record = reduce(Record.merge, map(decode_record, others), decode_record(first))
-            if _is_live(record, now_ms, has_one_winner):
+            at_ms = 0 if with_expired and not is_strong(key) else now_ms
+            if _is_live(record, at_ms, has_one_winner):
                 yield MergedRow(key, record, b"" if others else first)
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import Context, Record, Sibling, encode_record, later
 from dynamo_py.causality.data_types import data_type_of
-from dynamo_py.causality.siblings import ExpiryStamp, with_expiry
+from dynamo_py.causality.siblings import NO_STAMP, ExpiryStamp, with_expiry
 from dynamo_py.errors import ConditionFailed
 
 
@@ -71,19 +71,20 @@ def expiry_changed_since(held: Record, seen: Context, timestamp: int) -> int | N
 def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     """Return the sibling ``new``, which is written to ``held``, with the expiry stamp it needs.
 
-    A CRDT that keeps its expiry time also keeps its stamp. A CRDT that replaces an earlier value,
-    or that gets another expiry time, is stamped with its own time. A merge therefore cannot give it
-    the result of an older change. A plain value needs no stamp.
+    A CRDT that keeps its expiry time also keeps its stamp, if it has any. A CRDT that replaces an
+    earlier value, or that gets a new expiry time, is stamped with its own time. A merge therefore
+    cannot give it the result of an older change. A plain value needs no stamp.
     """
     data_type = data_type_of(new)
-    if not data_type or not held.siblings:
+    if not data_type or not (held.siblings or new.expires_ms):
         return new
-    alive = [each for each in held.values(now_ms) if data_type_of(each) == data_type]
-    latest = max(alive, key=_by_stamp, default=None)
-    if latest is not None and not latest.expiry_stamp.timestamp:
-        return new
-    if latest is not None and latest.expires_ms == new.expires_ms:
-        return with_expiry(new, new.expires_ms, latest.expiry_stamp)
+    stamps = [
+        each.expiry_stamp
+        for each in held.values(now_ms)
+        if each.expires_ms == new.expires_ms and data_type_of(each) == data_type
+    ]
+    if stamps:
+        return new if (kept := max(stamps)) == NO_STAMP else with_expiry(new, new.expires_ms, kept)
     timestamp = later(new.timestamp, held.expiry_timestamp())
     return with_expiry(new, new.expires_ms, ExpiryStamp(timestamp, is_change=False))
 

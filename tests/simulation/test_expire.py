@@ -8,12 +8,15 @@ from functools import partial
 import pytest
 import trio
 
+from dynamo_py import DELETE
 from dynamo_py.backup.format import row_of
 from dynamo_py.causality import decode_record
+from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.routing.attempts import as_attempt
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ConditionFailed, ProtocolError, WrongState
+from dynamo_py.replica.expiry import with_new_expiry
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.backups import saved_value
@@ -115,14 +118,16 @@ def test_no_session_comes_back_after_a_race_with_its_delete(setup: str, races: i
 def test_a_delete_covers_a_value_that_has_expired_only_on_its_side_of_a_split() -> None:
     async def main(sim: Simulation) -> None:
         left, right = on_node(sim, 1), on_node(sim, 3)
-        await left.overwrite_many({"out": b"ann", "in": b"bob"}, ttl=30)
+        keys = ("in", "out", "updated")
+        await left.overwrite_many(dict.fromkeys(keys, b"ann"), ttl=30)
         await sim.wait_converged()
         await split_in_halves(sim)
-        assert await left.expire("out", HOUR_S)
-        assert await left.expire("in", HOUR_S)
+        for key in keys:
+            assert await left.expire(key, HOUR_S)
         await trio.sleep(30)
         assert not await right.get("out")
         assert (await right.delete("out")).acked == ()
+        assert (await right.update("updated", lambda value: DELETE)).acked == ()
         sim.heal()
         await sim.wait_converged()
         assert [key async for key in right.scan()] == ["in"]
@@ -130,17 +135,39 @@ def test_a_delete_covers_a_value_that_has_expired_only_on_its_side_of_a_split() 
     simulate(main, nodes=4, forget_after_s=2)
 
 
+@pytest.mark.parametrize("through", [1, 2, 3, 4])
+def test_dropping_a_bucket_covers_expired_values_but_does_not_count_them(through: int) -> None:
+    async def main(sim: Simulation) -> None:
+        sessions, keys = sim.store.bucket("sessions"), list("abcdefgh")
+        await sessions.overwrite_many(dict.fromkeys(keys, b"ann"), ttl=2)
+        await sessions.overwrite("live", b"bob")
+        routed = [routing_key("sessions", key) for key in keys]
+        before = [decode_record((await sim.store.low_level.get(key)).record) for key in routed]
+        await trio.sleep(2)
+        admin = Store(EmbeddedRequests(sim.nodes[through])).admin
+        assert await admin.drop_bucket("sessions") == 1
+        for key, record in zip(routed, before, strict=True):
+            extended = with_new_expiry(record, record.timestamp() + 1, NEVER_EXPIRES, now_ms=0)
+            found = await sim.store.low_level.get(key)
+            assert not decode_record(found.record).merge(extended).values(found.now_ms)
+
+    simulate(main, nodes=4)
+
+
 def test_the_later_change_wins_after_a_split_even_if_it_is_shorter() -> None:
     async def main(sim: Simulation) -> None:
         left, right = on_node(sim, 1), on_node(sim, 3)
         await left.overwrite("k", b"ann", ttl=1000)
         await left.counter("visits").add(1)
+        await left.set_of("tags").add("a", ttl=1000)
         await sim.wait_converged()
         await split_in_halves(sim)
         assert await left.expire("k", None)
         assert await left.expire("visits", HOUR_S)
+        assert await left.expire("tags", 100)
         await trio.sleep(1)
         assert await right.expire("k", 300)
+        await right.set_of("tags").add("b", ttl=HOUR_S)
         await right.counter("visits").add(1)
         sim.heal()
         await sim.wait_converged()
@@ -148,6 +175,7 @@ def test_the_later_change_wins_after_a_split_even_if_it_is_shorter() -> None:
             bucket = on_node(sim, node)
             assert await bucket.ttl("k") == about(300)
             assert await bucket.ttl("visits") == about(HOUR_S)
+            assert await bucket.ttl("tags") == about(HOUR_S)
             assert await bucket.counter("visits").value() == 2
         assert not any(node.metrics()["dot_clashes_total"] for node in sim.nodes.values())
 

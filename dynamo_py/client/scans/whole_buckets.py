@@ -164,7 +164,7 @@ async def delete_keys(
             raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
         rest = list(zip(page.keys, page.contexts, strict=True))
         deleted = page.deleted + await delete_each(requests, rest, timeout_s)
-        walk.progress.keys += deleted
+        walk.progress.keys += max(0, deleted - page.expired)
         if not page.degraded:
             del waits_until_s[partition]
         elif not incomplete and requests.monotonic() < waits_until_s[partition]:

@@ -31,7 +31,7 @@ from dynamo_py.client.results import (
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
-from dynamo_py.client.updates.expiry import expiry_timestamp_in
+from dynamo_py.client.updates.expiry import expiry_timestamp_in, has_expired_value
 from dynamo_py.client.updates.update_queue import (
     STALL_S,
     Draft,
@@ -141,6 +141,8 @@ class Update:
         stored."""
         self._value: Any = None
         """The value in this update's latest draft."""
+        self._deletes_nothing = False
+        """Whether this update's latest draft deletes only values that have already expired."""
 
     async def run(self, *, merges_siblings: bool) -> Updated:
         """Apply the change exactly once, and return the result of the write with the new value."""
@@ -168,7 +170,7 @@ class Update:
             ticket.queue.leave(ticket)
             raise
         done = self._result()
-        if not ticket.has_changed:
+        if not ticket.has_changed or self._deletes_nothing:
             return replace(done, acked=(), hinted=(), siblings_count=0, primaries=0)
         if not merges_siblings or done.siblings_count < 2:
             return done
@@ -219,6 +221,7 @@ class Update:
         if queue.last_writes_s[0] and self._is_too_late_to_write():
             raise self._timed_out()
         draft, self._error, self._value = current.draft, None, None
+        self._deletes_nothing = False
         ticket.changing_since_s = self._requests.monotonic()
         token = _changing.set(ticket)
         try:
@@ -261,13 +264,15 @@ class Update:
     def _change_stored(self, found: Fetched, read: wire.Fetched) -> Draft | None:
         """Apply the user's function to the stored value, and return the draft to write.
 
-        Returns None if the function deletes a key that has no value, which needs no write.
+        Returns None if the function deletes a key that has no value, which needs no write. An
+        expired value is deleted, because another replica may have extended it.
         """
         _refuse_data_type(found)
         if self._target.is_strong and len(found.siblings) > 1 and not found.are_equal:
             raise strong.siblings_from_before(found.key, len(found.siblings))
         value = _checked(self._change(resolved(found, self._resolve)))
-        if value is DELETE and not found.exists:
+        self._deletes_nothing = value is DELETE and not found.exists
+        if self._deletes_nothing and not has_expired_value(read):
             return None
         return self._draft(value, _unchanged(found, read), self._replaced(read))
 

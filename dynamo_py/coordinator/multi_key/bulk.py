@@ -150,12 +150,15 @@ class BulkWriter:
         self._begin(deletes, deadline)
         await written.wait()
         left = [n for n in range(len(keys)) if not isinstance(written[n], Stored)]
+        # Subtract the expired keys here if possible, because clients of release 0.3 do not.
+        deleted = len(keys) - len(left) - page.expired
         return ScanPage(
             [keys[n] for n in left],
             page.next_start,
             [page.contexts[n] for n in left],
-            deleted=len(keys) - len(left),
+            deleted=max(0, deleted),
             degraded=page.degraded,
+            expired=max(0, -deleted),
         )
 
     def _requests(

@@ -277,12 +277,13 @@ class GetCopy(Request[Copy], frozen=True):
     get in its metrics."""
 
 
-@message(15, fields_before=(2, 4))
+@message(15, fields_before=(2, 4, 8))
 class ScanPage(Message, frozen=True):
     """The reply to `Scan`. More pages can follow even if this page is empty."""
 
     keys: list[bytes]
-    """The routing keys that were found. Deleted and expired keys are omitted."""
+    """The routing keys that were found. Deleted keys are omitted, and so are expired keys unless
+    the request set ``deletes``."""
     next_start: bytes | None
     """The ``start`` to send for the next page, or None if this is the last page."""
     contexts: list[bytes] = []
@@ -300,6 +301,9 @@ class ScanPage(Message, frozen=True):
     degraded: bool = False
     """Whether too few in-sync replicas took part, as in `Fetched.degraded`. If so, keys from
     acknowledged writes may be missing."""
+    expired: Counter = 0
+    """The number to subtract from ``deleted`` plus the number of ``keys``, to leave out the keys
+    that had already expired."""
 
 
 @request(
@@ -337,7 +341,8 @@ class Scan(Request[ScanPage], frozen=True):
     deletes: bool = False
     """Whether to delete the keys that are found, using the same quorum. This requires
     ``with_contexts``. The reply lists the keys that the node did not delete, which the client must
-    then delete individually."""
+    then delete individually. Except in a strong bucket, expired keys are deleted too, because
+    another replica may have extended them."""
     with_records: bool = False
     """Whether to return each key's record. The page then ends when it reaches about 4 MiB."""
     until: Counter = 0
