@@ -407,8 +407,6 @@ def _bounds(minimum: int | None, maximum: int | None) -> wire.CounterBounds | No
         return None
     low = None if minimum is None else _amount(minimum, "minimum")
     high = None if maximum is None else _amount(maximum, "maximum")
-    if low is not None and high is not None and low > high:
-        raise InvalidRequest(f"minimum: {low} is above the maximum of {high}")
     return wire.CounterBounds(low, high)
 
 

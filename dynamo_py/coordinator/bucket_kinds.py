@@ -69,6 +69,9 @@ def check_bounds(put: Put, view: ClusterView) -> None:
             "only a counter in a strong bucket can have a minimum or a maximum, because other"
             " buckets accept concurrent additions independently: name the bucket strong/…"
         )
+    minimum, maximum = put.bounds or (None, None)
+    if minimum is not None and maximum is not None and minimum > maximum:
+        raise InvalidRequest(f"minimum: {minimum} is above the maximum of {maximum}")
     check_members("counters with a minimum or a maximum", view, LEVEL_WITH_BOUNDS)
 
 

@@ -45,6 +45,7 @@ PAGE_S = 60.0
 """Default timeout for reading one page of a partition. A request can override it."""
 CHUNK_BYTES = 64 * 1024
 """Approximate size of the chunks in which a long response is streamed."""
+_FIND_PARAMETERS = ("field", "value", "from", "to")
 
 
 class _LocalRequester:
@@ -81,7 +82,7 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     properties = view_of(node).buckets.properties_of_key(bucket)
     show = partial(_item, properties) if values else None
     scan: Scanned
-    if query.keys().isdisjoint(("field", "value", "from", "to")):
+    if query.keys().isdisjoint(_FIND_PARAMETERS):
         prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
         within = scan_range(bucket, prefix, start, stop, reverse=reverse)
         requests, cursor = _LocalRequester(node, request), query.get("cursor") or None
@@ -133,6 +134,8 @@ def _find_in(
 
 async def count_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> HttpResponse:
     """Count the keys that a scan with the same query parameters would return."""
+    if not request.query.keys().isdisjoint(_FIND_PARAMETERS):
+        raise HttpError(400, "a count selects keys by prefix, start and stop, not by a field")
     bounds = (key_of(request.query.get(name, "")) for name in ("prefix", "start", "stop"))
     count = await count_keys(_LocalRequester(node, request), scan_range(bucket, *bounds), None)
     return json_response({"count": count})

@@ -106,6 +106,10 @@ class DataTypeRoutes(Resource):
         if request.headers.get("content-type", JSON).partition(";")[0].strip() != JSON:
             raise HttpError(406, f"Content-Type: an operation is {JSON}")
         check_choices(request.query)
+        if "minimum" in request.query or "maximum" in request.query:
+            raise HttpError(
+                400, "only a counter at /types/strong/buckets/B/counters/K can have bounds"
+            )
         in_store = IN_STORE[data_type]
         change = encode_change(change_in(request.body, data_type))
         stored = await self.put(request, key, change, data_type=in_store)

@@ -8,6 +8,7 @@ from functools import partial
 
 import trio
 
+from dynamo_py.causality import decode_context
 from dynamo_py.client.updates.backoff import pause_s_max
 from dynamo_py.client.updates.expiry import has_expired_value
 from dynamo_py.client.values.codecs import codec_named
@@ -279,7 +280,7 @@ class Objects(Resource):
         This check is not atomic with the write, so another client may still write in between.
         """
         if UNCHANGED in request.headers and (
-            not found.values or context_of(request, UNCHANGED) != found.context
+            not found.values or not _has_same_writes(context_of(request, UNCHANGED), found.context)
         ):
             raise self._conflict(409, f"the object is not the one of {UNCHANGED}")
         if (status := found.refusal(request, is_read=False)) is not None:
@@ -290,6 +291,20 @@ class Objects(Resource):
         """Count a failed write condition in the metrics, and return the error to raise."""
         self.node.requests.record_conflict()
         return HttpError(status, f"nothing is changed: {reason}")
+
+
+def _has_same_writes(given: bytes | None, current: bytes) -> bool:
+    """Return whether a client's context describes the same writes as a key's current context.
+
+    The version number of a strong key is ignored, because `expire` raises it without a write.
+    """
+    if given is None or given == current:
+        return given == current
+    now = decode_context(current)
+    try:
+        return bool(now.vector.number) and decode_context(given).seen == now.seen
+    except InvalidRequest:
+        return False
 
 
 def _is_conditional(request: HttpRequest) -> bool:

@@ -24,6 +24,10 @@ def test_a_ttl_is_read_and_changed_without_changing_the_object(ask, bucket):
         assert ask("PUT", f"{key}/ttl", wrong)[0].status == 400
     assert ask("PUT", f"{key}/ttl", b'{"ttl": null}')[0].status == 204
     assert json.loads(ask("GET", f"{key}/ttl")[1]) == {"ttl": None}
+    vclock = before.headers["X-Riak-Vclock"]
+    condition = {"X_Riak_Vclock": vclock, "X_Riak_If_Not_Modified": vclock}
+    for status in (204, 409):
+        assert ask("PUT", key, b"bye", Content_Type="text/plain", **condition)[0].status == status
 
 
 def test_a_delete_leaves_a_tombstone_for_an_expired_value(node, ask):
@@ -42,10 +46,15 @@ def test_a_counter_stays_within_its_bounds(ask):
     assert ask("POST", f"{tea}?minimum=0", b"-4")[0].status == 412
     assert ask("POST", f"{tea}?minimum=none", b"-1")[0].status == 400
     assert ask("POST", "/buckets/stock/counters/tea?minimum=0", b"1")[0].status == 400
+    assert ask("POST", f"{tea}?minimum=2&maximum=1", b"-1")[0].status == 400
     assert ask("GET", tea)[1] == b"3"
+    unbounded = "/types/counters/buckets/stock/datatypes/tea"
+    reply = ask("POST", f"{unbounded}?minimum=0", b"-1", Content_Type="application/json")[0]
+    assert (reply.status, ask("GET", unbounded)[0].status) == (400, 404)
 
 
 def test_keys_are_counted(node, ask):
     node.store.bucket("counted").overwrite_many(dict.fromkeys(("a/1", "a/2", "b/1"), b""))
     for query, count in (("", 3), ("?prefix=a/", 2), ("?start=a/2&stop=b", 1)):
         assert json.loads(ask("GET", f"/buckets/counted/count{query}")[1]) == {"count": count}
+    assert ask("GET", "/buckets/counted/count?field=city&value=Paris")[0].status == 400
