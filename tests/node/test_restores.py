@@ -211,6 +211,12 @@ async def test_a_write_after_a_restore_is_newer_although_the_old_clock_was_ahead
     assert await restore(place, store, Scope(("old",)), rename_to=name) == 0
 
 
+def test_an_expiry_stamp_in_a_backup_is_neither_restored_nor_compared():
+    row = BackupRow("plain", "k", [Value("v", 1, fields={":expiry": "stamp", "ct": "text/plain"})])
+    _, (value,) = ValueChooser(SavedSettings(), now_ms=100).choose(row, b"")
+    assert value.fields == {"ct": b"text/plain"}
+
+
 def test_expired_siblings_count_as_readers_of_the_old_cluster_would_count_them():
     old, expired = Value("old", 1), Value("expired", 9, expires_ms=50)
     settings = SavedSettings([BucketSettings("lww/", {"resolver": "last_write_wins"})])

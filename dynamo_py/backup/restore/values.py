@@ -13,6 +13,7 @@ from dynamo_py.causality.data_types import (
     decode_state,
     encode_state,
 )
+from dynamo_py.causality.siblings import EXPIRY_FIELD
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.backups import SavedValue
@@ -36,11 +37,7 @@ class ValueChooser:
         """
         values = row.values if len(row.values) == 1 else self._visible(row)
         saved = [
-            SavedValue(
-                bytes_of(value.value),
-                value.expires_ms,
-                {name: bytes_of(content) for name, content in value.fields.items()},
-            )
+            SavedValue(bytes_of(value.value), value.expires_ms, _fields_of(value))
             for value in values
         ]
         if len(saved) > 1 and is_strong(routing_key):
@@ -72,3 +69,8 @@ def with_merged_states(values: Sequence[SavedValue]) -> list[SavedValue]:
         return list(values)
     times_ms = [each.expires_ms for each in values]
     return [SavedValue(encode_state(state), min(times_ms) and max(times_ms), values[-1].fields)]
+
+
+def _fields_of(value: Value) -> dict[str, bytes]:
+    """Return the fields to restore. Release 0.3 can back up an expiry stamp during an upgrade."""
+    return {name: bytes_of(data) for name, data in value.fields.items() if name != EXPIRY_FIELD}
