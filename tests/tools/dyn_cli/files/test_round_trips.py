@@ -9,7 +9,7 @@ import pytest
 import dynamo_py.sync
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.options import Settings
-from dynamo_py.causality import SiblingWithFields, decode_record
+from dynamo_py.causality import decode_record
 from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.keys import routing_key
 
@@ -49,8 +49,7 @@ def stored(nodes, bucket, key):
     reply = ask(nodes, Get(routing_key(bucket, key), Quorum(), 0))
     siblings = decode_record(reply.record).values(reply.now_ms)
     return sorted(
-        (each.value, each.expires_ms, each.fields if isinstance(each, SiblingWithFields) else ())
-        for each in siblings
+        (each.value, each.expires_ms, sorted(each.value_fields.items())) for each in siblings
     )
 
 
