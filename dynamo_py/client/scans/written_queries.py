@@ -10,7 +10,7 @@ from typing import Any
 
 from dynamo_py.client.scans.conditions import ANY
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.wire.terms import TimeText, fields_of, parse_text
+from dynamo_py.wire.terms import DecimalText, TimeText, fields_of, parse_text
 
 
 class _Word(str):
@@ -36,19 +36,34 @@ def written_range(field: str, value: str | None, start: str | None, to: str | No
     if len(low) == len(high) == 1 and (_is_plain(low[0]) or _is_plain(high[0])):
         # In a range such as 01000 to 19999, both ends are texts.
         for end, text in zip((low, high), written, strict=True):
-            if isinstance(end[0], Decimal):
+            if type(end[0]) is DecimalText:
                 end[0] = text
     for at, pair in enumerate(list(zip_longest(low, high))):
         if not any(map(_is_plain, pair)):  # From 2027-01-05 to 2027-02 is a range of texts too.
             low[at : at + 1] = map(_time, low[at : at + 1])
             high[at : at + 1] = map(_time, high[at : at + 1])
-    return [tuple(low), ANY if start is None and to is None else tuple(high)]
+    is_exact = start is None and to is None
+    # A large number stands for a decimal and for a slightly different float. Cover both.
+    if is_exact and low and type(low[0]) is DecimalText and _as_float(low[0]) != low[0]:
+        is_exact, high = False, list(low)
+    for end, outermost in ((low, min), (high, max)):
+        if end and type(end[0]) is DecimalText:
+            end[0] = outermost(end[0], _as_float(end[0]))
+    return [tuple(low), ANY if is_exact else tuple(high)]
 
 
-def _values(field: str, text: str) -> list[object]:
+def _values(field: str, text: str) -> list[Any]:
+    # A text is a number only if the index takes it for a number too. "12e4567890123" is not.
+    if isinstance(number := parse_text(text), DecimalText):
+        return [number]
     is_compound = len(fields_of(field)) > 1
     try:
-        value = json.loads(text, parse_float=Decimal, parse_int=Decimal, parse_constant=Decimal)
+        value = json.loads(
+            text,
+            parse_float=lambda written: _as_float(Decimal(written)),
+            parse_int=Decimal,
+            parse_constant=Decimal,
+        )
     except (ValueError, RecursionError, InvalidOperation):
         if is_compound and text.startswith("["):
             raise InvalidRequest(
@@ -57,8 +72,17 @@ def _values(field: str, text: str) -> list[object]:
         return [_Word(text)]
     if is_compound and isinstance(value, list):
         return [_Word(each) if isinstance(each, str) else each for each in value]
-    is_number = isinstance(value, Decimal) and not value.is_nan()
-    return [value if is_number or isinstance(value, str | bool) else _Word(text)]
+    return [value if isinstance(value, str | bool) and text == text.strip() else _Word(text)]
+
+
+def _as_float(number: Decimal) -> Decimal:
+    """Return the exact value of the large float that prints as ``number``, otherwise ``number``.
+
+    The index holds a large float as an exact integer, such as 99999999999999991611392 for ``1e23``.
+    """
+    nearest = float(number)
+    is_float = "E+" in str(number).upper() and Decimal(repr(nearest)) == number
+    return Decimal(nearest) if is_float else number
 
 
 def _parsed_time(value: object) -> TimeText | None:

@@ -55,6 +55,28 @@ def test_keys_are_found_page_by_page(ask, query, keys):
     assert found == keys
 
 
+@pytest.mark.parametrize(
+    ("query", "keys"),
+    [
+        ("field=a&value=6.022e23", ["float", "text"]),
+        ("field=a&value=-1e23&to=-1e23", ["negative"]),
+        ("field=b+a&value=[1,6.022e23]", ["float"]),
+        (f"field=a&value={10**30}", ["integer"]),
+        ("field=a&value=12e4567890123", ["hash"]),
+        ("field=a&value=12%20", ["padded"]),
+        ("field=a&value=true%20", ["word"]),
+        ("field=b+a&from=[1]&to=[%22a%22]&limit=1", ["negative"]),
+    ],
+)
+def test_large_floats_and_texts_that_resemble_numbers_are_found(node, ask, query, keys):
+    values = {"float": 6.022e23, "text": "6.022E+23", "negative": -1e23, "integer": 10**30}
+    values |= {"next": 10**30 + 1, "hash": "12e4567890123", "padded": "12 ", "word": "true "}
+    node.store.admin.set_bucket("odd", codec="json", index="a,b+a")
+    node.store.bucket("odd").overwrite_many({key: {"a": a, "b": 1} for key, a in values.items()})
+    page = json.loads(ask("GET", f"/buckets/odd/keys?{query}")[1])
+    assert sorted(item["key"] for item in page["items"]) == keys
+
+
 def test_values_are_included_on_request(ask):
     page = page_of(ask, "field=state&value=paid&values=true")
     assert page == {"items": [{"key": "c", "value": ORDERS["c"]}], "cursor": None}
