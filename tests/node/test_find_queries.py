@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, TypedDict
+from typing import Annotated, Generic, TypedDict, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -141,7 +141,7 @@ def random_fields(choice: random.Random) -> dict:
 
 def random_query(choice: random.Random, count: int):
     """Return the arguments of a find, the reading of each field, and a test for an entry."""
-    readings = ["parsed" if count > 1 else "times"] * count
+    readings = ["times", *["parsed"] * (count - 1)]
     form = choice.choice(["equal", "range", "from", "to", "prefix", *["across"] * (count > 1)])
     if form == "across":
         ends = [(choice.choice(TEXTS), choice.choice(NUMBERS)) for _ in range(2)]
@@ -273,6 +273,65 @@ class Invoice(TypedDict):
 def test_declared_types_are_found_through_lists_mappings_and_renamed_fields():
     types = declared_types(Invoice, "lines.unitPrice+taxes.vat+number+other")
     assert types == (Decimal, Decimal, str, None)
+
+
+T = TypeVar("T")
+
+
+@dataclass
+class GenericItem(Generic[T]):
+    price: Decimal
+    extra: T
+
+
+@pydantic.dataclasses.dataclass
+class AliasedItem:
+    amount: Decimal = pydantic.Field(alias="price")
+
+
+@pytest.mark.parametrize(
+    "model", [GenericItem[int], AliasedItem, pydantic.RootModel[dict[str, Decimal]]]
+)
+def test_declared_types_are_found_in_generic_aliased_and_root_models(model):
+    assert declared_types(model, "price") == (Decimal,)
+
+
+async def test_fields_are_paired_within_a_nested_list_and_within_a_second_list(node):
+    bucket = await indexed(node, "o.id+o.in.a+o.in.b,p.a+q.a+p.b+q.b")
+    pairs = [{"a": 1, "b": 1}, {"a": 2, "b": 2}]
+    await bucket.overwrite("k", {"o": [{"id": 1, "in": pairs}], "p": pairs, "q": pairs})
+    for a, b, c, d in itertools.product((1, 2), repeat=4):
+        assert await keys(bucket, "o.id+o.in.a+o.in.b", (a, b, c)) == ["k"] * (a == 1 and b == c)
+        assert await keys(bucket, "p.a+q.a+p.b+q.b", (a, b, c, d)) == ["k"] * ((a, b) == (c, d))
+
+
+@pytest.mark.parametrize("codec", ["json", "cbor"])
+async def test_times_whose_utc_is_outside_the_calendar_are_found(node, codec):
+    bucket, east = await indexed(node, "a", codec=codec), timedelta(hours=5)
+    first = datetime.min.replace(tzinfo=timezone(east))
+    last = datetime.max.replace(tzinfo=timezone(-east))
+    for key, moment in (("first", first), ("last", last)):
+        await bucket.overwrite(key, {"a": moment if codec == "cbor" else moment.isoformat()})
+        assert await keys(bucket, "a", moment) == [key]
+    assert await keys(bucket, "a", date.min, date.max) == ["first"] * (codec == "json")
+
+
+async def test_a_top_level_field_with_a_plus_keeps_the_order_and_cursors_of_0_3(node):
+    bucket, codes = await indexed(node, "a+b"), ["01234", "1.10", "1.9", "10", "9"]
+    await bucket.overwrite_many({code: {"a+b": code} for code in codes})
+    assert await keys(bucket, "a+b", limit=2) == codes
+    old = bucket.find("a+b", limit=2)
+    old._asked = msgspec.structs.replace(old._asked, conditions=[])
+    assert [each.key async for each in old] == codes[:2]
+    assert [each.key async for each in bucket.find("a+b", cursor=old.cursor)] == codes[2:]
+
+
+@pytest.mark.parametrize("name", ["a + b", "a+b+c+d+e"])
+async def test_a_mistaken_compound_index_logs_a_warning(node, caplog, name):
+    bucket = await indexed(node, name)
+    await bucket.overwrite("k", dict.fromkeys("abcde", 1))
+    assert await keys(bucket, name, 1) == []
+    assert "joins up to 4 fields with + and without spaces" in caplog.text
 
 
 async def test_texts_that_look_like_numbers_or_times_are_still_texts(node):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, date, datetime
+from datetime import MAXYEAR, MINYEAR, UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from itertools import zip_longest
@@ -125,7 +125,9 @@ def _bound(value: object) -> _Bound:
             f" not {value!r}"
         )
     if isinstance(value, date):
-        return _Bound("time", term, TIME_BOUND + time_text(value).encode())
+        # Near the ends of the calendar, the same moment in UTC may be out of range.
+        text = value.isoformat() if value.year in (MINYEAR, MAXYEAR) else time_text(value)
+        return _Bound("time", term, TIME_BOUND + text.encode())
     return _Bound("decimal" if isinstance(value, Decimal) else _READINGS[term[:1]], term, term)
 
 
@@ -140,7 +142,7 @@ def _conditions(
         if "number" in readings and ("decimal" in readings or declared is Decimal):
             readings = readings - {"number"} | {"decimal"}
         if not readings:
-            reading = _order_of(declared, is_compound=len(types) > 1)
+            reading = _order_of(declared, is_first=not conditions)
         elif is_pinned and len(readings) == 1:
             (reading,) = readings
         else:
@@ -150,10 +152,11 @@ def _conditions(
     return conditions
 
 
-def _order_of(declared: object, *, is_compound: bool) -> str:
+def _order_of(declared: object, *, is_first: bool) -> str:
     """Choose how texts are sorted in a field that has no bounds."""
-    # Without a model, "10" may be a code. Release 0.3 sorts it as text, but has no compounds.
-    is_numeric = declared is Decimal or (is_compound and declared is not str)
+    # Without a model, "10" may be a code. Release 0.3 sorts it as text, even in a field named
+    # "a+b", so only the later fields of a compound index can default to numbers.
+    is_numeric = declared is Decimal or (not is_first and declared is not str)
     return "parsed" if is_numeric else "times"
 
 

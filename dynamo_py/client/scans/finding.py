@@ -106,7 +106,8 @@ class Finding(Scanned):
         try:
             return await ask_for(self._requests, asked, timeout_s=left())
         except ProtocolError:
-            if asked.start or not _is_known_to_0_3(asked, self._codec):
+            is_known = is_top_level(asked.field) and _is_known_to_0_3(asked, self._codec)
+            if asked.start or not is_known:
                 raise
         self._asked = _without_conditions(self._asked)
         page = await self._page(left)
@@ -127,8 +128,8 @@ class Finding(Scanned):
 
 
 def _is_known_to_0_3(asked: Find, codec: str) -> bool:
-    """Return whether the query has conditions, but release 0.3 can answer it without them."""
-    if not asked.conditions or not is_top_level(asked.field):
+    """Return whether the query has conditions, but a top-level field does not need them."""
+    if not asked.conditions or any(each.low or each.high for each in asked.conditions[1:]):
         return False
     return codec == "cbor" or asked.conditions[0].reading not in ("time", "decimal", "parsed")
 

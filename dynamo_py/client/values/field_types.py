@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from decimal import Decimal
 from functools import lru_cache
-from typing import Annotated, Any, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Generic, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -47,6 +47,10 @@ def _unwrapped(annotation: Any, depth: int = 0) -> Iterator[Any]:
     origin, inner = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
         inner = inner[:1]
+    elif isinstance(origin, type) and Generic in origin.__mro__:  # A generic model.
+        annotation, inner = origin, ()
+    elif getattr(annotation, "__pydantic_root_model__", False):
+        inner = (annotation.model_fields["root"].annotation,)
     elif origin is None:
         inner = tuple(filter(None, (getattr(annotation, each, None) for each in _WRAPPED)))
     if not inner or (isinstance(origin, type) and issubclass(origin, Mapping)):
@@ -64,10 +68,10 @@ def _annotation(owner: Any, name: str) -> Any:
         return None
     if issubclass(owner, msgspec.Struct):
         return next((f.type for f in msgspec.structs.fields(owner) if f.encode_name == name), None)
-    if not hasattr(owner, "model_computed_fields"):
-        return get_type_hints(owner).get(name)
-    model: Any = owner  # A pydantic model.
-    for attribute, field in model.model_fields.items():
+    fields = getattr(owner, "__pydantic_fields__", None) or getattr(owner, "model_fields", {})
+    for attribute, field in fields.items():  # The fields of a pydantic model or dataclass.
         if name in (attribute, field.serialization_alias):
             return field.annotation
-    return getattr(model.model_computed_fields.get(name), "return_type", None)
+    if (computed := getattr(owner, "model_computed_fields", None)) is None:
+        return get_type_hints(owner).get(name)
+    return getattr(computed.get(name), "return_type", None)

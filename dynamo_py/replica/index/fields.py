@@ -15,7 +15,7 @@ import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import takewhile
+from itertools import compress, takewhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import cbor2
@@ -116,7 +116,8 @@ def indexed_columns(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[s
         if name in document:
             yield name, (elements_of(document[name]),)
         elif not is_top_level(name):
-            for columns in _columns(document, fields_of(name)):
+            paths = ((f,) if f in document else tuple(f.split(".")) for f in fields_of(name))
+            for columns in _columns(document, tuple(paths)):
                 yield name, columns
     if type(sibling) is SiblingWithFields:
         for name, content in sibling.fields:
@@ -124,28 +125,33 @@ def indexed_columns(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[s
                 yield name, (header_values(name, content),)
 
 
-def _columns(document: Document, parts: Sequence[str]) -> Iterator[Columns]:
-    """Yield the columns of the fields ``parts``.
+def _columns(start: object, paths: tuple[tuple[str, ...], ...]) -> Iterator[Columns]:
+    """Yield the columns at the ends of ``paths``.
 
     Fields that lie in the same list, such as ``items.sku`` and ``items.count``, must come from the
-    same element of that list. Their columns are therefore yielded once for each element.
+    same element of that list. Their columns are therefore yielded once for each element. The same
+    applies to a list inside that element, and to a second list.
     """
-    paths = [(part,) if part in document else tuple(part.split(".")) for part in parts]
-    shared = _shared_prefix(tuple(paths))
-    inside = [bool(shared) and path[: len(shared)] == shared for path in paths]
-    outer = [() if is_in else _at(document, p) for p, is_in in zip(paths, inside, strict=True)]
-    for element in _at(document, shared) or (None,):
-        yield [
-            _at(element, path[len(shared) :]) if is_in else column
-            for path, is_in, column in zip(paths, inside, outer, strict=True)
-        ]
+    shared = _shared_prefix(paths)
+    if not shared:
+        yield [_at(start, path) for path in paths]
+        return
+    inside = [path[: len(shared)] == shared for path in paths]
+    inner_paths = tuple(path[len(shared) :] for path in compress(paths, inside))
+    outer_paths = tuple(path for path, is_in in zip(paths, inside, strict=True) if not is_in)
+    elements = _at(start, shared) or (None,)
+    for outer in _columns(start, outer_paths):
+        for element in elements:
+            for inner in _columns(element, inner_paths):
+                inner_left, outer_left = iter(inner), iter(outer)
+                yield [next(inner_left if is_in else outer_left) for is_in in inside]
 
 
 @lru_cache(maxsize=1024)
 def _shared_prefix(paths: tuple[tuple[str, ...], ...]) -> tuple[str, ...]:
     """Return the common prefix of the first paths that start with the same field, if any."""
-    for path in paths:
-        alike = [other for other in paths if other[0] == path[0]]
+    for path in filter(None, paths):
+        alike = [other for other in paths if other[:1] == path[:1]]
         if len(alike) > 1:
             common = takewhile(lambda steps: len(set(steps)) == 1, zip(*alike, strict=False))
             return tuple(steps[0] for steps in common)

@@ -6,6 +6,7 @@ each result. A record may hold very long lists, so the search never computes all
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
@@ -37,6 +38,7 @@ from dynamo_py.wire.terms import (
     parse_text,
     sorted_by_term,
     term_of,
+    time_text,
 )
 
 STEP_ELEMENTS = 4096
@@ -70,6 +72,9 @@ _ADVICE = {
     "D": "; to compare its texts as numbers, pass a Decimal",
     "S": "; to compare its texts as times, pass a datetime",
 }
+_MISTAKEN_COMPOUND = re.compile(rf"\s\+|\+\s|^(?:[^+]+\+){{{FIELDS_MAX}}}")
+"""An index name with a space next to ``+``, or with too many fields. Such a name cannot be
+rejected, because a top-level field may have it."""
 
 _Steps: TypeAlias = Generator[tuple[()], None, list[bytes]]
 """A search that yields between its steps, and returns its result."""
@@ -100,12 +105,12 @@ class EntrySelection:
         """Convert a bound that is a time to the term that this bucket stores for it."""
         if not bound.startswith(TIME_BOUND):
             return bound
-        if self.is_json:
-            return b"t" + bound[1:]
         try:
-            return term_of(datetime.fromisoformat(bound[1:].decode()).replace(tzinfo=UTC)) or b""
+            moment = datetime.fromisoformat(bound[1:].decode())
         except ValueError:
             raise InvalidRequest("find: a bound is not a valid time") from None
+        moment = moment.replace(tzinfo=moment.tzinfo or UTC)
+        return _term(time_text(moment) if self.is_json else moment)
 
     def has_shape(self, shape: str) -> bool:
         """Return whether the query selects entries of this shape."""
@@ -113,6 +118,11 @@ class EntrySelection:
 
     def mismatch(self, shapes: Collection[str]) -> str:
         """Explain why the query cannot match an index with these shapes, or return ""."""
+        if not shapes and _MISTAKEN_COMPOUND.search(name := "+".join(self._names)):
+            return (
+                f"no value is indexed for {name!r}; a compound index joins up to {FIELDS_MAX}"
+                " fields with + and without spaces"
+            )
         for at, condition in enumerate(self.conditions):
             held = {shape[at] for shape in shapes if at < len(shape)}
             if held and held.isdisjoint(self.kinds[at]):

@@ -25,7 +25,8 @@ class Condition(NamedTuple):
     hold a number as numbers."""
     low: bytes
     """The lowest term to match, or empty for no lower bound. A time is sent as ``w`` and its UTC
-    text, such as ``w2027-01-05T12:00:00.000000``. The term ``0`` stands for a missing field."""
+    text, such as ``w2027-01-05T12:00:00.000000``, or as ``w`` and a text with an offset. The term
+    ``0`` stands for a missing field."""
     high: bytes
     """The highest term to match, in the same form, or empty for no upper bound."""
 
