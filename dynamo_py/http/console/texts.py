@@ -14,14 +14,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
-from typing import Any, NamedTuple
-
-import cbor2
+from typing import NamedTuple
 
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.riak.fields import CONTENT_ENCODING, CONTENT_TYPE
 from dynamo_py.resolve import named as resolver_named
+from dynamo_py.wire.costly_cbor import check_size, without_costly_tags
 
 TEXT_BYTES_MAX = 256 * 1024
 """Maximum size of an editable value. The console shows only the start of a larger value."""
@@ -32,12 +31,7 @@ grow with the square of its depth."""
 MERGED_CHARACTERS_MAX = 64 * 1024
 """Maximum total length of siblings for which a merged value is proposed. The time for the union of
 lists grows with the square of their length."""
-TAGGED_BYTES_MAX = 4096
-"""Maximum size of a CBOR value that is decoded even if it contains one of the `_SLOW_TAGS`."""
 
-_SLOW_TAGS = (4, 5, 30, 35, 36)
-"""The CBOR tags of decimals, big floats, fractions, regular expressions and MIME messages.
-Decoding a large item of these types can block the node for seconds."""
 _SLOW_CHARSETS = ("punycode", "idna")
 """Python's encodings for host names, which take minutes to convert a long text."""
 _TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"|\[\s*+\]|\{\s*+\}|[\[\]{},:]|[^\s\[\]{},:"]++')
@@ -94,54 +88,15 @@ def _hex(data: bytes) -> ValueText:
 
 
 def _cbor_text(data: bytes) -> ValueText:
-    if len(data) > TAGGED_BYTES_MAX and _has_slow_tag(data):
+    if without_costly_tags(data) != data:
         raise ValueError("the value would take too long to decode")
     cbor = codec_named("cbor")
     value = cbor.decode(data)
-    _check_size(value, TEXT_BYTES_MAX)
+    check_size(value, TEXT_BYTES_MAX)
     text = _dumps(value)
     text.encode()
     is_exact = cbor.encode(json.loads(text)) == cbor.encode(value)
     return ValueText(text, "text" if is_exact else "cbor", "cbor")
-
-
-def _has_slow_tag(data: bytes) -> bool:
-    """Return whether CBOR data contains one of the `_SLOW_TAGS`, without decoding its items."""
-    at = 0
-    while at < len(data):
-        major_type, argument = divmod(data[at], 32)
-        at += 1
-        if 24 <= argument <= 27:  # The argument follows in 1, 2, 4 or 8 bytes.
-            end = at + 2 ** (argument - 24)
-            argument, at = int.from_bytes(data[at:end], "big"), end
-        elif argument > 27:  # The item has an indefinite length, and its parts follow.
-            continue
-        if major_type == 6 and argument in _SLOW_TAGS:
-            return True
-        if major_type in (2, 3):  # Skip the contents of a string.
-            at += argument
-    return False
-
-
-def _check_size(value: Any, size_max: int) -> None:
-    """Raise `ValueError` if ``value`` has more than ``size_max`` items and characters.
-
-    CBOR can refer to an item many times, so a few bytes can decode to a huge or cyclic value.
-    """
-    waiting, size = [value], 0
-    while waiting:
-        each = waiting.pop()
-        if isinstance(each, Mapping):
-            each = [*each.keys(), *each.values()]
-        elif isinstance(each, cbor2.CBORTag):
-            each = [each.value]
-        if isinstance(each, list | tuple | set | frozenset):
-            size += len(each)
-            waiting += each
-        elif isinstance(each, str | bytes):
-            size += len(each)
-        if size > size_max:
-            raise ValueError("the value is too large to display")
 
 
 def _check_json(text: str) -> None:

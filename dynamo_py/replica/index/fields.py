@@ -26,6 +26,7 @@ from dynamo_py.causality.siblings import Sibling
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.wire.client.buckets import BucketProperties
+from dynamo_py.wire.costly_cbor import without_costly_tags
 from dynamo_py.wire.terms import HEADER_INDEX, elements_of, fields_of, is_top_level
 
 Columns: TypeAlias = Sequence[Collection[object]]
@@ -96,7 +97,7 @@ def _json_reader(names: Sequence[str]) -> Callable[[bytes], Document]:
 
 
 def _load_cbor(value: bytes) -> object:
-    return cbor2.load(io.BytesIO(value), max_depth=CBOR_DEPTH_MAX)
+    return cbor2.load(io.BytesIO(without_costly_tags(value)), max_depth=CBOR_DEPTH_MAX)
 
 
 def _as_object(load: Callable[[bytes], object], value: bytes) -> Document:

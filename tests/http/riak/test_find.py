@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from decimal import Decimal
 
+import cbor2
 import pytest
 
 PATH = "/buckets/found/keys"
@@ -107,3 +109,19 @@ def test_a_riak_query_for_an_indexed_field_logs_the_right_route(ask, caplog):
 )
 def test_an_invalid_query_is_rejected(ask, query):
     assert ask("GET", f"{PATH}?{query}")[0].status == 400
+
+
+def test_costly_cbor_is_indexed_and_listed_without_being_expanded(node, ask):
+    node.store.admin.set_bucket("costly", codec="cbor", index="price")
+    nested: list[object] = [0]
+    for _ in range(60):
+        nested = [nested, nested]
+    extras = {"decimal": cbor2.CBORTag(4, [0, (1 << 16_000_000) - 1]), "shared": nested}
+    for key, extra in extras.items():
+        value = cbor2.dumps({"price": Decimal("9.50"), key: extra}, value_sharing=key == "shared")
+        node.store.bucket("costly", codec="raw").put(key, value)
+    items = json.loads(ask("GET", "/buckets/costly/keys?field=price&value=9.5&values=true")[1])
+    assert [(each["key"], *each["value"]) for each in items["items"]] == [
+        ("decimal", "base64"),
+        ("shared", "base64"),
+    ]

@@ -6,7 +6,6 @@ Large values are not decoded because the result can take a hundred times as much
 from __future__ import annotations
 
 import codecs
-import re
 
 import msgspec
 from msgspec import Raw
@@ -14,6 +13,7 @@ from msgspec import Raw
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.config import CBOR_DEPTH_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest
+from dynamo_py.wire.costly_cbor import may_have_references
 
 DECODED_BYTES_MAX = 512 * 1024
 """Maximum size of a value that is validated by decoding it. Larger values only get a syntax
@@ -23,7 +23,6 @@ _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)
 _INDEFINITE, _BREAK = 31, 0xFF
 _REFERENCE_TAGS = (25, 29)
 """The CBOR tags that refer back to an earlier string or value."""
-_REFERENCE_HEAD = re.compile(rb"(?:\xd8|\xd9\0|\xda\0{3}|\xdb\0{7})[\x19\x1d]")
 _check_json = msgspec.json.Decoder(Raw).decode
 
 
@@ -45,7 +44,7 @@ def is_readable(data: bytes, codec: str) -> bool:
 def may_expand(data: bytes) -> bool:
     """Return whether CBOR ``data`` may contain back-references, which can take exponential time to
     expand."""
-    return bool(_REFERENCE_HEAD.search(data)) and not _is_cbor(data, _REFERENCE_TAGS)
+    return may_have_references(data) and not _is_cbor(data, _REFERENCE_TAGS)
 
 
 def is_utf_8(data: bytes) -> bool:
