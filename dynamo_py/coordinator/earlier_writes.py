@@ -96,7 +96,7 @@ class EarlierWrites:
             if put.attempt:
                 raise
             found = None
-        if self._replica.records.is_alone:
+        if self._replica.records.knows_all_attempts(put.age_ms):
             # No other node can have applied it, and the replica itself recognizes a repeated write.
             return found
         is_known = found is not None and decode_record(found).has_write(put.write_id)

@@ -74,6 +74,9 @@ class StoredCopies:
             before_fields=storage.allow_fields,
         )
         self.replica.records.is_alone = True  # Until the node learns of another member.
+        if config.peer_listen is None:
+            # A node with a peer port may only seem alone, because its disk was rolled back.
+            self.replica.records.retry_window_ms = lambda: self.candidates.after_ms
         self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.record_or_none)
         self.replica.on_strong.subscribe(self._time_lock)
         self.inspections = Inspections(

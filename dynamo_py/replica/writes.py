@@ -147,6 +147,13 @@ class RecordMaker:
         """Whether this node has been the only member since the process started. If so, metadata
         that only guards against older records is trimmed during each write. A short-lived process
         would exit before the tombstone collector could trim it."""
+        self.retry_window_ms: Callable[[], int] = lambda: 0
+        """Returns the maximum age of a retry for `knows_all_attempts`."""
+
+    def knows_all_attempts(self, age_ms: int) -> bool:
+        """Return whether no other node can have applied a write that was first sent ``age_ms`` ago,
+        and the tombstone collector cannot have removed its id from this node's record."""
+        return self.is_alone and age_ms < self.retry_window_ms()
 
     def first(self, writes: Sequence[tuple[int, bytes, Write]]) -> list[Written]:
         """Return the records for plain writes to new keys. This is a bulk version of `after`."""
@@ -214,7 +221,11 @@ class RecordMaker:
         """Return the error for a conditional write that ``held`` rejects, and does not contain."""
         error = ConditionFailed("the key has been written since it was read")
         # The only node has seen every attempt that was applied, so the client can safely try again.
-        is_final = write.retried and self.is_alone and not _may_have_forgotten(held, write)
+        is_final = (
+            write.retried
+            and self.knows_all_attempts(self._wall_ms() - write.first_attempt_ms)
+            and not _may_have_forgotten(held, write)
+        )
         return settled(error) if is_final else error
 
     def record_loss(self, partition: int) -> None:

@@ -140,7 +140,7 @@ class CollectionCandidates:
         takes no more messages than collecting one key.
         """
         self._wall_ms = wall_ms
-        self._after_ms = after_ms
+        self.after_ms = after_ms
         self._together_ms = max(1, together_ms)
         self._candidates_max = candidates_max
         self._candidates: dict[int, dict[bytes, Candidate]] = {}
@@ -157,9 +157,9 @@ class CollectionCandidates:
         If they differ from the current values, all candidates are dropped, and a scan has to find
         them again.
         """
-        if (after_ms, together_ms) == (self._after_ms, self._together_ms):
+        if (after_ms, together_ms) == (self.after_ms, self._together_ms):
             return
-        self._after_ms, self._together_ms = after_ms, max(1, together_ms)
+        self.after_ms, self._together_ms = after_ms, max(1, together_ms)
         for partition in self.partitions():
             self.drop_all(partition)
         self.has_overflowed = True
@@ -211,13 +211,13 @@ class CollectionCandidates:
             only = siblings[0]
             if only.value is None:
                 # A deleted key. The timestamp of the delete may be in the future.
-                return min(milliseconds(only.timestamp), self._wall_ms()) + self._after_ms
+                return min(milliseconds(only.timestamp), self._wall_ms()) + self.after_ms
             is_of_one_actor = vector.entries == (only.dot,) and not vector.cloud
             if is_of_one_actor and not (only.expires_ms or record.retired):
                 return None  # Most records end here.
             if len(vector.entries) > 1 or (record.retired and has_lane(record.retired[0])):
                 # The usual trimmable record: several coordinators or clients have written the key.
-                return min(milliseconds(only.timestamp), self._wall_ms()) + self._after_ms
+                return min(milliseconds(only.timestamp), self._wall_ms()) + self.after_ms
         gone_ms = 0 if is_trimmable(record) else gone_from_ms(record)
         if gone_ms is None or (gone_ms and gone_ms > self._wall_ms() + HORIZON_MS):
             return None
@@ -226,7 +226,7 @@ class CollectionCandidates:
             # A node whose clock was ahead may have written timestamps that are in the future.
             written_ms = milliseconds(max([s.timestamp for s in record.siblings]))
             newest_ms = min(written_ms, newest_ms)
-        return max(newest_ms + self._after_ms, gone_ms)
+        return max(newest_ms + self.after_ms, gone_ms)
 
     def drop(self, partition: int, key: bytes) -> None:
         """Stop tracking ``key``, if it is a candidate."""
@@ -272,7 +272,7 @@ class CollectionCandidates:
 
     def _latest_ms(self, now_ms: int) -> int:
         """Return the latest plausible due time. A later time was set while the clock was ahead."""
-        return now_ms + max(self._after_ms, HORIZON_MS) + self._together_ms
+        return now_ms + max(self.after_ms, HORIZON_MS) + self._together_ms
 
     def _is_reached(self, time_ms: int) -> bool:
         now_ms = self._wall_ms()
