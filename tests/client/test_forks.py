@@ -131,7 +131,7 @@ def test_a_child_that_ends_or_closes_the_store_leaves_the_connections_of_its_par
         assert status(-1) == 0
         assert status(child(store.close)) == 0
         assert not store.bucket("b").get("k").exists
-        assert links == store._runner.run.__self__._pool._sockets, "none was made again"
+        assert links == set(store._runner.run.__self__._pool._sockets), "none was made again"
         print("the end")
     """
     assert run(program, address) == "the end\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import select
 import socket
 import threading
@@ -216,8 +217,9 @@ class Pool:
             self.monotonic, probe=GetRing(), on_silent=self._on_silent, on_stale_ring=on_stale_ring
         )
         self._destinations: dict[str, _Destination] = {}
-        self._sockets: set[socket.socket] = set()
-        """The sockets of all links, including links that are still in their handshake."""
+        self._sockets: dict[socket.socket, os.stat_result] = {}
+        """The sockets of all links, including links that are still in their handshake, each with
+        the identity of its open file."""
 
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
         """Send a request like `Links.request`, on a link that the current call has borrowed."""
@@ -258,8 +260,12 @@ class Pool:
 
     def take_over_from(self, before: Pool) -> None:
         """Replace the pool inherited in a fork: close its sockets, and copy its nodes' states."""
-        for connected in list(before._sockets):
-            connected.close()  # Closes only this process's file descriptor.
+        for connected, identity in list(before._sockets.items()):
+            # A daemon closes all its file descriptors, and may since have reused their numbers.
+            descriptor = connected.detach()
+            with suppress(OSError):
+                if os.path.samestat(os.fstat(descriptor), identity):
+                    os.close(descriptor)  # The parent's connection stays open.
         for address, known in before._destinations.items():
             destination = self._destination(address)
             destination.is_new, destination.reason = known.is_new, known.reason
@@ -325,7 +331,7 @@ class Pool:
         link.close(NodeUnavailable(f"the link to {link.connection.remote} was closed"))
 
     def _close_socket(self, connected: socket.socket) -> None:
-        self._sockets.discard(connected)
+        self._sockets.pop(connected, None)
         connected.close()
 
     # --- connecting ----------------------------------------------------------------------------
@@ -389,7 +395,7 @@ class Pool:
         connected = self._connect(endpoint, min(left_s, CONNECT_S))
         with ExitStack() as on_failure:
             on_failure.callback(self._close_socket, connected)
-            self._sockets.add(connected)
+            self._sockets[connected] = os.fstat(connected.fileno())
             if self.closing.is_set():
                 raise NodeUnavailable("this store was closed")
             handshake = self._handshake(endpoint)
