@@ -20,6 +20,8 @@ from zoneinfo import ZoneInfo
 import msgspec
 import msgspec.inspect
 
+from dynamo_py.client.values.exact_numbers import load_exact_decimals, load_pydantic_1
+
 _STORED_AS_TEXT = (
     PurePath,
     ZoneInfo,
@@ -135,6 +137,8 @@ def _pydantic_converter(model: Any) -> Converter:
     round_trip = any(map(_needs_round_trip_mode, schemas))
     # Warnings are off, because the caller checks the result.
     dump = partial(adapter.dump_json, by_alias=by_alias, round_trip=round_trip, warnings=False)
+    if any(schema.get("type") == "decimal" for schema in schemas):
+        load = partial(load_exact_decimals, load, dump)
     return Converter(dump, load, _explain_pydantic)
 
 
@@ -145,7 +149,7 @@ def _pydantic_1_converter(model: Any) -> Converter:
         text: str = value.json(by_alias=True, separators=(",", ":"), allow_nan=False)
         return text.encode()
 
-    return Converter(dump, model.parse_raw, _explain_pydantic)
+    return Converter(dump, partial(load_pydantic_1, model), _explain_pydantic)
 
 
 def _explain_pydantic(error: Any) -> tuple[str, str]:

@@ -7,6 +7,7 @@ it or may compare only an id, and pydantic includes private attributes, which ar
 from __future__ import annotations
 
 import dataclasses
+from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
@@ -32,6 +33,12 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
     """
     if read is _ABSENT:
         return path, "the model has no such field or key, or does not store it"
+    if isinstance(written, set | frozenset) and written == read:
+        # Equal sets can still differ, because the ``==`` of an element may compare only an id.
+        equal = {each: each for each in read}
+        objects = (each for each in written if type(each) not in _PLAIN)
+        differences = (first_difference(each, equal[each], path) for each in objects)
+        return next(filter(None, differences), None)
     before, after = _parts(written), _parts(read)
     if before is None or after is None:
         return None if _is_equivalent(written, read) else (path, _reason(written, read))
@@ -64,8 +71,8 @@ def _is_only_validated(owner: Any, name: Any, written: Any, read: Any) -> bool:
     model = type(owner)
     if not hasattr(model, "__pydantic_generic_metadata__") or name not in model.model_fields:
         return False
-    if isinstance(written, Enum):
-        return bool(model.model_config.get("use_enum_values") and written.value == read)
+    if model.model_config.get("use_enum_values") and not first_difference(_values(written), read):
+        return True
     return (
         written is model.model_fields[name].default
         and type(written) in (str, int, float)
@@ -74,13 +81,22 @@ def _is_only_validated(owner: Any, name: Any, written: Any, read: Any) -> bool:
     )
 
 
+def _values(field: Any) -> Any:
+    """Return ``field`` with each enum member in it replaced by the member's value."""
+    if type(field) is dict:
+        return {_values(key): _values(each) for key, each in field.items()}
+    if type(field) in (list, tuple, set, frozenset):
+        return type(field)(map(_values, field))
+    return field.value if isinstance(field, Enum) else field
+
+
 def _parts(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields or elements of ``value`` by name or index, or None if it has none."""
     kind: type = type(value)
     if (names := _field_names(kind)) is not None:
         fields = {name: getattr(value, name) for name in names if hasattr(value, name)}
         return fields | (getattr(value, "__pydantic_extra__", None) or {})
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | deque):
         return dict(enumerate(value))
     if is_pydantic_1(kind):
         return dict(vars(value))
@@ -102,7 +118,7 @@ def _kind(value: Any) -> type:
     """Return the class of ``value``, ignoring type arguments and the kind of list or mapping."""
     if isinstance(value, Mapping):
         return dict
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | deque):
         return list
     return getattr(type(value), "__pydantic_generic_metadata__", {}).get("origin") or type(value)
 

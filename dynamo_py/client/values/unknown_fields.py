@@ -10,17 +10,17 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from contextlib import suppress
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import msgspec
 
+from dynamo_py.client.values.exact_numbers import parse_exactly
 from dynamo_py.observability.log import get_logger
 
 log = get_logger(__name__)
 
-# Numbers keep their text, because a float would round a long decimal number.
-_parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
 _format = msgspec.json.encode
 
 ORDER_CHECKS_MAX = 256
@@ -36,13 +36,43 @@ class _Unknown(NamedTuple):
 
 
 class _Order:
-    """Tests whether the model keeps the order of the lists in one stored value."""
+    """Relates the list elements of one stored value to the elements that the model reads."""
 
-    def __init__(self, known: bytes, are_read_alike: Callable[[bytes, bytes], bool]) -> None:
-        self.document = _parse(known)
+    def __init__(
+        self,
+        known: bytes,
+        read_again: Callable[[], bytes],
+        are_read_alike: Callable[[bytes, bytes], bool],
+    ) -> None:
+        self.document = parse_exactly(known)
         """The stored value after conversion to the model and back."""
         self._is_read_alike = partial(are_read_alike, known)
+        self._read_again = read_again
         self._checks_left = ORDER_CHECKS_MAX
+
+    @cached_property
+    def _generated(self) -> set[tuple[int, str]]:
+        """The fields of `document` that differ on every read, such as a default of `uuid4`.
+
+        Each field is identified by the `id` of its object and by its name.
+        """
+        return set(_differing_fields(self.document, parse_exactly(self._read_again())))
+
+    def index_of(self, known: Any, elements: list[Any]) -> int | None:
+        """Return the index of an element that differs from ``known`` only in generated fields."""
+        if not self._generated:
+            return None
+        return next((i for i, each in enumerate(elements) if self._matches(known, each)), None)
+
+    def _matches(self, known: Any, new: Any) -> bool:
+        if isinstance(known, dict) and isinstance(new, dict) and known.keys() == new.keys():
+            return all(
+                (id(known), name) in self._generated or self._matches(value, new[name])
+                for name, value in known.items()
+            )
+        if isinstance(known, list) and isinstance(new, list):
+            return len(known) == len(new) and all(map(self._matches, known, new))
+        return bool(known == new)
 
     def is_kept(self, old: list[Any], known: list[Any]) -> bool:
         """Return whether ``known[i]``, which is in `document`, was read from ``old[i]`` for all i.
@@ -87,16 +117,17 @@ def with_unknown_fields(
     converts JSON to the model and back. ``are_read_alike`` tests whether the model reads the same
     instance from two documents.
     """
-    pairs = [(old, known) for old in reversed(replaced) if (known := round_trip(old)) != old]
+    rewrite = partial(_rewritten, round_trip)
+    pairs = [(old, known) for old in reversed(replaced) if (known := rewrite(old)) != old]
     if not pairs:
         return data
     try:
-        new = _parse(data)
+        new = parse_exactly(data)
         unknown: list[_Unknown] = []
         for old, known in pairs:
-            order = _Order(known, are_read_alike)
-            unknown += _unknown(_parse(old), order.document, new, order)
-    except msgspec.DecodeError:  # pydantic can be configured to write NaN, which is not JSON.
+            order = _Order(known, partial(rewrite, old), are_read_alike)
+            unknown += _unknown(parse_exactly(old), order.document, new, order)
+    except ValueError:
         log.warning("an update cannot keep unknown fields of a value that is not standard JSON")
         return data
     if not unknown:
@@ -121,6 +152,29 @@ def with_unknown_fields(
         for each in unknown:
             add([each])
     return _format(new)
+
+
+def _rewritten(round_trip: Callable[[bytes], bytes], old: bytes) -> bytes:
+    """Return the JSON that an update would write for ``old`` if it changed nothing."""
+    known = round_trip(old)
+    if known != old:
+        # A write converts its value twice, and each conversion can reorder a set.
+        with suppress(Exception):  # The update may have repaired a value that cannot be written.
+            return round_trip(known)
+    return known
+
+
+def _differing_fields(first: Any, second: Any) -> Iterator[tuple[int, str]]:
+    """Yield the innermost fields that differ, as the `id` of an object in ``first`` and a name."""
+    if isinstance(first, list) and isinstance(second, list):
+        for pair in zip(first, second, strict=False):
+            yield from _differing_fields(*pair)
+    elif isinstance(first, dict) and isinstance(second, dict):
+        for name, value in first.items():
+            if isinstance(value, dict | list):
+                yield from _differing_fields(value, second.get(name))
+            elif value != second.get(name):
+                yield id(first), name
 
 
 def _unknown(old: Any, known: Any, new: Any, order: _Order) -> Iterator[_Unknown]:
@@ -168,13 +222,20 @@ def _unknown_in_list(
     unmatched: defaultdict[bytes, deque[Any]] = defaultdict(deque)
     for element in new:
         unmatched[_format(element)].append(element)
-    lost: set[str] = set()
+    missing = []
     for before, read in zip(old, known, strict=True):
         if same := unmatched[_format(read)]:
             yield from _unknown(before, read, same.popleft(), order)
+        elif names := {each.name for each in _unknown(before, read, read, order)}:
+            missing.append((before, read, names))
+    left = [element for same in unmatched.values() for element in same]
+    lost: set[str] = set()
+    for before, read, names in missing:
+        if left and (index := order.index_of(read, left)) is not None:
+            yield from _unknown(before, read, left.pop(index), order)
         else:
-            lost.update(each.name for each in _unknown(before, read, read, order))
-    if lost and any(unmatched.values()):
+            lost |= names
+    if lost and left:
         _warn_of_loss(lost)
 
 

@@ -8,6 +8,7 @@ import logging
 import math
 import subprocess
 import sys
+from collections import deque
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
@@ -16,7 +17,7 @@ from functools import cached_property
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Annotated, Any, Generic, NotRequired, TypedDict, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import attrs
 import msgspec
@@ -527,3 +528,87 @@ def test_an_element_that_cannot_be_matched_loses_its_unknown_fields_with_a_warni
         new = after_update(model, change, [{"city": "b", "z": 1}, {"city": "a", "z": 2}])
     assert new == expected
     assert "fields=z" in caplog.text
+
+
+class Article(BaseModel):
+    name: str
+    id: UUID = Field(default_factory=uuid4)
+    sizes: set[int] = Field(set())
+
+
+def test_an_unchanged_element_with_a_generated_default_keeps_its_unknown_fields():
+    old = [{"name": name, "note": name} for name in "abc"]
+    new = after_update(list[Article], lambda items: [Article(name="d"), items[2], items[0]], old)
+    assert [(each["name"], each.get("note")) for each in new] == [
+        ("d", None),
+        ("c", "c"),
+        ("a", "a"),
+    ]
+
+
+def test_an_element_does_not_inherit_the_unknown_fields_of_an_element_with_another_id():
+    old = [{"name": "a", "id": str(UUID(int=1)), "note": 1}, {"name": "b"}]
+    new = after_update(list[Article], lambda items: [Article(name="a"), items[1]], old)
+    assert "note" not in new[0]
+
+
+def test_an_unchanged_element_with_a_set_keeps_its_unknown_fields():
+    old = [{"name": "a", "id": str(UUID(int=1)), "sizes": [7, 15, 23], "note": 1}]
+    assert after_update(list[Article], lambda same: same, old)[0]["note"] == 1
+
+
+def test_unknown_fields_are_kept_if_one_of_them_is_nan():
+    old = b'{"name":"a","score":NaN,"note":1}'
+    codec = model_codec(Article)
+    assert codec.keep_unknown(codec.encode(Article(name="b")), [old]).endswith(b'NaN,"note":1}')
+
+
+# --- numbers, sets and enums -------------------------------------------------------------------
+
+
+class Payment(BaseModel):
+    amount: Decimal = Field(validation_alias="Amount")
+    parts: set[Decimal]
+    original: Any
+
+
+@pytest.mark.parametrize("text", ["1.123456789012345678", "12345678901234567.89", "9.5"])
+def test_a_decimal_that_is_stored_as_a_number_keeps_all_of_its_digits(text):
+    codec = model_codec(Payment)
+    read = codec.decode(f'{{"Amount":{text},"parts":[{text},1],"original":{text}}}'.encode())
+    assert (read.amount, read.parts) == (Decimal(text), {Decimal(text), 1})
+    assert read.original == float(text)
+    assert json.loads(codec.encode(read))["amount"] == text
+
+
+def test_pydantic_1_reads_a_long_decimal_exactly_and_does_not_store_it_rounded():
+    model = pytest.importorskip("pydantic.v1").create_model("Old", amount=(Decimal, ...))
+    read = model_codec(model).decode(b'{"amount":1.123456789012345678}')
+    assert read.amount == Decimal("1.123456789012345678")
+    assert "'amount'" in rejection(read)
+
+
+@dataclass(frozen=True)
+class Labelled:
+    id: int
+    label: Any = dataclasses.field(compare=False)
+
+
+@pytest.mark.parametrize("container", [set, frozenset, deque])
+def test_the_elements_of_sets_and_deques_are_compared_field_by_field(container):
+    model = pydantic.RootModel[container[Labelled]]
+    assert stored(model(container([Labelled(1, "a")]))) == [{"id": 1, "label": "a"}]
+    assert "label': it has type date" in rejection(model(container([Labelled(1, date.min)])))
+
+
+class Role(Enum):
+    READER = "reader"
+
+
+class Member(BaseModel, use_enum_values=True):
+    roles: list[Role] = Field([Role.READER])
+    quotas: dict[Role, int] = Field({Role.READER: 1})
+
+
+def test_enum_members_in_containers_are_accepted_with_use_enum_values():
+    assert model_codec(Member).encode(Member()) == b'{"roles":["reader"],"quotas":{"reader":1}}'

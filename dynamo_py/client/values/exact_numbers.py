@@ -1,0 +1,116 @@
+"""Reads JSON numbers without rounding them.
+
+pydantic converts a JSON number to a float before it creates a `Decimal`. If another program has
+stored a number with more than 15 digits, a read would round it, and an update would store the
+rounded value.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from decimal import Decimal, InvalidOperation
+from typing import Any
+
+import msgspec
+
+_DIGITS_TO_ZERO = bytes.maketrans(b".123456789", b"0" * 10)
+_LONG_NUMBER = b"0" * 16
+"""The shortest number that a float may round, after `_DIGITS_TO_ZERO` has been applied."""
+
+
+def _has_long_number(data: bytes) -> bool:
+    # This runs on every read, and is much faster than a regular expression.
+    return _LONG_NUMBER in data.translate(_DIGITS_TO_ZERO)
+
+
+def _raw(text: str) -> msgspec.Raw:
+    return msgspec.Raw(text.encode())
+
+
+_parse_standard = msgspec.json.Decoder(float_hook=_raw).decode
+
+
+def parse_exactly(data: bytes) -> Any:
+    """Parse JSON, and keep the text of each float. Raises `ValueError` if that is impossible."""
+    try:
+        return _parse_standard(data)
+    except msgspec.DecodeError:  # Python's json module writes NaN, which is not standard JSON.
+        document = json.loads(data, parse_float=_raw, parse_constant=_raw)
+        msgspec.json.encode(document)  # This fails for a lone surrogate.
+        return document
+
+
+def load_exact_decimals(
+    load: Callable[[bytes], Any], dump: Callable[[Any], bytes], data: bytes
+) -> Any:
+    """Load a pydantic 2 model. If that rounds a `Decimal`, load it again from a quoted number."""
+    value = load(data)
+    if not _has_long_number(data):
+        return value
+    stored = parse_exactly(data)
+    if not any(map(_rounded, _leaves(stored))):
+        return value
+    read = parse_exactly(dump(value))
+    decimals = set()
+    for leaf in _leaves(read):
+        if isinstance(leaf, str):  # pydantic writes a `Decimal` as a string.
+            with suppress(InvalidOperation, TypeError):
+                decimals.add(Decimal(leaf))
+    return load(msgspec.json.encode(_quoted(stored, read, decimals))) if decimals else value
+
+
+def _leaves(document: Any) -> Iterator[Any]:
+    if isinstance(document, dict | list):
+        for each in document.values() if isinstance(document, dict) else document:
+            yield from _leaves(each)
+    else:
+        yield document
+
+
+def _rounded(leaf: object) -> Decimal | None:
+    """Return the value of a number after conversion to a float, or None if that changes nothing."""
+    if not isinstance(leaf, msgspec.Raw):
+        return None
+    text = bytes(leaf).decode()
+    rounded = Decimal(repr(float(text)))
+    return rounded if rounded and rounded != Decimal(text) else None
+
+
+def _quoted(stored: Any, read: Any, decimals: set[Decimal]) -> Any:
+    """Return ``stored`` with strings in place of the numbers that were rounded to ``decimals``.
+
+    Numbers are found by value, because aliases and sets change their locations. ``read`` is the
+    model's output for the same location, and shows whether the number belongs to a float instead.
+    """
+    if isinstance(stored, dict):
+        fields = read if isinstance(read, dict) else {}
+        return {name: _quoted(each, fields.get(name), decimals) for name, each in stored.items()}
+    if isinstance(stored, list):
+        elements = dict(enumerate(read)) if isinstance(read, list) else {}
+        return [_quoted(each, elements.get(i), decimals) for i, each in enumerate(stored)]
+    if not isinstance(read, msgspec.Raw) and _rounded(stored) in decimals:
+        return bytes(stored).decode()
+    return stored
+
+
+class _LongFloat(float):
+    """A float whose `str` has all stored digits. pydantic 1 creates a `Decimal` from that text."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __str__(self) -> str:
+        return self._text
+
+
+def load_pydantic_1(model: Any, data: bytes) -> Any:
+    """Load a pydantic 1 model without rounding its `Decimal` fields."""
+    if not _has_long_number(data) or model.__config__.json_loads is not json.loads:
+        return model.parse_raw(data)
+    return model.parse_obj(json.loads(data, parse_float=_float_with_text))
+
+
+def _float_with_text(text: str) -> float:
+    return _LongFloat(text) if _rounded(_raw(text)) else float(text)
