@@ -38,12 +38,10 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import Fetched
-from dynamo_py.wire.costly_cbor import check_size, may_have_references, without_costly_tags
+from dynamo_py.wire.costly_cbor import is_cheap_to_display
 from dynamo_py.wire.messages import Message
 
 PARAMETERS = "prefix start stop reverse limit values cursor field value from to"
-EXPANDED_SIZE_MAX = 256 * 1024
-"""Maximum number of items and characters to which the references in a CBOR value may expand."""
 PAGE_S = 60.0
 """Default timeout for reading one page of a partition. A request can override it."""
 CHUNK_BYTES = 64 * 1024
@@ -204,11 +202,8 @@ def _as_json(value: RiakValue) -> Any:
     """
     body, kind = value.body, value.content_type.partition(";")[0].strip().lower()
     with suppress(InvalidRequest, TypeError, ValueError, OverflowError, *UNREADABLE):
-        if kind == "application/cbor" and without_costly_tags(body) == body:
-            decoded = codec_named("cbor").decode(body)
-            if may_have_references(body):
-                check_size(decoded, max(EXPANDED_SIZE_MAX, len(body)))
-            return msgspec.Raw(msgspec.json.encode(decoded, enc_hook=str))
+        if kind == "application/cbor" and is_cheap_to_display(body):
+            return msgspec.Raw(msgspec.json.encode(codec_named("cbor").decode(body), enc_hook=str))
         text = body.decode()
         if kind != "application/json":
             return text

@@ -1,34 +1,42 @@
 """Protects a node from stored CBOR values that would take too long to decode or to display.
 
 cbor2 converts some tagged items with other libraries. A decimal of 100 KB takes a second, and the
-time grows with the square of its size. A value can also refer to one item many times, so a few
-bytes can decode to a huge or cyclic structure.
+time grows with the square of its size. A regular expression of 4 KB can take several seconds.
+
+A value can also refer to an earlier item many times, so a few bytes can stand for a huge or cyclic
+structure. Decoding a reference is cheap, unless cbor2 has to hash or convert the item, which it
+does in the key of a map and inside a tag. Displaying a value expands all of its references.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterator, Mapping
-from typing import Any
+from bisect import bisect_right
 
-import cbor2
-
-BIG_NUMBER_BYTES_MAX = 2048
-"""Maximum size of an integer inside a decimal or a fraction that a node converts."""
-TEXT_TAGS_BYTES_MAX = 4096
-"""Maximum size of a value whose regular expressions and MIME messages a node converts."""
+NUMBER_BYTES_MAX = 2048
+"""Maximum size of a decimal or a fraction that a node converts."""
+EXPANDED_BYTES_MAX = 256 * 1024
+"""Maximum size to which references may expand, in addition to twice the size of the value."""
 
 _NUMBER_TAGS = (4, 5, 30)
-"""The tags of decimals, big floats and fractions. Each is followed by a pair of integers."""
+"""The tags of decimals, big floats and fractions."""
 _TEXT_TAGS = (35, 36)
+"""The tags of regular expressions and MIME messages, which a node never converts."""
+_STRING_REFERENCE, _SHAREABLE, _REFERENCE, _STRING_NAMESPACE = 25, 28, 29, 256
+_WRAPPING_TAGS = (_SHAREABLE, _STRING_NAMESPACE, 55799)
+"""The tags that decode to their content without converting it."""
 _UNASSIGNED_TAG = 6
-_BYTES, _TEXT, _ARRAY, _TAG = 2, 3, 4, 6
+_BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)
 """Major types of CBOR (RFC 8949)."""
-_BIG_NUMBERS = (b"\xc2", b"\xc3")
-_SHAREABLE = b"\xd8\x1c"
-"""The tag that an encoder with value sharing puts before every array."""
+_BREAK = 0xFF
+_STRING_COUNTS, _STRING_BYTES_MIN = (24, 256, 65536), (3, 4, 5, 7)
+"""A string can be referred to only if it has a minimum size, which grows at these counts."""
 _LONG_TAG = rb"(?:\xd8|\xd9\0|\xda\0{3}|\xdb\0{7})"
-_POSSIBLE_TAG = re.compile(rb"[\xc4\xc5][\x80-\xdb]|" + _LONG_TAG + rb"[\x04\x05\x1e\x23\x24]")
+_SMALL_PAIR = rb"\x82[\0-\x17\x20-\x37][\0-\x1b\x20-\x3b]"
+_POSSIBLY_COSTLY = re.compile(
+    rb"[\xc4\xc5](?!%b)[\x80-\xdb]|%b[\x04\x05\x19\x1d\x1e\x23\x24]" % (_SMALL_PAIR, _LONG_TAG)
+)
 _POSSIBLE_REFERENCE = re.compile(_LONG_TAG + rb"[\x19\x1d]")
 
 
@@ -36,63 +44,17 @@ def without_costly_tags(data: bytes) -> bytes:
     """Return ``data`` with each costly tag replaced by a tag that cbor2 does not convert.
 
     Such an item then decodes to a `cbor2.CBORTag`, and the rest of the value decodes as usual.
+    Malformed data may be cut short.
     """
-    if not _POSSIBLE_TAG.search(data):
-        return data
-    changed = bytearray(data)
-    for start, end, tag in _tags(data):
-        if tag in _NUMBER_TAGS:
-            is_costly = not _is_small_pair(data, end)
-        else:
-            is_costly = tag in _TEXT_TAGS and len(data) > TEXT_TAGS_BYTES_MAX
-        if is_costly:
-            # The last byte of the head holds the whole number of each of these tags.
-            changed[end - 1] = _UNASSIGNED_TAG | (_TAG << 5 if end == start + 1 else 0)
-    return bytes(changed)
+    return bytes(_CborWalk(data).changed) if _POSSIBLY_COSTLY.search(data) else data
 
 
-def _head(data: bytes, at: int) -> tuple[int, int | None, int]:
-    """Return an item's major type, its argument (None if indefinite), and the end of its head."""
-    major_type, argument = divmod(data[at], 32)
-    if argument < 24:
-        return major_type, argument, at + 1
-    if argument > 27:
-        return major_type, None, at + 1
-    end = at + 1 + 2 ** (argument - 24)
-    return major_type, int.from_bytes(data[at + 1 : end], "big"), end
-
-
-def _tags(data: bytes) -> Iterator[tuple[int, int, int | None]]:
-    """Yield the start, the end and the number of each complete tag."""
-    at = 0
-    while at < len(data):
-        major_type, argument, end = _head(data, at)
-        if major_type == _TAG and end <= len(data):
-            yield at, end, argument
-        at = end + (argument or 0 if major_type in (_BYTES, _TEXT) else 0)
-
-
-def _is_small_pair(data: bytes, at: int) -> bool:
-    """Return whether the item at offset ``at`` is an array of two integers of moderate size."""
-    if data.startswith(_SHAREABLE, at):
-        at += len(_SHAREABLE)
-    if at >= len(data):
-        return False
-    major_type, length, at = _head(data, at)
-    if major_type != _ARRAY or length not in (2, None):
-        return False
-    for _ in range(2):
-        is_big = data[at : at + 1] in _BIG_NUMBERS
-        if at + is_big >= len(data):
-            return False
-        major_type, argument, at = _head(data, at + is_big)
-        if is_big:
-            if major_type != _BYTES or argument is None or argument > BIG_NUMBER_BYTES_MAX:
-                return False
-            at += argument
-        elif major_type > 1:
-            return False
-    return True
+def is_cheap_to_display(data: bytes) -> bool:
+    """Return whether ``data`` has no costly tag, and its references expand to a moderate size."""
+    if not _POSSIBLY_COSTLY.search(data):
+        return True
+    walk = _CborWalk(data)
+    return walk.changed == data and walk.size_bytes <= walk.expanded_bytes_max
 
 
 def may_have_references(data: bytes) -> bool:
@@ -100,19 +62,87 @@ def may_have_references(data: bytes) -> bool:
     return _POSSIBLE_REFERENCE.search(data) is not None
 
 
-def check_size(value: Any, size_max: int) -> None:
-    """Raise `ValueError` if a decoded value has more than ``size_max`` items and characters."""
-    waiting, size = [value], 0
-    while waiting:
-        each = waiting.pop()
-        if isinstance(each, Mapping):
-            each = [*each.keys(), *each.values()]
-        elif isinstance(each, cbor2.CBORTag):
-            each = [each.value]
-        if isinstance(each, list | tuple | set | frozenset):
-            size += len(each)
-            waiting += each
-        elif isinstance(each, str | bytes):
-            size += len(each)
-        if size > size_max:
-            raise ValueError("the value is too large to display")
+class _CborWalk:
+    """A pass over a CBOR value that measures its items and disables its costly tags.
+
+    The size of an item includes the sizes of the items that it refers to.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._at = data, 0
+        self._strings: list[float] = []
+        self._shared: list[float] = []
+        """The size of each shareable item. It is infinite until the item ends, as in a cycle."""
+        self.expanded_bytes_max = EXPANDED_BYTES_MAX + 2 * len(data)
+        self._convertible_bytes: float = self.expanded_bytes_max
+        """The remaining size of the referenced items that cbor2 may hash or convert."""
+        self.changed = bytearray(data)
+        self.size_bytes = math.inf
+        try:
+            self.size_bytes = self._item(is_converted=False)
+        except (IndexError, RecursionError):
+            del self.changed[self._at :]  # The rest is unchecked, so it must not be decoded.
+
+    def _head(self) -> tuple[int, int | None]:
+        """Read an item's major type and its argument, which is None for an indefinite length."""
+        major_type, argument = divmod(self._data[self._at], 32)
+        start = self._at = self._at + 1
+        if argument < 24:
+            return major_type, argument
+        if argument > 27:
+            return major_type, None
+        self._at += 2 ** (argument - 24)
+        return major_type, int.from_bytes(self._data[start : self._at], "big")
+
+    def _item(self, *, is_converted: bool, is_key: bool = False) -> float:
+        """Read an item and return its size. ``is_converted`` is true inside a converting tag."""
+        start = self._at
+        major_type, argument = self._head()
+        size: float = self._at - start
+        if not _BYTES <= major_type <= _TAG:
+            return size
+        if major_type == _TAG:
+            # Python caches the hash of a string, so a reference to a string is a cheap key.
+            is_hashed = is_key and argument != _STRING_REFERENCE
+            return size + self._tagged(start, argument, is_converted=is_converted or is_hashed)
+        if major_type <= _TEXT and argument is not None:
+            self._at += argument
+            if argument >= _STRING_BYTES_MIN[bisect_right(_STRING_COUNTS, len(self._strings))]:
+                self._strings.append(argument)
+            return size + argument
+        is_map, strings, count = major_type == _MAP, len(self._strings), 0
+        while self._data[self._at] != _BREAK if argument is None else count < argument << is_map:
+            is_next_key = is_map and count % 2 == 0
+            size += self._item(is_converted=is_converted or is_key, is_key=is_next_key)
+            count += 1
+        self._at += argument is None
+        if major_type <= _TEXT:  # The chunks of a string cannot be referred to.
+            del self._strings[strings:]
+        return size
+
+    def _tagged(self, start: int, tag: int | None, *, is_converted: bool) -> float:
+        """Read the content of the tag at offset ``start``, and return the size of the content."""
+        end = self._at
+        if tag in (_REFERENCE, _STRING_REFERENCE):
+            major_type, number = self._head()
+            if major_type or number is None:
+                raise IndexError("a reference must be an unsigned integer")
+            size = (self._shared if tag == _REFERENCE else self._strings)[number]
+            is_costly = is_converted and size > self._convertible_bytes
+            if is_converted and not is_costly:
+                self._convertible_bytes -= size
+        else:
+            strings, number = self._strings, len(self._shared)
+            if tag == _SHAREABLE:
+                self._shared.append(math.inf)
+            elif tag == _STRING_NAMESPACE:
+                self._strings = []
+            size = self._item(is_converted=is_converted or tag not in _WRAPPING_TAGS)
+            self._strings = strings
+            if tag == _SHAREABLE:
+                self._shared[number] = float(size)
+            is_costly = tag in _TEXT_TAGS or (tag in _NUMBER_TAGS and size > NUMBER_BYTES_MAX)
+        if is_costly:
+            # The last byte of the head holds the whole number of each of these tags.
+            self.changed[end - 1] = _UNASSIGNED_TAG | (_TAG << 5 if end == start + 1 else 0)
+        return size

@@ -20,7 +20,7 @@ from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.riak.fields import CONTENT_ENCODING, CONTENT_TYPE
 from dynamo_py.resolve import named as resolver_named
-from dynamo_py.wire.costly_cbor import check_size, without_costly_tags
+from dynamo_py.wire.costly_cbor import is_cheap_to_display
 
 TEXT_BYTES_MAX = 256 * 1024
 """Maximum size of an editable value. The console shows only the start of a larger value."""
@@ -88,11 +88,10 @@ def _hex(data: bytes) -> ValueText:
 
 
 def _cbor_text(data: bytes) -> ValueText:
-    if without_costly_tags(data) != data:
+    if not is_cheap_to_display(data):
         raise ValueError("the value would take too long to decode")
     cbor = codec_named("cbor")
     value = cbor.decode(data)
-    check_size(value, TEXT_BYTES_MAX)
     text = _dumps(value)
     text.encode()
     is_exact = cbor.encode(json.loads(text)) == cbor.encode(value)

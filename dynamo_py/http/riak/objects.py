@@ -57,6 +57,7 @@ from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cluster import Explain, Explanation
 from dynamo_py.wire.client.values import Fetched, Get
+from dynamo_py.wire.costly_cbor import without_costly_tags
 from dynamo_py.wire.keys import prefixed_key
 from dynamo_py.wire.messages import Message
 
@@ -264,7 +265,10 @@ class Objects(Resource):
 
     async def _check_readable(self, value: bytes, bucket: str, codec: str) -> None:
         """Raise `HttpError` 400 if the bucket's codec cannot decode ``value``."""
-        read = partial(codec_named(codec).decode, value)
+
+        def read() -> None:
+            codec_named(codec).decode(without_costly_tags(value) if codec == "cbor" else value)
+
         try:
             if len(value) <= INLINE_DECODE_BYTES_MAX:
                 read()

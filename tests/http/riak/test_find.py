@@ -125,3 +125,14 @@ def test_costly_cbor_is_indexed_and_listed_without_being_expanded(node, ask):
         ("decimal", "base64"),
         ("shared", "base64"),
     ]
+
+
+def test_a_put_does_not_convert_costly_cbor_to_check_it(node, ask):
+    node.store.admin.set_bucket("costly", codec="cbor", index="price")
+    value = cbor2.dumps(cbor2.CBORTag(4, [0, (1 << 16_000_000) - 1]))
+    assert (
+        ask("PUT", "/buckets/costly/keys/put", value, **{"Content-Type": "application/cbor"})[
+            0
+        ].status
+        == 204
+    )
