@@ -187,10 +187,11 @@ def _decimal(value: Decimal) -> bytes:
     if value.is_infinite():
         return _number(float(value))
     if value.copy_abs() > _INTEGER_MAX:
-        below = int(_INTEGER_MAX) if value > 0 else -math.inf
+        below = _integer(_INTEGER_MAX) if value > 0 else -math.inf
     elif value.copy_abs() >= _EXACT_FLOAT_MAX:
-        below = int(value.to_integral_value(ROUND_FLOOR))
-        if below == value:
+        floor = value.to_integral_value(ROUND_FLOOR)
+        below = _integer(floor)
+        if floor == value:
             return _number(below)
     else:
         below = float(value)
@@ -202,6 +203,14 @@ def _decimal(value: Decimal) -> bytes:
     digits = bytes(value.as_tuple().digits).rstrip(b"\0").hex()[1::2]
     size = (value.adjusted() + 2**63).to_bytes(8, "big") + digits.encode() + b"."
     return _number(below) + (size if value > 0 else size.translate(_INVERTED))
+
+
+@lru_cache(maxsize=16)
+def _integer(whole: Decimal) -> int:
+    """Return ``int(whole)``, without the slow conversion of the zeros in ``1E+4000``."""
+    sign, digits, exponent = whole.as_tuple()
+    scale: int = 10 ** int(exponent)
+    return int(Decimal((sign, digits, 0))) * scale
 
 
 def _length(count: int) -> bytes:

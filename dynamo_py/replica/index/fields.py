@@ -15,7 +15,7 @@ import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import compress, takewhile
+from itertools import compress, takewhile, tee
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import cbor2
@@ -141,11 +141,14 @@ def _columns(start: object, paths: tuple[tuple[str, ...], ...]) -> Iterator[Colu
     inner_paths = tuple(path[len(shared) :] for path in compress(paths, inside))
     outer_paths = tuple(path for path, is_in in zip(paths, inside, strict=True) if not is_in)
     elements = _at(start, shared) or (None,)
+    inners: Iterator[Columns] = (c for each in elements for c in _columns(each, inner_paths))
     for outer in _columns(start, outer_paths):
-        for element in elements:
-            for inner in _columns(element, inner_paths):
-                inner_left, outer_left = iter(inner), iter(outer)
-                yield [next(inner_left if is_in else outer_left) for is_in in inside]
+        current = inners
+        if len(outer_paths) > 1:  # A second list may need these columns for each of its elements.
+            current, inners = tee(inners)
+        for inner in current:
+            inner_left, outer_left = iter(inner), iter(outer)
+            yield [next(inner_left if is_in else outer_left) for is_in in inside]
 
 
 @lru_cache(maxsize=1024)

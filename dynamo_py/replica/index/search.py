@@ -171,14 +171,30 @@ class EntrySearch:
                     continue
                 if len(columns) > 1:
                     heads += yield from self._compound_heads(columns, known)
+                elif len(columns[0]) == 1 and not each_term:
+                    heads += self._heads_of_element(*columns[0])
                 else:
                     resumed_key = own_key if each_term else None
                     heads += yield from self._single_heads(columns[0], resumed_key, count)
-                heads = self._first(heads, count)
+                if len(heads) > 1:
+                    heads = self._first(heads, count)
         yield [entry for head in heads if (entry := head + own_key) in self.left]
 
     def _first(self, heads: Iterable[bytes], count: int) -> list[bytes]:
         return sorted(set(heads), reverse=self._asked.reverse)[:count]
+
+    def _heads_of_element(self, value: object) -> list[bytes]:
+        """Return the head of a field's only element if it is in the range, and otherwise nothing.
+
+        Most fields are not lists, and this computes their term only once.
+        """
+        selection, kinds = self.selection, self.selection.kinds[0]
+        if type(value) is str and selection.is_json and ("D" in kinds or "S" in kinds):
+            value = _parsed(value, kinds)
+        term = term_of(value)
+        if term is None or kind_of(value, term) not in kinds:
+            return []
+        return [entry_of(term, b"")] if joined((term,)) + END in selection.exact else []
 
     def _single_heads(
         self, column: Collection[object], resumed_key: bytes | None, count: int
