@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -13,6 +13,11 @@ from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.key_options import bucket_option
 from dyn_cli.framework.options import Number, Settings
+from dyn_cli.framework.output import note
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.client.scans.finding import Finding
 
 
 def _argument(context: click.Context, argument: click.Parameter, typed: str | None) -> str | None:
@@ -47,6 +52,16 @@ def _range(
     return [
         None if each is None else _value(each) for each in (start if value is None else value, to)
     ]
+
+
+def _may_need_parse(asked: list[Any], typed: tuple[str | None, ...], warning: str) -> bool:
+    """Return whether unparsed arguments cannot match, or form a range of unquoted times."""
+    from dynamo_py.wire.terms import TimeText, parse_text
+
+    if not asked or isinstance(asked[0], tuple):  # Parsed arguments are tuples.
+        return False
+    has_time = any(isinstance(parse_text(each or ""), TimeText) for each in typed)
+    return bool(warning) or (has_time and len(asked) == 2)
 
 
 @command("find", context_settings={"ignore_unknown_options": True})
@@ -95,15 +110,13 @@ def find(
     if to is not None and end is not None:
         raise click.UsageError("give either TO or --to, not both")
     asked = _range(field, value, start, end if to is None else to, parse=parse)
-    with_store(
-        settings,
-        lambda store: list_keys(
-            store.bucket(bucket, codec="raw").find(
-                field, *asked, timeout=settings.timeout_s, **options
-            ),
-            bucket,
-            is_json=settings.is_json,
-            has_values=values,
-        ),
-        timeout_s=settings.timeout_s,
-    )
+
+    async def list_matches(store: Store) -> None:
+        raw = store.bucket(bucket, codec="raw")
+        finding = raw.find(field, *asked, timeout=settings.timeout_s, **options)
+        await list_keys(finding, bucket, is_json=settings.is_json, has_values=values)
+        warning = cast("Finding", finding).warning
+        if _may_need_parse(asked, (value, start, to, end), warning):
+            note("to compare times and decimals by value instead of as text, add --parse")
+
+    with_store(settings, list_matches, timeout_s=settings.timeout_s)

@@ -63,6 +63,8 @@ class FakeBucket:
 
 
 class FakeScan:
+    warning = ""
+
     def __init__(self, found, limit):
         self._found = found
         self._limit = len(found) if limit is None else limit
@@ -338,6 +340,22 @@ def test_find_takes_numbers_for_numbers(bucket, capsys, typed, meant):
     assert run(["find", "age", *typed]) == 0
     assert capsys.readouterr().out == "a\nb\n"
     assert bucket.asked == [("find", "age", *meant)]
+
+
+@pytest.mark.parametrize(
+    ("typed", "warning", "is_suggested"),
+    [
+        (["5", "20"], "price holds only text", True),
+        (["5", "20", "--parse"], "price holds only booleans", False),
+        (["5", "20"], "", False),
+        (["2027-01-01", "2027-02-01"], "", True),
+        (['"2027-01-01"', '"2027-02-01"'], "", False),
+    ],
+)
+def test_find_suggests_parse(bucket, capsys, monkeypatch, typed, warning, is_suggested):
+    monkeypatch.setattr(FakeScan, "warning", warning)
+    assert run(["find", "price", *typed]) == 0
+    assert ("add --parse" in capsys.readouterr().err) == is_suggested
 
 
 def test_find_takes_no_mistyped_option_for_a_value(bucket, capsys):
