@@ -105,7 +105,8 @@ class Counter:
         """Add ``amount``, which may be negative, and return the new value.
 
         A new counter starts at 0. With ``ttl``, the counter expires that many seconds after its
-        first addition, so it counts the events in a fixed time window.
+        first addition, so it counts the events in a fixed time window. Outside a strong bucket, two
+        calls can return the same value, so use a strong bucket to generate unique numbers.
 
         In a strong bucket, you can limit the new value with ``minimum`` and ``maximum``, both
         inclusive. If the new value would lie outside them, the call adds nothing and raises
