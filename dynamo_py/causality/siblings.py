@@ -465,6 +465,10 @@ def _with_latest_expiry(sibling: Sibling, changes: Iterable[Sibling]) -> Sibling
     def applies(change: Sibling) -> bool:
         if change.write_id == sibling.write_id:
             return True
+        # Release 0.3 drops the stamp of a CRDT, or copies it next to a new expiry time. Its nodes
+        # would never accept another expiry time for such a write, so replicas would not converge.
+        if not NO_STAMP < sibling.expiry_stamp < change.expiry_stamp:
+            return False
         # An operation that was made after the new expiry time must not be lost.
         is_in_time = change.is_value_at(written_ms)
         return is_in_time and bool(data_type) and change.value_fields.get(TYPE_FIELD) == data_type

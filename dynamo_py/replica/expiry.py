@@ -13,8 +13,16 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import Context, Record, Sibling, encode_record, later
 from dynamo_py.causality.data_types import data_type_of
+from dynamo_py.causality.hlc import TIMESTAMP_MAX, milliseconds
 from dynamo_py.causality.siblings import NO_STAMP, ExpiryStamp, with_expiry
-from dynamo_py.errors import ConditionFailed
+from dynamo_py.errors import ConditionFailed, InvalidRequest
+
+FIRST_STAMP = ExpiryStamp(1, is_change=False)
+"""The stamp of a new CRDT that never expires. It is earlier than every change."""
+FAR_FUTURE = 2**63
+"""A timestamp that is thousands of years away. Beyond it, stamps may only rise in small steps."""
+STEP_MAX = 2**16
+"""Maximum increase of a stamp beyond `FAR_FUTURE`."""
 
 
 def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) -> Record:
@@ -39,13 +47,20 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
     delayed request could change the expiry time of a value that was written long after it. A CRDT
     is exempt, because it may change constantly and its expiry stamp gives the same protection.
 
+    A later stamp normally means that a later call has overtaken this change. If that stamp is in
+    the future, it comes from a wrong clock instead, and the client must choose a higher timestamp.
+
     The error carries the record without its values, so that the client can retry without a read.
     """
+    _check_timestamp(held, timestamp)
     unseen = [each for each in held.siblings_surviving(seen) if each.timestamp > seen.timestamp]
     # An earlier attempt may have been applied, and the value may have expired as a result.
     is_applied = any(each.expiry_stamp == (timestamp, True) for each in held.siblings)
+    latest = max((each.expiry_stamp.timestamp for each in held.values(now_ms)), default=0)
     if any(each.is_value_at(now_ms) and not data_type_of(each) for each in unseen):
         reason = "the key has been written since it was read"
+    elif latest > timestamp and milliseconds(latest) > now_ms:
+        reason = "the key's expiry time was set by a clock that is ahead"
     elif not (is_applied or held.values(now_ms)):
         reason = "the key has no value"
     else:
@@ -71,22 +86,38 @@ def expiry_changed_since(held: Record, seen: Context, timestamp: int) -> int | N
 def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     """Return the sibling ``new``, which is written to ``held``, with the expiry stamp it needs.
 
-    A CRDT that keeps its expiry time also keeps its stamp, if it has any. A CRDT that replaces an
-    earlier value, or that gets a new expiry time, is stamped with its own time. A merge therefore
-    cannot give it the result of an older change. A plain value needs no stamp.
+    A CRDT that keeps its expiry time also keeps its stamp. A CRDT that replaces an earlier value,
+    or that gets a new expiry time, is stamped with its own time. A merge therefore cannot give it
+    the result of an older change. Every CRDT gets a stamp, so that a merge can recognize the writes
+    of older releases, which have none. A plain value needs no stamp.
     """
     data_type = data_type_of(new)
-    if not data_type or not (held.siblings or new.expires_ms):
+    if not data_type:
         return new
+    if not (held.siblings or new.expires_ms):
+        return with_expiry(new, new.expires_ms, FIRST_STAMP)
     stamps = [
-        each.expiry_stamp
+        _stamp_to_inherit(each)
         for each in held.values(now_ms)
         if each.expires_ms == new.expires_ms and data_type_of(each) == data_type
     ]
     if stamps:
-        return new if (kept := max(stamps)) == NO_STAMP else with_expiry(new, new.expires_ms, kept)
+        return with_expiry(new, new.expires_ms, max(stamps))
     timestamp = later(new.timestamp, held.expiry_timestamp())
     return with_expiry(new, new.expires_ms, ExpiryStamp(timestamp, is_change=False))
+
+
+def _check_timestamp(held: Record, timestamp: int) -> None:
+    """Raise `InvalidRequest` if ``timestamp`` would leave no higher stamps for later changes."""
+    limit = max(FAR_FUTURE, held.expiry_timestamp() + STEP_MAX)
+    if timestamp > limit or timestamp == TIMESTAMP_MAX:
+        raise InvalidRequest("the timestamp of this expire is too far in the future")
+
+
+def _stamp_to_inherit(sibling: Sibling) -> ExpiryStamp:
+    """Return a CRDT's stamp, or the time of its write if an older release has written it."""
+    stamp = sibling.expiry_stamp
+    return ExpiryStamp(sibling.timestamp, is_change=False) if stamp == NO_STAMP else stamp
 
 
 def _by_stamp(sibling: Sibling) -> ExpiryStamp:

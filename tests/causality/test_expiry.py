@@ -89,6 +89,19 @@ def test_an_operation_after_the_changed_expiry_time_is_not_lost():
     assert expiry_times(changed(counter, 2, 50), written(counter, 60, data_type=b"counter")) == [0]
 
 
+@pytest.mark.parametrize("expires_ms", [0, 30, 50, 90])
+@pytest.mark.parametrize("copies_stamp", [False, True])
+def test_a_crdt_from_an_older_release_is_not_altered_by_an_earlier_change(copies_stamp, expires_ms):
+    stale = changed(written(EMPTY, 1, data_type=b"set"), 2, 50)
+    (before,) = stale.siblings
+    fields = dict(before.fields) if copies_stamp else before.value_fields
+    sibling = Sibling(Dot(3, 1, 1), b"v", timestamp_at(3), bytes(16), expires_ms=expires_ms)
+    older = stale.update(stale.context(), with_fields(sibling, fields))
+    for record in (older, written(older, 4, data_type=b"set")):
+        assert stale.merge(record) == record.merge(stale) == record
+    assert expiry_times(changed(older, 5, 70), written(older, 6, data_type=b"set")) == [70]
+
+
 @pytest.mark.parametrize("between", [None, b"plain"])
 def test_a_stale_replica_does_not_give_a_recreated_crdt_the_old_expiry(between):
     stale = changed(written(EMPTY, 1, data_type=b"set"), 2, 50)

@@ -7,20 +7,22 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dynamo_py import DELETE
 from dynamo_py.backup.format import row_of
-from dynamo_py.causality import decode_record
+from dynamo_py.causality import decode_record, encode_context
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.routing.attempts import as_attempt
+from dynamo_py.client.updates.expiry import expiry_change
 from dynamo_py.embedded import EmbeddedRequests
-from dynamo_py.errors import ConditionFailed, ProtocolError, WrongState
-from dynamo_py.replica.expiry import with_new_expiry
+from dynamo_py.errors import ConditionFailed, InvalidRequest, ProtocolError, WrongState
+from dynamo_py.replica.expiry import FAR_FUTURE, with_new_expiry
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.backups import saved_value
-from dynamo_py.wire.client.values import Put, ScanPage
+from dynamo_py.wire.client.values import Put, Quorum, ScanPage
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.keys import routing_key
 
@@ -284,6 +286,51 @@ def test_a_late_attempt_changes_neither_a_newer_expiry_nor_a_newer_value(name: s
         assert await sessions.ttl("k") is None
 
     simulate(main)
+
+
+def test_a_stamp_in_the_future_does_not_disable_later_calls() -> None:
+    async def main(sim: Simulation) -> None:
+        requests, sessions = sim.store._requests, sim.store.bucket("sessions")
+        key = routing_key("sessions", "k")
+
+        async def expire_at(timestamp: int) -> None:
+            context = encode_context(decode_record(stale.record).context())
+            put = expiry_change(key, HOUR_S * 1000, Quorum(), 0)
+            put = replace(put, value=timestamp.to_bytes(8, "big"), context=context)
+            await requests.writes.put(requests.ask, put, 5)
+
+        async def read_from_stale_replica(message, *, timeout_s: float):
+            return await ask(message, timeout_s=timeout_s) if isinstance(message, Put) else stale
+
+        await sessions.overwrite("k", b"ann")
+        stale = await sim.store.low_level.get(key)
+        for timestamp in (2**64 - 2, 2**64 - 1):
+            with pytest.raises(InvalidRequest, match="too far in the future"):
+                await expire_at(timestamp)
+        await expire_at(FAR_FUTURE)
+        ask, requests.ask = requests.ask, read_from_stale_replica
+        assert await sessions.expire("k", 100)
+        assert await on_node(sim, 2).ttl("k") == about(100)
+
+    simulate(main)
+
+
+def test_an_extension_on_one_side_of_a_split_blocks_collection_on_the_other() -> None:
+    async def main(sim: Simulation) -> None:
+        left, right, keys = on_node(sim, 1), on_node(sim, 3), list("abcdefgh")
+        await left.overwrite_many(dict.fromkeys(keys, b"ann"), ttl=20)
+        await sim.wait_converged()
+        await split_in_halves(sim)
+        for key in keys:
+            assert await left.expire(key, HOUR_S)
+        await trio.sleep(25)
+        assert not await right.get("a")
+        sim.heal()
+        await sim.wait_converged()
+        await trio.sleep(5)
+        assert await right.count() == len(keys)
+
+    simulate(main, nodes=4, forget_after_s=1)
 
 
 def test_all_siblings_get_the_expiry_unless_a_newer_delete_hides_them() -> None:
