@@ -28,12 +28,19 @@ from dynamo_py.client.results import Fetched, Sibling, Stored, stored
 from dynamo_py.client.routing.requests import Countdown
 from dynamo_py.client.updates.backoff import pause_s_max
 from dynamo_py.client.values.codecs import RAW
-from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError, SomeFailed, WrongState
+from dynamo_py.errors import (
+    DynamoError,
+    InvalidRequest,
+    ProtocolError,
+    QuorumNotMet,
+    SomeFailed,
+    WrongState,
+)
 from dynamo_py.resolve import last_write_wins
 from dynamo_py.sync import Bucket, Store, connect
 from dynamo_py.sync.calls import LowLevelClient
 from dynamo_py.wire.client.buckets import STRONG
-from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.keys import bucket_prefix, routing_key
 
 Nodes = str | Iterable[str] | Store
 """The location of a cache: addresses, as ``"host:port,host:port"`` or a list, or an open store."""
@@ -268,6 +275,14 @@ class CacheEntries:
 
     def clear(self) -> None:
         """Delete all keys. Values that other clients write concurrently may survive."""
+        try:
+            # Unlike a scan, this covers expired values, which a concurrent `touch` may extend.
+            self._low_level.delete_keys(bucket_prefix(self._bucket.name))
+        except (QuorumNotMet, WrongState):
+            self._delete_listed()
+
+    def _delete_listed(self) -> None:
+        """Implement `clear` if no majority of replicas is in sync, or a node runs release 0.1."""
         keys = self._bucket.scan()
         while batch := list(islice(keys, CLEAR_BATCH_KEYS)):
             self._bucket.delete_many(batch)

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.scans import whole_buckets
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client import values as messages
@@ -64,6 +65,13 @@ class LowLevelClient:
             if_unchanged=if_unchanged,
         )
         return await requests.writes.put(requests.ask, message, TIMEOUT_S)
+
+    async def delete_keys(self, prefix: bytes) -> int:
+        """Delete the routing keys with ``prefix``, including expired keys, as a bucket drop does.
+
+        Returns the number of deleted keys that had a value.
+        """
+        return await whole_buckets.delete_keys(self.requests, prefix, timeout_s=TIMEOUT_S)
 
     async def pause(self, seconds_max: float) -> None:
         """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""

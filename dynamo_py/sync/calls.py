@@ -698,6 +698,13 @@ class LowLevelClient:
             )
         )
 
+    def delete_keys(self, prefix: bytes) -> int:
+        """Delete the routing keys with ``prefix``, including expired keys, as a bucket drop does.
+
+        Returns the number of deleted keys that had a value.
+        """
+        return self._runner.run(self._calls.delete_keys(prefix))
+
     def pause(self, seconds_max: float) -> None:
         """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""
         return self._runner.run(self._calls.pause(seconds_max))

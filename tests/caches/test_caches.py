@@ -12,7 +12,10 @@ from dogpile.cache.api import NO_VALUE
 
 from dynamo_py.caches import cachelib, django, entries
 from dynamo_py.caches.entries import CacheEntries
-from dynamo_py.errors import InvalidRequest, NodeUnavailable
+from dynamo_py.causality import decode_record
+from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet
+from dynamo_py.replica.expiry import with_new_expiry
+from dynamo_py.wire.keys import routing_key
 
 CLIENTS = 4
 ADDITIONS = 25
@@ -127,6 +130,28 @@ def test_clear_empties_the_bucket_of_the_cache_alone(flask_cache, store):
     assert flask_cache.clear()
     assert flask_cache.get_many("key 0", "key 4") == [None, None]
     assert other.get("alice") == 1
+
+
+def test_clear_covers_an_expired_value_that_another_replica_extends(flask_cache, store, bucket):
+    key = routing_key(bucket.name, "alice")
+    store.low_level.put(key, b"value", b"", ttl_ms=1)
+    found = store.low_level.get(key)
+    before = decode_record(found.record)
+    while before.values(found.now_ms):
+        found = store.low_level.get(key)
+    touched = with_new_expiry(before, before.timestamp() + 1, expires_ms=0, now_ms=0)
+    assert flask_cache.clear()
+    assert not decode_record(store.low_level.get(key).record).merge(touched).values(found.now_ms)
+
+
+def test_clear_deletes_the_listed_keys_if_it_has_no_majority(flask_cache, store, monkeypatch):
+    def fail(self, prefix):
+        raise QuorumNotMet("too few replicas", required=2)
+
+    monkeypatch.setattr(type(store.low_level), "delete_keys", fail)
+    flask_cache.set("alice", "value")
+    assert flask_cache.clear()
+    assert not flask_cache.has("alice")
 
 
 class Json:
