@@ -6,12 +6,18 @@ change merges them. See `dynamo_py.carts` for the merge rules.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import dynamo_py
 from dynamo_py import carts
 
 BUCKET = "carts"
+EMPTY = carts.Cart()
+
+
+class CartCodec:
+    """Stores carts in the format of `dynamo_py.carts`, which the resolver ``"cart"`` can merge."""
+
+    encode = staticmethod(carts.encode_cart)
+    decode = staticmethod(carts.decode_cart)
 
 
 class Shop:
@@ -20,7 +26,7 @@ class Shop:
     def __init__(self, store: dynamo_py.Store, *, device: str) -> None:
         """``device`` identifies the items that this object adds, so it must never be reused."""
         self.device = device
-        self._carts = store.bucket(BUCKET, codec="raw")
+        self._carts = store.bucket(BUCKET, codec=CartCodec(), resolver=carts.merge_all)
         self._additions = 0
 
     def new_tag(self) -> carts.Tag:
@@ -30,8 +36,7 @@ class Shop:
 
     async def show(self, customer: str) -> carts.Cart:
         """Return the customer's cart with any siblings merged. A new customer's cart is empty."""
-        found = await self._carts.get(customer)
-        return carts.decode_cart(carts.merge_values(found.values))
+        return (await self._carts.get(customer)).one(EMPTY)
 
     async def add(self, customer: str, item: str, quantity: int = 1) -> carts.Cart:
         """Add ``quantity`` of ``item``, and return the cart as it was stored.
@@ -40,42 +45,30 @@ class Shop:
         Call `show` to check before you retry.
         """
         tag = self.new_tag()
-        return await self._update(customer, lambda cart: cart.add(tag, item, quantity))
+
+        def change(cart: carts.Cart | None) -> carts.Cart:
+            return (cart or EMPTY).add(tag, item, quantity)
+
+        return (await self._carts.update(customer, change)).value
 
     async def merge(self, customer: str, other: carts.Cart) -> carts.Cart:
         """Merge ``other`` into the customer's cart, and return the cart as it was stored."""
-        return await self._update(customer, other.merge)
+        return (await self._carts.update(customer, lambda cart: other.merge(cart or EMPTY))).value
 
     async def remove(self, customer: str, item: str) -> bool:
         """Remove ``item`` from the cart. Return False if it was not in the cart."""
         was_there = False
 
-        def change(value: bytes | None) -> object:
+        def change(cart: carts.Cart | None) -> carts.Cart | dynamo_py.Deletion:
             nonlocal was_there
-            cart = _cart_of(value)
-            was_there = item in cart.contents()
-            if value is None:
-                return dynamo_py.DELETE  # Do not create a cart for a customer who has none.
-            return carts.encode_cart(cart.remove(item))
+            was_there = cart is not None and item in cart.contents()
+            # Do not create a cart for a customer who has none.
+            return dynamo_py.DELETE if cart is None else cart.remove(item)
 
-        await self._carts.update(customer, change, resolve=dynamo_py.resolve.cart)
+        await self._carts.update(customer, change)
         return was_there
-
-    async def _update(
-        self, customer: str, change: Callable[[carts.Cart], carts.Cart]
-    ) -> carts.Cart:
-        updated = await self._carts.update(
-            customer,
-            lambda value: carts.encode_cart(change(_cart_of(value))),
-            resolve=dynamo_py.resolve.cart,
-        )
-        return carts.decode_cart(updated.value)
 
 
 def listed(cart: carts.Cart) -> str:
     """Format a cart's contents as text, such as ``2 apples, 1 bread``."""
     return ", ".join(f"{n} {item}" for item, n in cart.contents().items()) or "nothing"
-
-
-def _cart_of(value: bytes | None) -> carts.Cart:
-    return carts.Cart() if value is None else carts.decode_cart(value)

@@ -223,6 +223,8 @@ def codec_from(given: str | ValueCodec[Any]) -> Codec:
     def decode(data: bytes) -> Any:
         try:
             return given.decode(data)
+        except InvalidRequest:  # Callers may catch a subclass that the codec has chosen.
+            raise
         except Exception as error:
             raise UnreadableValue(f"cannot be decoded: {type(error).__name__}: {error}") from error
 
