@@ -65,7 +65,7 @@ from dynamo_py.client.values.codecs import (
     codec_from,
     codec_named,
 )
-from dynamo_py.client.values.field_types import declared_types
+from dynamo_py.client.values.field_types import declared_types, unknown_field
 from dynamo_py.config import LAST_WRITE_WINS, STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,
@@ -815,7 +815,7 @@ class Bucket(Generic[V]):
         You must first declare the indexed fields in the bucket's properties, as in
         ``admin.set_bucket(..., index="city,age")``.
         """
-        codec = self._properties().codec
+        codec, model = self._properties().codec, self._model and self._model.model
         asked = find_message(
             self._prefix,
             field,
@@ -824,12 +824,13 @@ class Bucket(Generic[V]):
             reverse=reverse,
             prefix=prefix,
             codec=codec,
-            declared=declared_types(self._model and self._model.model, field),
+            declared=declared_types(model, field),
         )
         return Finding(
             self._requests,
             asked,
             codec=codec,
+            unknown_field=unknown_field(model, field),
             show=self._scanned,
             limit=limit,
             cursor=cursor,

@@ -407,6 +407,27 @@ async def test_a_query_that_can_never_match_logs_a_warning(node, caplog, asked, 
     assert warning in caplog.text
 
 
+@dataclass
+class Booking:
+    state: str
+
+
+@pytest.mark.parametrize(
+    ("model", "index", "missing"),
+    [
+        (Booking, "stat", "stat"),
+        (Booking, "state+craeted", "craeted"),
+        (Booking, "state", ""),
+        (dict[str, str], "stat", ""),
+    ],
+)
+async def test_a_query_warns_if_the_model_lacks_its_field(node, caplog, model, index, missing):
+    typed = node.store.bucket((await indexed(node, index)).name, model=model)
+    assert await keys(typed, index, "new") == []
+    assert ("has no field" in caplog.text) == bool(missing)
+    assert missing in caplog.text
+
+
 async def test_texts_that_are_longer_than_an_entry_are_matched_exactly(node):
     bucket, start = await indexed(node, "a,a+b"), "x" * TERM_BYTES_MAX
     values = {key: {"a": f"{start}{n}", "b": -n} for n, key in enumerate("dcba")}

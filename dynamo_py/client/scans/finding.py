@@ -39,15 +39,20 @@ class Finding(Scanned):
         asked: Find,
         *,
         codec: str,
+        unknown_field: str = "",
         show: Callable[[Found], Any] | None,
         limit: int | None,
         cursor: str | None,
         timeout_s: float | None,
     ) -> None:
-        """``codec`` is the codec in the bucket's properties. See `Scanned` for the rest."""
+        """``codec`` is the codec in the bucket's properties. See `Scanned` for most of the rest.
+
+        ``unknown_field`` is a field of the index that the bucket's model does not have, if any.
+        """
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
         self._asked = asked
         self._codec = codec
+        self._unknown_field = unknown_field
         self._is_building = False
         self.warning = ""
         """The reason why the query cannot match any value, once a node has reported it."""
@@ -83,9 +88,9 @@ class Finding(Scanned):
             if not left():
                 raise self._still_building()
             return
-        if page.warning:
-            self.warning = page.warning
-            log.warning("find cannot match any value", bucket=self._bucket, reason=page.warning)
+        if warning := page.warning or self._misspelling(page):
+            self.warning = warning
+            log.warning("find cannot match any value", bucket=self._bucket, reason=warning)
         prefix_length = len(self._asked.bucket)
         self._found += (
             Found(key[prefix_length:], record, page.now_ms, position, page.degraded)
@@ -95,6 +100,13 @@ class Finding(Scanned):
         self._is_degraded |= page.degraded
         is_large = sum(map(len, page.records)) >= LARGE_PAGE_BYTES
         self._page_keys = min(PAGE_KEYS, len(page.keys) + 1 if is_large else self._page_keys * 2)
+
+    def _misspelling(self, page: FoundPage) -> str:
+        """Return a warning if nothing matches and the model lacks a field of the index."""
+        is_empty = not (self._start or page.keys) and page.next_start is None
+        if is_empty and self._unknown_field:
+            return f"the model has no field {self._unknown_field!r}"
+        return ""
 
     async def _page(self, left: Countdown) -> FoundPage:
         """Fetch the next page. If only release 0.3 answers, ask again in the way that it knows."""

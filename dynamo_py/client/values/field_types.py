@@ -42,6 +42,26 @@ def _declared_types(model: object, index: str) -> tuple[type | None, ...]:
     return tuple(found)
 
 
+def unknown_field(model: object, index: str) -> str:
+    """Return the first field of an index that the model does not have, or "" if there is none."""
+    try:
+        return "" if model is None else _unknown_field(model, index)
+    except (TypeError, NameError):
+        return ""
+
+
+@lru_cache(maxsize=1024)
+def _unknown_field(model: object, index: str) -> str:
+    owners = list(_unwrapped(model))
+
+    def has(name: str) -> bool:
+        return any(owner is dict or _annotation(owner, name) is not None for owner in owners)
+
+    if has(index):
+        return ""
+    return next((f for f in fields_of(index) if not (has(f) or has(f.partition(".")[0]))), "")
+
+
 def _unwrapped(annotation: Any, depth: int = 0) -> Iterator[Any]:
     """Yield the types inside unions, lists, aliases and `Annotated`."""
     origin, inner = get_origin(annotation), get_args(annotation)
