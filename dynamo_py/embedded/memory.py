@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
@@ -13,7 +12,7 @@ from dynamo_py.client.properties import TTL_S_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import ClockAndRandom, Environment
-from dynamo_py.runtime.loop.real_clock import RealClock, clock_and_random
+from dynamo_py.runtime.loop.real_clock import RealClock, clock_and_random, uptime_ms
 from dynamo_py.storage.engine import Engine
 from dynamo_py.storage.engines.memory import MemoryEngine
 
@@ -63,11 +62,11 @@ class MovableClock(RealClock):
 
     def __init__(self) -> None:
         self.ahead_s = 0.0
-        self._boot_ms = super().wall_ms() - _uptime_ms()
+        self._boot_ms = super().wall_ms() - uptime_ms()
 
     def wall_ms(self) -> int:
         """Return the milliseconds since 1970, plus `ahead_s`."""
-        return self._boot_ms + _uptime_ms() + math.ceil(self.ahead_s * 1000)
+        return self._boot_ms + uptime_ms() + math.ceil(self.ahead_s * 1000)
 
 
 class _ClientClock:
@@ -81,12 +80,6 @@ class _ClientClock:
 
     def wall_ms(self) -> int:
         return self._clock.wall_ms()
-
-
-def _uptime_ms() -> int:
-    """Return the time since the machine started, including any time that it was suspended."""
-    clock_id = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS has no BOOTTIME.
-    return time.clock_gettime_ns(clock_id) // 1_000_000
 
 
 def client_environment(node: Node | None) -> ClockAndRandom:

@@ -159,12 +159,12 @@ def test_an_expired_value_is_deleted_for_every_reader_without_a_write():
         assert (found.exists, found.values) == (False, ())
         await check_deleted(sim.store, "k")
         assert [key async for key in bucket.scan()] == []
-        assert (await bucket.delete("k")).acked == (), "there is nothing to delete"
         explained = await sim.store.admin.explain(BUCKET, "k")
         assert [h.tombstone for h in explained.holdings] == [True] * 3
         assert [len(h.dots) for h in explained.holdings] == [1] * 3
         assert copies(sim, "k") == before
         assert len(before) == 1
+        assert (await bucket.delete("k")).acked == (), "there is nothing to delete"
 
     Simulation(seed=1, nodes=3).run(main)
 

@@ -45,11 +45,12 @@ def test_only_the_chosen_kinds_of_faults_happen():
 
 
 def test_without_faults_every_operation_is_acknowledged(monkeypatch):
-    # Strong registers and locks are refused on purpose.
+    # In strong buckets, a compare-and-set that loses a race is refused on purpose.
     mix = [
         each
         for each in standard_mix(data_types=True)
         if not isinstance(each.workload, StrongRegisters | Locks)
+        and each.workload.name != "strong/sorted/registers"
     ]
     monkeypatch.setattr(standard, "standard_mix", lambda **kinds: mix)
     report = run(faults="none", duration_s=8.0)

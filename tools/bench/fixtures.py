@@ -1,6 +1,6 @@
 """Measures the pytest fixtures, and the cost of the plugin in a project that does not use them.
 
-    python -m bench.fixtures
+python -m bench.fixtures
 """
 
 from __future__ import annotations

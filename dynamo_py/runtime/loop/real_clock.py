@@ -22,6 +22,12 @@ def new_token() -> str:
     return secrets.token_urlsafe(32)
 
 
+def uptime_ms() -> int:
+    """Return the time since the machine started, including any time that it was suspended."""
+    clock_id = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS has no BOOTTIME.
+    return time.clock_gettime_ns(clock_id) // 1_000_000
+
+
 class RealClock:
     """The machine's clocks."""
 
