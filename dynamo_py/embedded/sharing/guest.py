@@ -13,6 +13,7 @@ from dynamo_py.storage.directory import data_directory, read_identity
 
 _OF_PORTS = ("listen", "advertise", "peer_", "http", "security.")
 """The prefixes of the settings that concern ports. A guest opens no port."""
+_CREATE = "To restore into a new store, create it with open_node first"
 
 
 def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
@@ -23,10 +24,10 @@ def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
     """
     directory = Path(data_directory(str(directory))).absolute()
     if not directory.is_dir():
-        raise WrongState(f"there is no directory {directory}")
+        raise WrongState(f"there is no directory {directory}. {_CREATE}")
     identity = read_identity(directory)
     if identity is None or identity.cluster_id is None:
-        raise WrongState(f"{directory} holds no store: name the data_dir of open_node")
+        raise WrongState(f"{directory} holds no store: name the data_dir of open_node. {_CREATE}")
     settings = {
         name: value
         for name, value in read_owner(directory).settings.items()
