@@ -50,8 +50,11 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
         other = after.get(name, _ABSENT)
         if type(part) in _PLAIN and part == other:
             continue
+        compared = (part, other)
+        if _uses_enum_values(written, name):
+            compared = (_values(part), _values(other))
         inner = f"{path}[{name}]" if isinstance(name, int) else f"{path}.{name}".removeprefix(".")
-        difference = first_difference(part, other, inner)
+        difference = first_difference(*compared, inner)
         if difference and not _is_only_validated(written, name, part, other):
             return difference
     return None
@@ -62,19 +65,28 @@ def are_alike(first: Any, second: Any) -> bool:
     return not (first_difference(first, second) or first_difference(second, first))
 
 
-def _is_only_validated(owner: Any, name: Any, written: Any, read: Any) -> bool:
-    """Return whether ``read`` is just the validated form of a field of a pydantic 2 model.
-
-    pydantic validates neither defaults nor assignments. So a field can hold an enum member despite
-    ``use_enum_values``, or the default of ``url: HttpUrl = "https://example.com"`` as a string.
-    """
+def _is_pydantic_field(owner: Any, name: Any) -> bool:
     model = type(owner)
-    if not hasattr(model, "__pydantic_generic_metadata__") or name not in model.model_fields:
-        return False
-    if model.model_config.get("use_enum_values") and not first_difference(_values(written), read):
-        return True
+    return hasattr(model, "__pydantic_generic_metadata__") and name in model.model_fields
+
+
+def _uses_enum_values(owner: Any, name: Any) -> bool:
+    """Return whether pydantic 2 replaces the enum members in a field by their values.
+
+    The field can still hold a member, because pydantic validates neither defaults nor assignments.
+    """
+    return _is_pydantic_field(owner, name) and bool(owner.model_config.get("use_enum_values"))
+
+
+def _is_only_validated(owner: Any, name: Any, written: Any, read: Any) -> bool:
+    """Return whether ``read`` is just the validated default of a field of a pydantic 2 model.
+
+    pydantic does not validate defaults, so the default of ``url: HttpUrl = "https://example.com"``
+    stays a string.
+    """
     return (
-        written is model.model_fields[name].default
+        _is_pydantic_field(owner, name)
+        and written is type(owner).model_fields[name].default
         and type(written) in (str, int, float)
         and type(read) not in (type(written), type(None))
         and not hasattr(read, "get_secret_value")

@@ -58,7 +58,27 @@ def load_exact_decimals(
         if isinstance(leaf, str):  # pydantic writes a `Decimal` as a string.
             with suppress(InvalidOperation, TypeError):
                 decimals.add(Decimal(leaf))
-    return load(msgspec.json.encode(_quoted(stored, read, decimals))) if decimals else value
+    floats = _count_floats(read)
+
+    def decimals_among(numbers: list[Any]) -> list[Any]:
+        """Return the numbers that the model also accepts as strings, without keeping the string."""
+        # The rounded text is used because the exact number may violate a constraint of its field.
+        texts = {id(each): str(_rounded(each)) for each in numbers}
+        with suppress(Exception):  # A validator may raise anything.
+            if _count_floats(parse_exactly(dump(load(_quoted(stored, texts))))) == floats:
+                return numbers
+        half = len(numbers) // 2
+        return decimals_among(numbers[:half]) + decimals_among(numbers[half:]) if half else []
+
+    numbers = list(_candidates(stored, read, decimals))
+    if not numbers:
+        return load(data)  # `dump` has exhausted the iterators in the first instance.
+    texts = {id(each): bytes(each).decode() for each in decimals_among(numbers)}
+    return load(_quoted(stored, texts))
+
+
+def _count_floats(document: Any) -> int:
+    return sum(isinstance(leaf, msgspec.Raw) for leaf in _leaves(document))
 
 
 def _leaves(document: Any) -> Iterator[Any]:
@@ -78,21 +98,33 @@ def _rounded(leaf: object) -> Decimal | None:
     return rounded if rounded and rounded != Decimal(text) else None
 
 
-def _quoted(stored: Any, read: Any, decimals: set[Decimal]) -> Any:
-    """Return ``stored`` with strings in place of the numbers that were rounded to ``decimals``.
+def _candidates(stored: Any, read: Any, decimals: set[Decimal]) -> Iterator[msgspec.Raw]:
+    """Yield the numbers in ``stored`` that may have been rounded to one of ``decimals``.
 
     Numbers are found by value, because aliases and sets change their locations. ``read`` is the
     model's output for the same location, and shows whether the number belongs to a float instead.
     """
     if isinstance(stored, dict):
         fields = read if isinstance(read, dict) else {}
-        return {name: _quoted(each, fields.get(name), decimals) for name, each in stored.items()}
-    if isinstance(stored, list):
+        for name, each in stored.items():
+            yield from _candidates(each, fields.get(name), decimals)
+    elif isinstance(stored, list):
         elements = dict(enumerate(read)) if isinstance(read, list) else {}
-        return [_quoted(each, elements.get(i), decimals) for i, each in enumerate(stored)]
-    if not isinstance(read, msgspec.Raw) and _rounded(stored) in decimals:
-        return bytes(stored).decode()
-    return stored
+        for i, each in enumerate(stored):
+            yield from _candidates(each, elements.get(i), decimals)
+    elif not isinstance(read, msgspec.Raw) and _rounded(stored) in decimals:
+        yield stored
+
+
+def _quoted(stored: Any, texts: dict[int, str]) -> bytes:
+    """Return ``stored`` as JSON, with the text for each number whose `id` is in ``texts``."""
+
+    def replaced(part: Any) -> Any:
+        if isinstance(part, dict):
+            return {name: replaced(each) for name, each in part.items()}
+        return list(map(replaced, part)) if isinstance(part, list) else texts.get(id(part), part)
+
+    return msgspec.json.encode(replaced(stored))
 
 
 class _LongFloat(float):

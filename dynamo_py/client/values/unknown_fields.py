@@ -58,10 +58,16 @@ class _Order:
         """
         return set(_differing_fields(self.document, parse_exactly(self._read_again())))
 
+    @cached_property
+    def _generated_names(self) -> set[str]:
+        return {name for _, name in self._generated}
+
+    def group_of(self, element: Any) -> bytes:
+        """Return a key that is equal for elements that differ only in generated fields."""
+        return _format(_without(self._generated_names, element))
+
     def index_of(self, known: Any, elements: list[Any]) -> int | None:
         """Return the index of an element that differs from ``known`` only in generated fields."""
-        if not self._generated:
-            return None
         return next((i for i, each in enumerate(elements) if self._matches(known, each)), None)
 
     def _matches(self, known: Any, new: Any) -> bool:
@@ -229,14 +235,28 @@ def _unknown_in_list(
         elif names := {each.name for each in _unknown(before, read, read, order)}:
             missing.append((before, read, names))
     left = [element for same in unmatched.values() for element in same]
+    if not missing or not left:
+        return
+    # Comparing each missing element with all others would take quadratic time.
+    groups: defaultdict[bytes, list[Any]] = defaultdict(list)
+    for element in left:
+        groups[order.group_of(element)].append(element)
     lost: set[str] = set()
     for before, read, names in missing:
-        if left and (index := order.index_of(read, left)) is not None:
-            yield from _unknown(before, read, left.pop(index), order)
+        group = groups[order.group_of(read)]
+        if (index := order.index_of(read, group)) is not None:
+            yield from _unknown(before, read, group.pop(index), order)
         else:
             lost |= names
-    if lost and left:
+    if lost and any(groups.values()):
         _warn_of_loss(lost)
+
+
+def _without(names: set[str], document: Any) -> Any:
+    """Return ``document`` without the fields that have one of these names, at any depth."""
+    if isinstance(document, dict):
+        return {name: _without(names, each) for name, each in document.items() if name not in names}
+    return [_without(names, each) for each in document] if isinstance(document, list) else document
 
 
 def _warn_of_loss(names: set[str]) -> None:

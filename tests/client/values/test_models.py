@@ -9,6 +9,7 @@ import math
 import subprocess
 import sys
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
@@ -581,6 +582,21 @@ def test_a_decimal_that_is_stored_as_a_number_keeps_all_of_its_digits(text):
     assert json.loads(codec.encode(read))["amount"] == text
 
 
+@pytest.mark.parametrize("kind", [Any, float | str, pydantic.StrictFloat])
+def test_an_aliased_float_that_equals_a_decimal_stays_a_float(kind):
+    other = (kind, Field(validation_alias="Other"))
+    codec = model_codec(pydantic.create_model("Aliased", amount=(Decimal, ...), other=other))
+    text = "1.123456789012345678"
+    read = codec.decode(f'{{"amount":{text},"Other":{text}}}'.encode())
+    assert (read.amount, read.other) == (Decimal(text), float(text))
+
+
+def test_a_long_number_does_not_exhaust_an_iterable_field():
+    model = pydantic.create_model("Lazy", amount=(Decimal | None, None), ids=(Iterable[int], ...))
+    read = model_codec(model).decode(b'{"ids":[1,2],"unknown":0.10000000000000001}')
+    assert list(read.ids) == [1, 2]
+
+
 def test_pydantic_1_reads_a_long_decimal_exactly_and_does_not_store_it_rounded():
     model = pytest.importorskip("pydantic.v1").create_model("Old", amount=(Decimal, ...))
     read = model_codec(model).decode(b'{"amount":1.123456789012345678}')
@@ -612,3 +628,15 @@ class Member(BaseModel, use_enum_values=True):
 
 def test_enum_members_in_containers_are_accepted_with_use_enum_values():
     assert model_codec(Member).encode(Member()) == b'{"roles":["reader"],"quotas":{"reader":1}}'
+
+
+class Thread(BaseModel, use_enum_values=True):
+    sent: Any = None
+    replies: list[Thread] = Field([])
+
+
+def test_a_deeply_nested_value_is_compared_once_with_use_enum_values():
+    thread = Thread(sent=date.min)
+    for _ in range(40):  # Comparing each level twice would never finish.
+        thread = Thread(replies=[thread])
+    assert "sent': it has type date" in rejection(thread)
