@@ -8,6 +8,7 @@ A field is *unknown* if it disappears when the stored JSON is converted to the m
 
 from __future__ import annotations
 
+import operator
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -24,7 +25,7 @@ log = get_logger(__name__)
 _format = msgspec.json.encode
 
 ORDER_CHECKS_MAX = 256
-"""Maximum number of times that an update decodes a stored value to check the order of its lists."""
+"""Maximum number of times that an update checks the order of the lists in a stored value."""
 
 
 class _Unknown(NamedTuple):
@@ -105,10 +106,23 @@ class _Order:
             return False
         self._checks_left -= 1
         original = known[:]
-        for i in indexes:
-            known[i] = known[i] | old[i]
-        mixed, known[:] = _format(self.document), original
-        return self._is_read_alike(mixed)
+        # A nested object may need its generated fields, and a nested set must be replaced whole.
+        for merge in (operator.or_, _merged):
+            for i in indexes:
+                known[i] = merge(known[i], old[i])
+            mixed, known[:] = _format(self.document), original
+            if self._is_read_alike(mixed):
+                return True
+        return False
+
+
+def _merged(known: Any, old: Any) -> Any:
+    """Return ``old`` with the fields that only ``known`` has added, at any depth."""
+    if isinstance(known, dict) and isinstance(old, dict):
+        return known | {name: _merged(known.get(name), each) for name, each in old.items()}
+    if isinstance(known, list) and isinstance(old, list) and len(known) == len(old):
+        return list(map(_merged, known, old))
+    return old
 
 
 def with_unknown_fields(

@@ -553,6 +553,13 @@ def test_an_element_does_not_inherit_the_unknown_fields_of_an_element_with_anoth
     assert "note" not in new[0]
 
 
+def test_a_converted_element_with_a_nested_generated_default_keeps_its_unknown_fields():
+    model = pydantic.create_model("Line", price=(Decimal, ...), articles=(list[Article], ...))
+    old = [{"price": n, "articles": [{"name": "a"}], "note": n} for n in range(3)]
+    new = after_update(list[model], lambda lines: lines[::-1], old)
+    assert [each.get("note") for each in new] == [2, 1, 0]
+
+
 def test_an_unchanged_element_with_a_set_keeps_its_unknown_fields():
     old = [{"name": "a", "id": str(UUID(int=1)), "sizes": [7, 15, 23], "note": 1}]
     assert after_update(list[Article], lambda same: same, old)[0]["note"] == 1
