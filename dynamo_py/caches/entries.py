@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 from types import MappingProxyType
@@ -275,17 +276,14 @@ class CacheEntries:
 
     def clear(self) -> None:
         """Delete all keys. Values that other clients write concurrently may survive."""
-        try:
-            # Unlike a scan, this covers expired values, which a concurrent `touch` may extend.
-            self._low_level.delete_keys(bucket_prefix(self._bucket.name))
-        except (QuorumNotMet, WrongState):
-            self._delete_listed()
-
-    def _delete_listed(self) -> None:
-        """Implement `clear` if no majority of replicas is in sync, or a node runs release 0.1."""
+        # These deletes use the bucket's own quorums, which may be larger than a majority.
         keys = self._bucket.scan()
         while batch := list(islice(keys, CLEAR_BATCH_KEYS)):
             self._bucket.delete_many(batch)
+        # A scan skips expired values, which a concurrent `touch` may extend. Deleting them needs a
+        # majority of replicas, and nodes of release 0.2 or later.
+        with suppress(QuorumNotMet, WrongState):
+            self._low_level.delete_keys(bucket_prefix(self._bucket.name))
 
     def _value(self, entry: Sibling) -> Any:
         return entry.value if entry.type else self._loads(entry.value)

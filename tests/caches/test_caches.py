@@ -154,6 +154,21 @@ def test_clear_deletes_the_listed_keys_if_it_has_no_majority(flask_cache, store,
     assert not flask_cache.has("alice")
 
 
+def test_clear_does_not_leave_live_values_to_a_delete_that_waits_only_for_a_majority(
+    flask_cache, store, monkeypatch
+):
+    """With r=1 and w=all, a reader could otherwise still get a value after `clear` has returned."""
+    left = []
+
+    def delete_keys(self, prefix):
+        left.append(flask_cache.get("alice"))
+
+    monkeypatch.setattr(type(store.low_level), "delete_keys", delete_keys)
+    flask_cache.set("alice", "value")
+    assert flask_cache.clear()
+    assert left == [None]
+
+
 class Json:
     """As `JSONSerializer` of newer versions of cachelib."""
 
