@@ -452,9 +452,10 @@ async def test_pages_are_cut_by_their_size(node, monkeypatch):
 async def test_a_find_waits_for_a_slow_build_without_reading_the_bucket(node, monkeypatch):
     monkeypatch.setattr(coordinator, "BUILD_WAIT_S", 0.03)
     monkeypatch.setattr(coordinator.FindCoordinator, "_read_all", None)
-    parts, may_finish = node.node.copies.index.parts, trio.Event()
+    parts, has_started, may_finish = node.node.copies.index.parts, trio.Event(), trio.Event()
 
     async def build_slowly():
+        has_started.set()
         while not may_finish.is_set():
             parts.progress += 1
             await trio.lowlevel.checkpoint()
@@ -462,10 +463,13 @@ async def test_a_find_waits_for_a_slow_build_without_reading_the_bucket(node, mo
     node.node.background.index_builder._permit_to_build = build_slowly
     await node.store.bucket("b", codec="json").overwrite("k", {"a": 1})
     bucket = await indexed(node, "a")
+    await has_started.wait()
     found = bucket.find("a", 1)
     await found._fetch_next()
     found._left_s = 0
     with pytest.raises(DeadlineExceeded, match="index a of b is still being built"):
         await anext(found)
+    # On a busy machine, the real build may not advance within the short wait.
+    monkeypatch.setattr(coordinator, "BUILD_WAIT_S", 60.0)
     may_finish.set()
     assert await keys(bucket, "a", 1) == ["k"]

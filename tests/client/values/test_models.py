@@ -118,14 +118,21 @@ def test_a_value_that_does_not_fit_names_the_field(model, data, field):
 
 
 @each_library
-@pytest.mark.parametrize("age", ["old", "30", None, object()])
+@pytest.mark.parametrize("age", ["old", "30", None])
 def test_an_invalid_mutation_is_rejected(model, age):
     user = model(age=30, address=Address("Oslo"))
     if isinstance(user, dict):
         user["age"] = age
     else:
         user.age = age
-    assert "age" in rejection(user, model) or type(age) is object
+    assert "age" in rejection(user, model)
+
+
+@each_library
+def test_a_field_that_has_no_json_form_is_rejected(model):
+    user = model(age=30, address=Address("Oslo"))
+    (user["address"] if isinstance(user, dict) else user.address).city = object()
+    assert model.__name__ in rejection(user, model)
 
 
 @each_library

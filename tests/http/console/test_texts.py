@@ -108,7 +108,9 @@ def test_damaged_values_always_have_a_text():
         charset = chance.choice([b"utf-8", b"utf-7", b"utf-16", b"hex", b"idna", b"unknown"])
         fields = {"ct": b"a/b; charset=" + charset}
         shown = value_text(bytes(data), fields, chance.choice(["", "json", "cbor"]))
-        assert msgspec.json.encode([for_editor(shown), merged([shown, shown], "")])
+        texts = [for_editor(shown), merged([shown, shown], "")]
+        assert isinstance(texts[0], str)
+        assert json.loads(msgspec.json.encode(texts)) == texts
 
 
 def test_a_merge_is_proposed_only_if_it_is_exact():

@@ -30,8 +30,8 @@ from shopping_cart.main import run
         ["orders", "alice", "--limit", "0"],
     ],
 )
-def test_a_wrong_command_line_is_one_line_and_status_2(arguments, capsys):
-    assert run(arguments) == 2
+def test_a_wrong_command_line_is_one_line_and_status_2(arguments, capsys, unused_address):
+    assert run(["--node", unused_address, *arguments]) == 2
     shown = capsys.readouterr()
     assert shown.out == ""
     assert shown.err.startswith("shopping-cart: ")
@@ -48,12 +48,14 @@ def test_a_wrong_command_line_is_one_line_and_status_2(arguments, capsys):
         (BrokenCart("not a cart"), 5),
     ],
 )
-def test_an_error_of_the_store_is_one_line_and_a_status(monkeypatch, capsys, error, status):
+def test_an_error_of_the_store_is_one_line_and_a_status(
+    monkeypatch, capsys, unused_address, error, status
+):
     def refuse(*arguments):
         raise error
 
     monkeypatch.setattr(ThreadedRequests, "connect", refuse)
-    assert run(["show", "alice"]) == status
+    assert run(["--node", unused_address, "show", "alice"]) == status
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith(f"shopping-cart: {error}")
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -100,11 +98,3 @@ class FakeScan:
 def bucket() -> FakeBucket:
     """An empty bucket."""
     return FakeBucket()
-
-
-@pytest.fixture
-def unused_address() -> Iterator[str]:
-    """An address at which nothing listens."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{taken.getsockname()[1]}"
