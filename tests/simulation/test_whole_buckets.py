@@ -9,8 +9,9 @@ import msgspec
 import pytest
 import trio
 
+from dynamo_py.causality import decode_record
 from dynamo_py.client.scans.whole_buckets import BucketSize, RecordPages
-from dynamo_py.errors import QuorumNotMet
+from dynamo_py.errors import QuorumNotMet, SomeFailed
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.keys import routing_key
@@ -167,6 +168,22 @@ def test_many_keys_are_overwritten_at_once_while_nodes_crash_and_return():
         assert {each.values for each in found.values()} == {(b"third",)}
 
     Simulation(seed=1, nodes=4).run(main)
+
+
+def test_a_bulk_write_with_an_unknown_outcome_is_resent_as_the_same_write():
+    async def main(sim: Simulation) -> None:
+        await sim.store.admin.set_bucket("carts", r=1, w=3)
+        await sim.wait_converged()
+        sim.split([1], [2], [3])
+        with pytest.raises(SomeFailed):
+            await sim.store.bucket("carts").overwrite_many({"ann": b"1", "bo": b"2"}, timeout=20)
+        sim.heal()
+        await sim.wait_converged()
+        await sim.store.bucket("carts").get("ann", r="all")
+        record = decode_record((await sim.store.low_level.get(routing_key("carts", "ann"))).record)
+        assert (record.writes(), record.superseded) == (1, ())
+
+    Simulation(seed=1, nodes=3).run(main)
 
 
 async def hold_in_hints(sim: Simulation) -> trio.Event:
