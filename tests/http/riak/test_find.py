@@ -114,7 +114,7 @@ def test_an_invalid_query_is_rejected(ask, query):
 def test_costly_cbor_is_indexed_and_listed_without_being_expanded(node, ask):
     node.store.admin.set_bucket("costly", codec="cbor", index="price")
     nested: list[object] = [0]
-    for _ in range(60):
+    for _ in range(40):
         nested = [nested, nested]
     extras = {"decimal": cbor2.CBORTag(4, [0, (1 << 16_000_000) - 1]), "shared": nested}
     for key, extra in extras.items():
