@@ -75,7 +75,7 @@ def _can_listen() -> bool:
 
 
 class _OfMemoryNode:
-    """The calls that the stores of the fixtures have in addition to those of a normal store."""
+    """A mixin that adds `address` and `advance_clock` to the stores of the fixtures."""
 
     _node: MemoryNode
 
