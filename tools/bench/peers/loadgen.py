@@ -18,6 +18,7 @@ from dyn_cli.framework.failures import Refused
 
 SOURCES = Path(__file__).with_name("generator")
 FLAGS = ("-std=c11", "-O2", "-Wall", "-Wextra", "-Wconversion", "-Wshadow", "-Werror")
+TLS_FLAGS = ("-DWITH_TLS", "-lssl", "-lcrypto")
 LONGEST_S = 150.0
 """Timeout for the generator's process. The generator stops itself after 120 s."""
 
@@ -39,23 +40,25 @@ class LoadResult(msgspec.Struct, frozen=True, kw_only=True):
     """Latencies by percentile, with keys such as ``"99"``."""
 
 
-def built(directory: Path) -> Path:
+def built(directory: Path, *, has_tls: bool = False) -> Path:
     """Compile the generator into ``directory`` unless it is up to date, and return its path.
 
-    Raises `Refused` if there is no compiler or compilation fails.
+    ``has_tls`` requires the headers of OpenSSL. Raises `Refused` if there is no compiler or
+    compilation fails.
     """
-    program = directory / "loadgen"
+    program = directory / ("loadgen-tls" if has_tls else "loadgen")
     changed = max(path.stat().st_mtime for path in SOURCES.iterdir())
     if program.exists() and program.stat().st_mtime >= changed:
         return program
     compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
     if compiler is None:
-        raise Refused("no C compiler found: install one, say gcc, for the load generator")
+        raise Refused("no C compiler found: the load generator needs one, such as gcc")
     directory.mkdir(parents=True, exist_ok=True)
     sources = sorted(str(path) for path in SOURCES.glob("*.c"))
-    done = subprocess.run(
-        [compiler, *FLAGS, "-o", str(program), *sources], capture_output=True, text=True
-    )
+    command = [compiler, *FLAGS, "-o", str(program), *sources, *(TLS_FLAGS if has_tls else ())]
+    done = subprocess.run(command, capture_output=True, text=True)
+    if done.returncode and "openssl/" in done.stderr:
+        raise Refused("the headers of OpenSSL are missing: install libssl-dev or openssl-devel")
     if done.returncode:
         raise Refused(f"the load generator does not compile: {done.stderr.strip()}")
     return program

@@ -18,6 +18,7 @@ from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import REPLY, FrameDecoder, encode_frame
 from dynamo_py.wire.handshake import CLIENT, Identity, answer
+from dynamo_py.wire.levels import LEVEL, Terms, decode_terms
 from dynamo_py.wire.messages import Hello, Message
 
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
@@ -51,6 +52,7 @@ class FakeStore:
     def __init__(self, siblings: int = 1) -> None:
         self._siblings = siblings
         self.puts: list[Put] = []
+        self.terms = Terms()
 
     async def __call__(self, stream: trio.SocketStream) -> None:
         decoder = FrameDecoder(frame_bytes_max=100_000)
@@ -65,6 +67,7 @@ class FakeStore:
     def _answer(self, message: Message) -> Message:
         match message:
             case Hello():
+                self.terms = decode_terms(message.proof)
                 identity = Identity(bytes(16), "n1", "c", None)
                 _, welcome = answer(
                     message, identity, expected_role=CLIENT, is_removed=lambda node: False
@@ -239,6 +242,13 @@ async def test_each_put_replaces_what_the_last_one_has_stored(program, tmp_path)
         seen[put.key] = b"after %d" % number
     assert sorted(seen) == [b"bench-c\0" + key for key in KEYS]
     assert len({put.write_id for put in server.puts}) == len(server.puts) >= 60
+
+
+async def test_the_generator_announces_the_newest_protocol_level(program):
+    server = FakeStore()
+    async with served(server) as address:
+        await fill(program, "store", address)
+    assert server.terms.level == LEVEL, "update generator/store.c, or nodes translate its replies"
 
 
 async def test_a_server_that_closes_the_connection_is_reported(program):

@@ -1,15 +1,19 @@
-/* loadgen: a closed-loop load generator that speaks the protocols of the store, etcd and Valkey.
+/* loadgen: a load generator that speaks the protocols of the store, etcd and Valkey.
  *
  *   cc -O2 -o loadgen *.c
  *   loadgen store|etcd|valkey put|get --targets 127.0.0.1:7700,… [OPTION VALUE]…
  *
  *   --connections 1      number of connections, spread over the targets
  *   --in-flight 1        total concurrent requests; by default one per connection
+ *   --rate N             an open loop: schedule N requests per second. A request waits while
+ *                        --in-flight requests are open, and its latency includes that wait.
  *   --seconds 5          duration after --warm-up 1; stops earlier after --operations N
  *   --records 10000      each request picks an idle record uniformly at random (--seed 1)
  *   --value-bytes 100
- *   --fill 1             write each record once, then exit
+ *   --fill 1             write or read each record once, then exit
  *   --contexts FILE      store only: keeps each record's context for the next run
+ *   --trust FILE         use TLS, and trust the certificates in this file (see transport.c)
+ *   --credential TEXT    store only: `user:password` or `token:…`
  *
  * The program uses one thread with epoll, and only connects to loopback addresses. It generates
  * load for at most 120 s, and then waits for the outstanding replies. It prints one line of JSON,
@@ -21,13 +25,11 @@
 #include <arpa/inet.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/epoll.h>
-#include <sys/socket.h>
+#include <sys/timerfd.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -42,13 +44,14 @@
 static const protocol *const protocols[] = {&store_protocol, &etcd_protocol, &valkey_protocol};
 static const protocol *spoken;
 
-const char *contexts_path;
+const char *contexts_path, *trusted_path, *credential;
 int is_put = 0, connections = 1, in_flight = 0, records = 10000, value_bytes = 100;
 char *value;
 
 static int is_filling = 0, targets = 0;
 static long operations_max = 0; /* 0 means no limit */
 static double seconds = 5, warm_up_s = 1;
+static double rate = 0; /* 0 means a closed loop */
 static struct sockaddr_in target[TARGETS_MAX];
 static uint64_t generator = 88172645463325252u, seed = 1;
 
@@ -57,6 +60,10 @@ static size_t buffer_bytes;
 static char *is_busy; /* indexed by record */
 static int next_record = 0, open_requests = 0, is_measuring = 0, is_over = 0;
 static double over_s;
+
+static int timer;          /* wakes an open loop when its next request is due */
+static double first_due_s; /* the time for which its first request is scheduled */
+static long scheduled = 0; /* number of requests that it has started */
 
 static long failed = 0, all_ended = 0;
 static char first_failure[160];
@@ -81,8 +88,7 @@ void die(const char *what) {
     exit(2);
 }
 
-/* Prints errno for a failed call, and exits. */
-static _Noreturn void die_of(const char *call) {
+void die_of(const char *call) {
     fprintf(stderr, "loadgen: %s: %s\n", call, strerror(errno));
     exit(2);
 }
@@ -106,9 +112,9 @@ uint32_t read_32(const uint8_t *p) {
 /* Sends as much as the socket accepts. epoll reports when it can accept more. */
 void flush_all(connection *c) {
     while (c->sent < c->filled) {
-        ssize_t n = write(c->fd, c->out + c->sent, c->filled - c->sent);
-        if (n < 0 && errno == EAGAIN) break;
-        if (n < 0) die_of("write");
+        ssize_t n = send_some(c, c->out + c->sent, c->filled - c->sent);
+        if (n == WOULD_BLOCK) break;
+        if (n == 0) die("the server has closed a connection");
         c->sent += (size_t)n;
     }
     c->filled -= c->sent;
@@ -119,16 +125,16 @@ void flush_all(connection *c) {
 /* Reads and handles the available bytes. Returns whether more may be available. */
 static int receive(connection *c) {
     size_t space = buffer_bytes - c->read, start = 0, taken;
-    ssize_t got = read(c->fd, c->in + c->read, space);
-    if (got < 0 && errno == EAGAIN) return 0;
-    if (got < 0) die_of("read");
-    if (got == 0) die(space ? "the server has closed a connection" : "a reply is too long");
+    if (!space) die("a reply is too long");
+    ssize_t got = receive_some(c, c->in + c->read, space);
+    if (got == WOULD_BLOCK) return 0;
+    if (got == 0) die("the server has closed a connection");
     c->read += (size_t)got;
     while (start < c->read && (taken = spoken->answer(c, c->in + start, c->read - start)))
         start += taken;
     c->read -= start;
     memmove(c->in, c->in + start, c->read);
-    return (size_t)got == space;
+    return c->tls || (size_t)got == space; /* TLS returns only one record per call */
 }
 
 /* ---- requests ---- */
@@ -174,7 +180,7 @@ int has_value(const request *r, const uint8_t *bytes, size_t n) {
     return memmem(bytes, n, value, (size_t)value_bytes) != NULL;
 }
 
-static void start_request(connection *c, request *r) {
+static void start_request(connection *c, request *r, double started_s) {
     char key[KEY_BUFFER];
     if (is_over || (is_filling && next_record == records)) return;
     r->record = choose_record();
@@ -183,7 +189,7 @@ static void start_request(connection *c, request *r) {
     r->parts = r->has_failed = 0;
     write_key(key, r->record);
     set_value(key);
-    r->started_s = now();
+    r->started_s = started_s;
     spoken->ask(c, r, key);
 }
 
@@ -211,12 +217,58 @@ void ended(connection *c, request *r) {
     open_requests--;
     is_busy[r->record] = 0;
     r->id = 0;
-    if (!is_over) {
+    if (!is_over && (!rate || r->started_s >= first_due_s + warm_up_s)) {
         if (r->has_failed) failed++;
         else record_latency(now() - r->started_s);
         if (is_measuring && (long)counted + failed == operations_max) is_over = 1, over_s = now();
     }
-    start_request(c, r);
+    if (!rate) start_request(c, r, now());
+}
+
+static void start_closed_loop(void) {
+    for (connection *c = all; c < all + connections; c++) {
+        for (int k = 0; k < in_flight / connections; k++) start_request(c, c->requests + k, now());
+        flush_all(c);
+    }
+}
+
+/* ---- the open loop ---- */
+
+/* Returns the number of scheduled requests that have not been started yet. */
+static long unstarted(void) {
+    return is_over ? 0 : (long)(rate * (warm_up_s + seconds)) - scheduled;
+}
+
+static double next_due_s(void) { return first_due_s + (double)scheduled / rate; }
+
+/* Starts the requests that are due, as far as there are idle slots, and sets the timer. */
+static void start_due_requests(void) {
+    static int next_connection = 0;
+    double now_s = now();
+    while (unstarted() && open_requests < in_flight && next_due_s() <= now_s) {
+        connection *c = all + next_connection;
+        next_connection = (next_connection + 1) % connections;
+        for (int k = 0; k < in_flight / connections; k++) {
+            if (c->requests[k].id) continue;
+            start_request(c, c->requests + k, next_due_s());
+            scheduled++;
+            break;
+        }
+    }
+    for (int i = 0; i < connections; i++) flush_all(all + i);
+    if (!unstarted() || open_requests == in_flight) return;
+    double due_s = next_due_s();
+    struct timespec due = {(time_t)due_s, (long)((due_s - (double)(time_t)due_s) * 1e9)};
+    if (timerfd_settime(timer, TFD_TIMER_ABSTIME, &(struct itimerspec){.it_value = due}, NULL))
+        die_of("timerfd_settime");
+}
+
+static void start_open_loop(int poll) {
+    struct epoll_event event = {.events = EPOLLIN | EPOLLET, .data.ptr = NULL};
+    timer = timerfd_create(CLOCK_MONOTONIC, 0);
+    if (epoll_ctl(poll, EPOLL_CTL_ADD, timer, &event)) die_of("epoll_ctl");
+    first_due_s = now();
+    start_due_requests();
 }
 
 /* ---- options ---- */
@@ -237,6 +289,7 @@ static void read_targets(char *list) {
 static void read_option(const char *name, char *given) {
     if (!strcmp(name, "--connections")) connections = atoi(given);
     else if (!strcmp(name, "--in-flight")) in_flight = atoi(given);
+    else if (!strcmp(name, "--rate")) rate = atof(given);
     else if (!strcmp(name, "--seconds")) seconds = atof(given);
     else if (!strcmp(name, "--warm-up")) warm_up_s = atof(given);
     else if (!strcmp(name, "--operations")) operations_max = atol(given);
@@ -245,6 +298,8 @@ static void read_option(const char *name, char *given) {
     else if (!strcmp(name, "--fill")) is_filling = atoi(given);
     else if (!strcmp(name, "--seed")) seed = strtoull(given, NULL, 10);
     else if (!strcmp(name, "--contexts")) contexts_path = given;
+    else if (!strcmp(name, "--trust")) trusted_path = given;
+    else if (!strcmp(name, "--credential")) credential = given;
     else if (!strcmp(name, "--targets")) read_targets(given);
     else die(name);
 }
@@ -265,6 +320,8 @@ static void read_arguments(int count, char **arguments) {
     if (value_bytes < 1 || value_bytes > VALUE_BYTES_MAX) die("--value-bytes is from 1 to 16000");
     if (records < 2 * in_flight && !is_filling) die("--records is at least twice --in-flight");
     if (records < 1) die("--records is at least 1");
+    if (rate < 0 || (rate && is_filling)) die("--rate is positive, and cannot be used with --fill");
+    if (credential && !trusted_path) die("--credential needs --trust");
     if (seconds > SECONDS_MAX) seconds = SECONDS_MAX;
     if (is_filling) warm_up_s = 0, seconds = SECONDS_MAX;
     if (spoken->prepare) spoken->prepare();
@@ -279,13 +336,10 @@ static void *zeroed(size_t count, size_t size) {
 }
 
 static void open_connection(connection *c, int number, int poll) {
-    int on = 1;
     c->requests = zeroed((size_t)(in_flight / connections), sizeof *c->requests);
     c->in = zeroed(1, buffer_bytes);
     c->out = zeroed(1, buffer_bytes);
-    c->fd = socket(AF_INET, SOCK_STREAM, 0);
-    if (connect(c->fd, (void *)&target[number % targets], sizeof target[0])) die_of("connect");
-    setsockopt(c->fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+    connect_to(c, &target[number % targets]);
     if (spoken->shake_hands) spoken->shake_hands(c);
     fcntl(c->fd, F_SETFL, O_NONBLOCK);
     struct epoll_event event = {.events = EPOLLIN | EPOLLOUT | EPOLLET, .data.ptr = c};
@@ -294,7 +348,7 @@ static void open_connection(connection *c, int number, int poll) {
 
 static void close_all(int poll) {
     for (int i = 0; i < connections; i++) {
-        close(all[i].fd);
+        disconnect(all + i);
         free(all[i].requests);
         free(all[i].in);
         free(all[i].out);
@@ -306,16 +360,18 @@ static void close_all(int poll) {
     free(latencies);
 }
 
-/* Handles replies until the deadline, or until no request is in flight. */
+/* Handles replies until the deadline, or until no request is in flight or scheduled. */
 static void serve(int poll, double until_s) {
     struct epoll_event events[EVENTS];
-    while (open_requests && now() < until_s) {
+    while ((open_requests || unstarted()) && now() < until_s) {
         int n = epoll_wait(poll, events, EVENTS, 20);
         for (int i = 0; i < n; i++) {
             connection *c = events[i].data.ptr;
+            if (!c) continue; /* the timer */
             while (receive(c)) continue;
             flush_all(c);
         }
+        if (rate) start_due_requests();
     }
 }
 
@@ -359,20 +415,22 @@ int main(int count, char **arguments) {
     all = zeroed((size_t)connections, sizeof *all);
     for (int i = 0; i < connections; i++) open_connection(all + i, i, poll);
 
-    for (int i = 0; i < connections; i++) {
-        for (int k = 0; k < each; k++) start_request(all + i, all[i].requests + k);
-        flush_all(all + i);
-    }
+    if (rate) start_open_loop(poll);
+    else start_closed_loop();
     serve(poll, now() + warm_up_s);
-    counted = 0, failed = 0, first_failure[0] = 0, is_measuring = 1;
+    if (!rate) counted = 0, failed = 0; /* an open loop has not counted its warm-up */
+    if (!failed) first_failure[0] = 0;
+    is_measuring = 1;
     double start_s = now(), used_s = cpu_s();
-    serve(poll, start_s + seconds);
+    /* An open loop counts every request that it schedules, however late the reply is. */
+    serve(poll, start_s + seconds + (rate ? LAST_ANSWERS_S : 0));
+    long never_sent = unstarted();
     double length_s = (is_over ? over_s : now()) - start_s;
     used_s = cpu_s() - used_s;
     is_over = 1;
     serve(poll, now() + LAST_ANSWERS_S);
-    if (open_requests && !first_failure[0]) strcpy(first_failure, "no answer");
-    failed += open_requests;
+    failed += open_requests + never_sent;
+    if (failed && !first_failure[0]) strcpy(first_failure, "no answer");
     report(length_s, used_s);
     close_all(poll);
     return 0;

@@ -13,10 +13,13 @@
 #include <sys/random.h>
 #include <unistd.h>
 
+/* The newest protocol level. At a lower level, nodes would spend time on translating replies. */
+#define LEVEL 3
 #define BUCKET "bench-c"
 #define WAIT_MS 5000
 #define HEAD_BYTES 30
 #define CONTEXT_BYTES_MAX 1022
+#define CREDENTIAL_BYTES_MAX 255
 
 enum message { HELLO = 1, WELCOME = 2, FAILURE = 3, PUT = 10, STORED = 11, GET = 12, FETCHED = 13 };
 
@@ -29,6 +32,7 @@ static context *contexts; /* indexed by record */
 static uint64_t write_id[2];
 
 static void prepare(void) {
+    if (credential && strlen(credential) > CREDENTIAL_BYTES_MAX) die("--credential is too long");
     size_t length = (size_t)records * sizeof *contexts;
     int file = contexts_path ? open(contexts_path, O_RDWR | O_CREAT, 0600) : -1;
     if (contexts_path && (file < 0 || ftruncate(file, (off_t)length)))
@@ -47,6 +51,15 @@ static void put_bytes(connection *c, const void *bytes, size_t n) {
     append_8(c, (unsigned)(n >> 8));
     append_8(c, (unsigned)n);
     append(c, bytes, n);
+}
+
+/* Appends the handshake terms, which are a map that is encoded as bytes. */
+static void put_terms(connection *c) {
+    char terms[32 + CREDENTIAL_BYTES_MAX];
+    int n = sprintf(terms, "%c\xa5level%c", credential ? 0x82 : 0x81, LEVEL);
+    if (credential)
+        n += sprintf(terms + n, "\xaa%s\xd9%c%s", "credential", (int)strlen(credential), credential);
+    put_bytes(c, terms, (size_t)n);
 }
 
 typedef struct {
@@ -116,16 +129,17 @@ static void end_frame(connection *c, size_t offset) {
 }
 
 static void shake_hands(connection *c) {
-    /* [1, "client", nil, nil, nil, "loadgen", {"level": 1} as bytes] */
+    /* [1, "client", nil, nil, nil, "loadgen", terms] */
     static const char hello[] = "\x97\x01\xa6"
-                                "client\xc0\xc0\xc0\xa7loadgen\xc4\x08\x81\xa5level\x01";
+                                "client\xc0\xc0\xc0\xa7loadgen";
     uint8_t welcome[1024 + 4];
     size_t offset = start_frame(c, HELLO, 0), got = 0;
     append(c, hello, sizeof hello - 1);
+    put_terms(c);
     end_frame(c, offset);
     flush_all(c);
     while (got < HEAD_BYTES || got < 4 + read_32(welcome)) {
-        ssize_t n = read(c->fd, welcome + got, sizeof welcome - got);
+        ssize_t n = receive_some(c, welcome + got, sizeof welcome - got);
         if (n <= 0) die("the node has not answered the handshake");
         got += (size_t)n;
     }
