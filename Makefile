@@ -43,11 +43,11 @@ PYTEST := $(BIN)/python -m pytest --quiet --numprocesses=$(TEST_PROCESSES) --dis
 # To choose the interpreter yourself, run `make PYTHON=/path/to/python3 test`.
 PYTHON = $(shell tools/fastest-python)
 
-.PHONY: help bench bench-peers demo shop test test-long tests check lint ruff types imports compiled \
-	up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client
+.PHONY: help bench bench-compare bench-peers demo shop test test-long tests check lint ruff types \
+	imports compiled up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client
 
 help: ## list the targets
-	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 20
+	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
 
 demo: $(RUN_READY) ## run a shopping cart on three real nodes, and kill and restart a node
 	@$(BIN)/python -m shopping_cart.demo
@@ -90,6 +90,9 @@ up: $(RUN_READY) ## run a dev cluster of three nodes until Ctrl-C: SECURE=1
 
 bench: $(TEST_READY) ## run the standard benchmarks on three local nodes: OPTIONS=
 	@$(BIN)/python -m bench.standard $(OPTIONS)
+
+bench-compare: $(RUN_READY) ## compare this tree's speed with the baseline or a commit: THAN= OPTIONS=
+	@$(BIN)/python -m bench.commits $(if $(THAN),--than $(THAN)) $(OPTIONS)
 
 bench-peers: $(PEERS_READY) ## compare the store with etcd and Valkey (takes minutes): OPTIONS=
 	@$(BIN)/python -m bench.peers.compare $(OPTIONS)

@@ -1,0 +1,342 @@
+"""`make bench-compare`: compares the speed of the working tree with the speed of a commit.
+
+Each side runs a cluster of three nodes, and the C load generator applies each load to one side
+after the other. Every figure is a ratio within one such turn, because the machine's speed changes
+over time. The default commit is the baseline that docs/PERFORMANCE.md names.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import click
+import trio
+
+from bench.peers import loadgen
+from bench.peers.page import PERFORMANCE, ROOT
+from dyn_cli.bench.servers import cpu_s, servers_of, used
+from dyn_cli.dev.cluster import READY_S, DevCluster
+from dyn_cli.dev.temporary import temporary_cluster, until_signal, wait_until
+from dyn_cli.framework.failures import ExitStatus, Failed, Refused
+from dyn_cli.framework.output import counted
+from dynamo_py.client.connecting import connect
+from dynamo_py.storage.row_cache import CACHE_BYTES_MAX
+
+BASELINE = re.compile(r"The\s+baseline\s+is\s+commit\s+`([0-9a-f]{7,40})`\.")
+"""The sentence in docs/PERFORMANCE.md that names the default commit."""
+OPERATIONS = ("get", "put")
+WARM_UP_S = 0.3
+FILL_IN_FLIGHT = 512
+USER, BUCKET, PREFIX = "bench", "bench-c", "k"
+"""The user in a secure cluster, and the bucket and key prefix that the generator uses."""
+
+
+class Setup(NamedTuple):
+    """The data and the security of a cluster."""
+
+    records: int = 10_000
+    value_bytes: int = 100
+    is_secure: bool = False
+
+
+class Scenario(NamedTuple):
+    """A cluster and a kind of concurrency, which are measured with gets and with puts."""
+
+    label: str
+    setup: Setup
+    connections: int
+    in_flight: int
+
+
+UNCACHED = Setup(records=2 * CACHE_BYTES_MAX // 1000, value_bytes=1000)
+"""Twice as much data as the row cache holds. With smaller values, writing it would take minutes."""
+SCENARIOS = {
+    "in-flight": Scenario("64 in flight", Setup(), 1, 64),
+    "connections": Scenario("64 connections", Setup(), 64, 64),
+    "alone": Scenario("one at a time", Setup(), 1, 1),
+    "secure": Scenario("64 in flight, TLS and users", Setup(is_secure=True), 1, 64),
+    "uncached": Scenario("64 in flight, beyond the cache", UNCACHED, 1, 64),
+}
+
+
+class Plan(NamedTuple):
+    """The loads to measure, and how long to measure them."""
+
+    scenarios: Sequence[Scenario]
+    operations: Sequence[str]
+    turns: int
+    seconds: float
+    first_port: int | None
+
+
+class Sample(NamedTuple):
+    """The result of one load on one side."""
+
+    per_second: float
+    cpu_us: float
+    """The CPU time of all nodes together, per request."""
+    memory_bytes: float
+    """The mean resident memory of a node after the load."""
+
+
+class Turn(NamedTuple):
+    """The results of the same load on both sides."""
+
+    tree: Sample
+    commit: Sample
+
+
+class Side:
+    """The running cluster of one source tree, and the generator that loads it."""
+
+    def __init__(self, cluster: DevCluster, generator: Path, setup: Setup) -> None:
+        self._cluster = cluster
+        self._generator = generator
+        self._options: dict[str, object] = {
+            "records": setup.records,
+            "value_bytes": setup.value_bytes,
+            "contexts": cluster.directory.path / "contexts",
+        }
+
+    async def log_in(self) -> None:
+        """Create a user who may use only the generator's keys, and log in as that user."""
+        access = self._cluster.access
+        async with connect(*self._cluster.addresses, **access) as store:
+            await store.admin.add_user(USER)
+            await store.admin.grant(USER, "write", bucket=BUCKET, prefix=PREFIX)
+            token = await store.admin.add_token(USER)
+        self._options |= {"trust": access["tls"], "credential": f"token:{token}"}
+
+        async def is_accepted() -> bool:
+            try:
+                await self._generate("get", fill=1, operations=1)
+            except Refused:
+                return False
+            return True
+
+        await wait_until(is_accepted, "the node rejects the new user", within_s=READY_S)
+
+    async def fill(self) -> None:
+        """Write every record, and then read every record to fill the caches."""
+        for operation in ("put", "get"):
+            await self._succeed(operation, fill=1, in_flight=FILL_IN_FLIGHT)
+
+    async def measure(
+        self, scenario: Scenario, operation: str, seconds: float, seed: int
+    ) -> Sample:
+        """Run a load. Raises `Failed` if a request fails or a node has exited."""
+        pids = [server.pid for server in servers_of(self._cluster)]
+        before_s = sum(map(cpu_s, pids))
+        result = await self._succeed(
+            operation,
+            connections=scenario.connections,
+            in_flight=scenario.in_flight,
+            warm_up=WARM_UP_S,
+            seconds=seconds,
+            seed=seed,
+        )
+        usage = [found for pid in pids if (found := used(pid))]
+        if len(usage) < len(self._cluster.nodes):
+            raise Failed("a node has exited during the benchmark")
+        return Sample(
+            per_second=result.operations / result.seconds,
+            cpu_us=(sum(each.cpu_s for each in usage) - before_s) / result.ended * 1e6,
+            memory_bytes=sum(each.rss_bytes for each in usage) / len(usage),
+        )
+
+    async def _succeed(self, operation: str, **options: object) -> loadgen.LoadResult:
+        result = await self._generate(operation, **options)
+        if result.failed:
+            raise Failed(f"{counted(result.failed, operation)} failed: {result.failure}")
+        if not result.operations:
+            raise Failed(f"no {operation} was answered during the measurement: raise --seconds")
+        return result
+
+    async def _generate(self, operation: str, **options: object) -> loadgen.LoadResult:
+        targets = self._cluster.addresses
+        return await loadgen.run(
+            self._generator, "store", operation, targets, **self._options, **options
+        )
+
+
+@asynccontextmanager
+async def running(
+    source: Path, generator: Path, setup: Setup, first_port: int | None
+) -> AsyncIterator[Side]:
+    """Run a filled cluster from the source tree for the duration of the block."""
+    async with temporary_cluster(
+        source=source, is_secure=setup.is_secure, first_port=first_port
+    ) as cluster:
+        side = Side(cluster, generator, setup)
+        if setup.is_secure:
+            await side.log_in()
+        await side.fill()
+        yield side
+
+
+async def compare(plan: Plan, source: Path, generator: Path) -> None:
+    """Measure the working tree and ``source``, and print a row for each load."""
+    for setup in dict.fromkeys(scenario.setup for scenario in plan.scenarios):
+        start = partial(running, generator=generator, setup=setup, first_port=plan.first_port)
+        async with start(ROOT) as tree, start(source) as commit:
+            for scenario in plan.scenarios:
+                for operation in plan.operations if scenario.setup == setup else ():
+                    turns = await _take_turns(tree, commit, scenario, operation, plan)
+                    click.echo(row(f"{operation}s, {scenario.label}", turns))
+
+
+async def _take_turns(
+    tree: Side, commit: Side, scenario: Scenario, operation: str, plan: Plan
+) -> list[Turn]:
+    turns = []
+    for number in range(1, plan.turns + 1):
+        # Alternate the order, so that one side's background work does not always slow the other.
+        samples = {
+            side: await side.measure(scenario, operation, plan.seconds, seed=number)
+            for side in ((tree, commit) if number % 2 else (commit, tree))
+        }
+        turns.append(Turn(samples[tree], samples[commit]))
+    return turns
+
+
+def _line(label: str, speed: str, cpu: str, rates: str, cpu_us: str, memory: str) -> str:
+    return f"{label:<37}{speed:<21}{cpu:<21}{rates:>17}{cpu_us:>16}{memory:>14}"
+
+
+HEADING = _line(
+    "load", "requests/s, ratio", "server CPU, ratio", "requests/s", "server CPU µs", "MB per node"
+)
+
+
+def row(label: str, turns: Sequence[Turn]) -> str:
+    """Format the median and range of the ratios, and then the medians of both sides."""
+
+    def ratio(figure: Callable[[Sample], float]) -> str:
+        ratios = [figure(turn.tree) / figure(turn.commit) for turn in turns]
+        return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+    def both(figure: Callable[[Sample], float]) -> str:
+        return " / ".join(f"{median(map(figure, side)):,.0f}" for side in zip(*turns, strict=True))
+
+    return _line(
+        label,
+        ratio(lambda sample: sample.per_second),
+        ratio(lambda sample: sample.cpu_us),
+        both(lambda sample: sample.per_second),
+        both(lambda sample: sample.cpu_us),
+        both(lambda sample: sample.memory_bytes / 1e6),
+    )
+
+
+def baseline(root: Path) -> str:
+    """Return the commit that docs/PERFORMANCE.md names as the baseline."""
+    found = BASELINE.findall((root / PERFORMANCE).read_text(encoding="utf-8"))
+    if len(found) != 1:
+        raise Refused(f"{PERFORMANCE} must say exactly once: The baseline is commit `HASH`.")
+    return str(found[0])
+
+
+def checked_out(root: Path, commit: str, directory: Path) -> Path:
+    """Extract a commit of the repository at ``root`` into ``directory``, and return its path.
+
+    The files are kept for later runs. Raises `Refused` if the repository has no such commit.
+    """
+    git = ["git", "-C", str(root)]
+    verify = ["rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"]
+    try:
+        found = subprocess.run([*git, *verify], capture_output=True, text=True)
+    except FileNotFoundError:
+        raise Refused("git is not installed: it is needed to read the other commit") from None
+    if found.returncode:
+        raise Refused(f"{root} has no commit {commit!r}: check --than, or fetch the whole history")
+    source = directory.absolute() / found.stdout.strip()
+    if not source.exists():
+        directory.mkdir(parents=True, exist_ok=True)
+        archive = subprocess.run([*git, "archive", source.name], capture_output=True, check=True)
+        # An interruption must not leave an incomplete tree under the final name.
+        with TemporaryDirectory(dir=directory) as temporary:
+            (files := Path(temporary, "files")).mkdir()
+            subprocess.run(["tar", "-x", "-C", str(files)], input=archive.stdout, check=True)
+            files.rename(source)
+    # Without this check, Python would silently import the missing packages from the working tree.
+    if not all((source / package).is_dir() for package in ("dynamo_py", "tools/dyn_cli")):
+        raise Refused(f"commit {commit} is too old: it has no dynamo_py or no tools/dyn_cli")
+    return source
+
+
+def prepared(scenarios: Sequence[Scenario], directory: Path) -> tuple[Path, Sequence[Scenario]]:
+    """Compile the generator, and return it with the scenarios that it can run."""
+    generator = loadgen.built(directory)
+    plain = [scenario for scenario in scenarios if not scenario.setup.is_secure]
+    if len(plain) == len(scenarios):
+        return generator, plain
+    try:
+        return loadgen.built(directory, has_tls=True), scenarios
+    except Refused as error:
+        if not plain:
+            raise
+        click.echo(f"The rows with TLS are left out, because {error.message}.", err=True)
+        return generator, plain
+
+
+@click.command()
+@click.option("--than", metavar="COMMIT", help="The other side.  [default: the baseline]")
+@click.option(
+    "--row",
+    "rows",
+    type=click.Choice(list(SCENARIOS)),
+    multiple=True,
+    help="Measure only these rows. Repeatable.",
+)
+@click.option("--operation", type=click.Choice(OPERATIONS), help="Measure only this operation.")
+@click.option(
+    "--turns", type=click.IntRange(1), default=7, show_default=True, help="Turns per row."
+)
+@click.option(
+    "--seconds",
+    type=click.FloatRange(0.1, 100),
+    default=1.5,
+    show_default=True,
+    help="Duration of each measurement.",
+)
+@click.option("--port", type=int, help="First port to try.")
+@click.option(
+    "--directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=ROOT / "build/bench-compare",
+    help="Directory for the generator and the commit's files.  [default: build/bench-compare]",
+)
+def main(
+    than: str | None,
+    rows: tuple[str, ...],
+    operation: str | None,
+    turns: int,
+    seconds: float,
+    port: int | None,
+    directory: Path,
+) -> None:
+    """Compare the speed of the working tree's nodes with a commit's nodes."""
+    try:
+        commit = than or baseline(ROOT)
+        source = checked_out(ROOT, commit, directory)
+        wanted = [SCENARIOS[name] for name in SCENARIOS if name in rows or not rows]
+        generator, scenarios = prepared(wanted, directory)
+        plan = Plan(scenarios, (operation,) if operation else OPERATIONS, turns, seconds, port)
+        click.echo(f"working tree / {commit}: medians of {counted(turns, 'turn')}\n{HEADING}")
+        trio.run(until_signal, partial(compare, plan, source, generator))
+    except Failed as error:
+        raise click.ClickException(error.message) from error
+    except KeyboardInterrupt:
+        raise SystemExit(ExitStatus.INTERRUPTED) from None
+
+
+if __name__ == "__main__":
+    main()
