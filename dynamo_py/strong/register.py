@@ -40,7 +40,7 @@ from dynamo_py.causality import (
     timestamp_at,
     with_fields,
 )
-from dynamo_py.causality.attempts import attempt_of
+from dynamo_py.causality.attempts import attempt_of, write_ids_of
 from dynamo_py.causality.data_types import END, EXPIRE, decode_state
 from dynamo_py.causality.siblings import unmatchable_context
 from dynamo_py.causality.version_vector import ORDERED
@@ -62,8 +62,8 @@ from dynamo_py.strong.receipts import Receipts, WriteReceipt, lane_of
 from dynamo_py.wire.client.values import CounterBounds
 
 AGE_ERROR_MS = 5000
-"""Margin for error in the age that a retry reports if its write id has no lane. Only
-`StrongRegister._may_be_forgotten` uses that age."""
+"""Margin for error in the age that a retry reports, which covers delays in transit and differences
+between the nodes' clocks. Only `StrongRegister._may_be_forgotten` uses that age."""
 ACTOR = 1
 """The actor id for all changes to strong counters, sets and maps. A single actor is enough, because
 Paxos orders the changes."""
@@ -202,14 +202,20 @@ class StrongRegister:
     def _may_be_forgotten(self, write: Write, seen: Context) -> bool:
         """Return whether an earlier attempt may have been applied without leaving a trace.
 
-        This can happen only with a client or a coordinator of release 0.3. The answer is estimated
-        from the age of the retry.
+        This can happen only with a client or a coordinator of release 0.3. A write then leaves no
+        trace except in the record's list of recent attempts. If that list has a write that preceded
+        this one, it is complete. Otherwise, the answer is estimated from the age of the retry.
         """
         has_receipts = strong_sequence_of(write.write_id) and not self._limits.has_older_members
         if has_receipts or not write.retried or seen == unmatchable_context(write.write_id):
             return False
-        if seen.seen and _is_conditional(write) and self._matches(seen):
-            return False  # Nothing has been written since the client's read.
+        recent = {*self._record.superseded, *(each.attempt for each in self._record.siblings)}
+        if not recent.isdisjoint(seen.seen):
+            return False
+        # A client sends a write only after the previous write of its lane has ended.
+        lane = lane_of(write.write_id)
+        if any(each < write.write_id and lane_of(each) == lane for each in write_ids_of(recent)):
+            return False
         return self._record.may_have_evicted_since(
             timestamp_at(write.first_attempt_ms - AGE_ERROR_MS)
         )

@@ -55,31 +55,68 @@ trio.run(main)
 """
 
 STRONG_CLIENT = """
-import json, sys, threading, time
+import itertools, json, sys, threading, time
 import trio, dynamo_py
 
+name, weight, *addresses = sys.argv[1:]
+report = dict(sums=[], updates=[], leases=[], failed=[])
+
+async def add_to_own_key(store, number):
+    # Every release remembers eight writes of a key, and therefore recognizes each retry.
+    key, before = divmod(number, 8)
+    counter = store.bucket("strong/load").counter(f"{name}-{key}")
+    assert await counter.add(1, timeout=30) == before + 1
+
+async def add(store, number):
+    total = await store.bucket("strong/load").counter("added").add(int(weight), timeout=30)
+    report["sums"].append([number, total])
+
+async def update(store, number):
+    bucket = store.bucket("strong/load", codec="json")
+    await bucket.update("updated", lambda old: [*(old or []), f"{name}-{number}"], timeout=30)
+    report["updates"].append(f"{name}-{number}")
+
+async def lock(store, number):
+    async with store.lock("shared", ttl=60, wait=60) as lease:
+        taken = time.monotonic()
+        await lease.renew(timeout=30)
+        report["leases"].append([taken, time.monotonic(), lease.token, number])
+
 async def main():
-    numbers, updates, leases, failed = [], 0, [], []
     stopped = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.read(), stopped.set()), daemon=True).start()
-    async with dynamo_py.connect(*sys.argv[1:]) as store:
-        bucket = store.bucket("strong/load", codec="json")
+    async with dynamo_py.connect(*addresses) as store:
         print("ready", flush=True)
-        while not stopped.is_set():
-            try:
-                numbers.append(await bucket.counter("added").add(1, timeout=30))
-                await bucket.update("updated", lambda count: (count or 0) + 1, timeout=30)
-                updates += 1
-                async with store.lock("shared", ttl=60, wait=60) as lease:
-                    taken = time.monotonic()
-                    await lease.renew(timeout=30)
-                    leases.append([taken, time.monotonic(), lease.token])
-            except dynamo_py.DynamoError as error:
-                failed.append(repr(error))
+        for number in itertools.takewhile(lambda _: not stopped.is_set(), itertools.count()):
+            for call in (add_to_own_key, add, update, lock):
+                try:
+                    await call(store, number)
+                except dynamo_py.DynamoError as error:
+                    report["failed"].append([call.__name__, number, error.outcome, repr(error)])
             await trio.sleep(0.05)
-    print(json.dumps(dict(numbers=numbers, updates=updates, leases=leases, failed=failed)))
+    print(json.dumps(report))
 
 trio.run(main)
+"""
+WEIGHTS = {"old": 1, "new": 1_000_000}
+"""The amount that each strong client adds, so that a sum shows how often each client has added."""
+
+LATE_RETRY = """
+import random
+from dynamo_py.causality import HybridClock, Minter
+from dynamo_py.errors import DeadlineExceeded
+from dynamo_py.replica.writes import RecordMaker, Write
+
+maker = RecordMaker(Minter(random.Random(0)), HybridClock(lambda: 2000), wall_ms=lambda: 2000)
+record, retry = None, Write(None, b"v", b"r" * 16, True, 0, begun_ms=1000)
+for writes in range(1, 20):
+    other = Write(None, b"v", bytes([writes]), False, 0)
+    record = maker.after(0, b"k", record, other, None).encoded
+    try:
+        maker.after(0, b"k", record, retry, None)
+    except DeadlineExceeded as error:
+        print(writes, error.outcome)
+        break
 """
 
 FINDING_CLIENT = """
@@ -171,10 +208,10 @@ def environment(source: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": f"{source}:{source / 'tools'}"}
 
 
-def client_of(source: Path, program: str, addresses: list[str]) -> subprocess.Popen:
+def client_of(source: Path, program: str, arguments: list[str]) -> subprocess.Popen:
     """Writes and reads until its standard input is closed, then reports."""
     return subprocess.Popen(
-        [sys.executable, "-c", program, *addresses],
+        [sys.executable, "-c", program, *arguments],
         cwd=source,  # `python -c` imports from its working directory first.
         env=environment(source),
         stdin=subprocess.PIPE,
@@ -183,29 +220,77 @@ def client_of(source: Path, program: str, addresses: list[str]) -> subprocess.Po
     )
 
 
+def additions_in(total: int) -> dict[str, int]:
+    """Return how many additions of each strong client a value of their counter contains."""
+    new, old = divmod(total, WEIGHTS["new"])
+    return {"old": old, "new": new}
+
+
 async def wait_for_strong_progress(cluster: Cluster) -> None:
     """Wait until the strong clients have made several more rounds."""
     async with dynamo_py.connect(*cluster.addresses) as store:
-        counter = store.bucket("strong/load").counter("added")
-        wanted = await counter.value(timeout=30) + 10
-        with trio.fail_after(60):
-            while await counter.value(timeout=30) < wanted:  # noqa: ASYNC110 - another process
+
+        async def rounds() -> int:
+            total = await store.bucket("strong/load").counter("added").value(timeout=30)
+            return sum(additions_in(total).values())
+
+        wanted = await rounds() + 10
+        with trio.fail_after(120):
+            while await rounds() < wanted:  # noqa: ASYNC110 - another process
                 await trio.sleep(0.1)
 
 
-async def check_strong_reports(cluster: Cluster, reports: list[dict]) -> None:
-    """Each change was applied exactly once, and the lock had one holder at a time."""
-    assert [report["failed"] for report in reports] == [[], []]
-    assert all(report["leases"] for report in reports)
-    numbers = sorted(number for report in reports for number in report["numbers"])
-    assert numbers == list(range(1, len(numbers) + 1))
+def check_failures(name: str, report: dict) -> None:
+    """Check that only the limits of release 0.3 have made calls fail.
+
+    A restart can interrupt a write. If another client then changes the key, and the client or a
+    node runs 0.3, the retry may be unable to tell whether the first attempt was applied.
+    """
+    held = {number for *_, number in report["leases"]}
+    for call, number, outcome, error in report["failed"]:
+        if call == "lock":  # Only the client of 0.3 raises an error for such a retried release.
+            assert (name, number in held) == ("old", True), error
+            assert outcome == "unknown" or error.startswith("LockLost"), error
+        else:
+            assert (call, outcome) in (("add", "unknown"), ("update", "unknown")), error
+
+
+def check_additions(name: str, report: dict, total: int) -> None:
+    """Check that a client's additions count once, or at most once if their outcome is unknown."""
+    unknown = [number for call, number, *_ in report["failed"] if call == "add"]
+    surplus = 0
+    for acknowledged, (number, seen) in enumerate(report["sums"], 1):
+        before, surplus = surplus, additions_in(seen)[name] - acknowledged
+        assert before <= surplus <= sum(each < number for each in unknown)
+    assert surplus <= additions_in(total)[name] - len(report["sums"]) <= len(unknown)
+
+
+async def check_strong_reports(cluster: Cluster, reports: dict[str, dict]) -> None:
+    """Check that no change was lost or applied twice, and that no two leases overlap."""
     async with dynamo_py.connect(*cluster.addresses) as store:
-        updated = await store.bucket("strong/load", codec="json").get("updated")
-    assert updated.one() == sum(report["updates"] for report in reports)
-    leases = sorted(lease for report in reports for lease in report["leases"])
-    for (_, ended, token), (taken, _, next_token) in pairwise(leases):
+        total = await store.bucket("strong/load").counter("added").value(timeout=30)
+        updated = (await store.bucket("strong/load", codec="json").get("updated", timeout=30)).one()
+    assert len(set(updated)) == len(updated)
+    for name, report in reports.items():
+        assert all(report[each] for each in ("sums", "updates", "leases"))
+        check_failures(name, report)
+        check_additions(name, report, total)
+        unknown = {f"{name}-{number}" for call, number, *_ in report["failed"] if call == "update"}
+        known = [each for each in updated if each.startswith(name) and each not in unknown]
+        assert known == report["updates"]
+    sums = [seen for report in reports.values() for _, seen in report["sums"]]
+    assert len(set(sums)) == len(sums)
+    leases = sorted(lease for report in reports.values() for lease in report["leases"])
+    for (_, ended, token, _), (taken, _, next_token, _) in pairwise(leases):
         assert ended < taken
         assert token < next_token
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", ["cfbaeca"], indirect=True)
+def test_release_03_cannot_decide_a_retry_after_nine_other_writes(released):
+    with client_of(released, LATE_RETRY, []) as process:
+        assert process.communicate(timeout=60)[0] == "9 unknown\n"
 
 
 @pytest.mark.long
@@ -217,10 +302,15 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
         for number in range(NODES):
             cluster.start(number, released)
         await cluster.wait_ready()
+        programs = [(source, CLIENT, []) for source in (released, ROOT)]
+        if has_strong:
+            programs += [
+                (source, STRONG_CLIENT, [name, str(WEIGHTS[name])])
+                for name, source in (("old", released), ("new", ROOT))
+            ]
         clients = [
-            stack.enter_context(client_of(source, program, cluster.addresses))
-            for program in ((CLIENT, STRONG_CLIENT) if has_strong else (CLIENT,))
-            for source in (released, ROOT)
+            stack.enter_context(client_of(source, program, [*arguments, *cluster.addresses]))
+            for source, program, arguments in programs
         ]
         assert [client.stdout.readline() for client in clients] == ["ready\n"] * len(clients)
         for source, release in ((ROOT, RELEASES[-1]), (released, "")):
@@ -237,7 +327,7 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
             assert done
             assert failed == []
         if has_strong:
-            await check_strong_reports(cluster, reports[2:])
+            await check_strong_reports(cluster, dict(zip(WEIGHTS, reports[2:], strict=True)))
 
 
 async def write_indexed(store: dynamo_py.Store, keys: str) -> None:

@@ -32,6 +32,7 @@ from dynamo_py.errors import (
     is_settled,
     with_final_outcome,
 )
+from dynamo_py.replica.data_types import amount_of
 from dynamo_py.replica.tombstones.collection_candidates import is_gone_at, trimmed
 from dynamo_py.replica.writes import Write
 from dynamo_py.strong import receipts
@@ -39,7 +40,7 @@ from dynamo_py.strong.ballots import Promise
 from dynamo_py.strong.floor import AHEAD_TICKS, RetryFloor
 from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.receipts import Receipts, floor_after_collection
-from dynamo_py.strong.register import Applied, Limits, StrongRegister
+from dynamo_py.strong.register import AGE_ERROR_MS, Applied, Limits, StrongRegister
 
 NOW_MS = 1_700_000_000_000
 DAY_MS = 86_400_000
@@ -339,6 +340,61 @@ def test_a_missing_receipt_proves_nothing_beside_members_of_an_earlier_release(k
     assert isinstance(key.put(retry(write)), DeadlineExceeded)
     key.has_older_members = False
     assert isinstance(key.put(retry(write)), Applied)
+
+
+def put_as_release_03(key: Key, write: Write) -> None:
+    """Apply a write without leaving a receipt."""
+    key.has_older_members = True
+    assert isinstance(key.put(write), Applied)
+    key.held = encode_record(replace(key.record, retired=()))
+
+
+@pytest.mark.parametrize("was_applied", [False, True])
+@pytest.mark.parametrize("later_writes", range(ATTEMPTS_MAX + 3))
+def test_the_previous_write_of_its_lane_decides_a_retry_without_receipts(
+    key: Key, later_writes: int, was_applied: bool
+) -> None:
+    for _ in range(20):
+        put_as_release_03(key, add_one(key.new_id()))
+    write = add_one(key.new_id())
+    others = [add_one(key.new_id(1)) for _ in range(later_writes)]
+    for each in [write, *others] if was_applied else others:
+        put_as_release_03(key, each)
+    result = key.put(retry(write))
+    is_decided = later_writes <= (0 if was_applied else ATTEMPTS_MAX)
+    assert type(result) is (Applied if is_decided else DeadlineExceeded)
+    assert amount_of(key.record) == 20 + later_writes + (was_applied or is_decided)
+
+
+@pytest.mark.parametrize("was_applied", [False, True])
+@pytest.mark.parametrize("later_writes", range(1, ATTEMPTS_MAX + 3))
+def test_its_context_decides_a_retry_without_receipts(
+    key: Key, later_writes: int, was_applied: bool
+) -> None:
+    for _ in range(20):
+        put_as_release_03(key, overwrite(key.new_id()))
+    write = conditional(b"r" * 16, key.get().context())
+    others = [overwrite(key.new_id()) for _ in range(later_writes)]
+    for each in [write, *others] if was_applied else others:
+        put_as_release_03(key, each)
+    result = key.put(retry(write))
+    if later_writes > ATTEMPTS_MAX:
+        assert (type(result), is_settled(result)) == (DeadlineExceeded, False)
+    elif was_applied:
+        assert isinstance(result, Applied)
+    else:
+        assert (type(result), is_settled(result)) == (ConditionFailed, True)
+    assert key.get().siblings[0].write_id == others[-1].write_id
+
+
+@pytest.mark.parametrize("idle_ms", [0, AGE_ERROR_MS - 1, AGE_ERROR_MS + 1])
+def test_a_retried_addition_without_a_lane_needs_a_quiet_key(key: Key, idle_ms: int) -> None:
+    for _ in range(ATTEMPTS_MAX + 1):
+        key.now_ms += 1
+        key.put(add_one(key.new_id()))
+    key.now_ms = NOW_MS + 1 + idle_ms
+    result = key.put(retry(add_one(b"r" * 16), key.now_ms))
+    assert type(result) is (Applied if idle_ms > AGE_ERROR_MS else DeadlineExceeded)
 
 
 def test_a_settled_id_without_a_lane_is_not_applied(key: Key) -> None:
