@@ -64,7 +64,8 @@ def with_attempt(memory: tuple[bytes, ...], attempt: bytes) -> tuple[bytes, ...]
     """Return ``memory`` with a new ``attempt`` added, keeping only the newest `ATTEMPTS_MAX`."""
     if memory and attempt < memory[-1]:
         return youngest((*memory, attempt))
-    return (*memory, attempt)[-ATTEMPTS_MAX:]  # Usually the new attempt is the newest.
+    # Usually the new attempt is the newest. Unpacking would be slower, because it builds a list.
+    return (memory + (attempt,))[-ATTEMPTS_MAX:]  # noqa: RUF005
 
 
 def has_attempt_of(memory: tuple[bytes, ...], write_id: bytes) -> bool:

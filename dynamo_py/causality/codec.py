@@ -92,15 +92,17 @@ def _with_value(record: Record, sibling: Sibling, value: Any) -> Record:
 
 def decode_record(data: bytes) -> Record:
     """Decode a record. Raises `ProtocolError` unless ``data`` is exactly one valid record."""
-    if data[:1] not in (FORMAT, WITHOUT_ATTEMPTS):
-        if data[:1] == WITH_FIELDS:
+    number = data[:1]
+    if number != FORMAT:
+        if number == WITH_FIELDS:
             return _decode_with_fields(data)
-        raise ProtocolError(f"a record of format {data[:1].hex()}; this release reads 01 to 03")
+        if number != WITHOUT_ATTEMPTS:
+            raise ProtocolError(f"a record of format {number.hex()}; this release reads 01 to 03")
     try:
         record = _records.decode(memoryview(data)[1:])
     except UNREADABLE as error:
         raise ProtocolError(f"not a record: {error}") from None
-    if record.superseded and data[:1] == WITHOUT_ATTEMPTS:
+    if number != FORMAT and record.superseded:
         raise ProtocolError("not a record: one of format 01 remembers no attempts")
     return record
 

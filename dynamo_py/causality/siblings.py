@@ -375,7 +375,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     def context(self) -> Context:
         """Return a context that covers every write that this record has seen."""
         if len(self.siblings) == 1:
-            seen = with_attempt(self.superseded, self.siblings[0].attempt)
+            only = self.siblings[0]
+            attempt = attempt_of(only.timestamp, only.write_id)
+            seen = with_attempt(self.superseded, attempt)
+            if seen[-1] is attempt:
+                return Context(self.vector, only.timestamp, seen)
         else:
             seen = youngest({*self.superseded, *(s.attempt for s in self.siblings)})
         return Context(self.vector, timestamp_of(seen[-1]) if seen else 0, seen)

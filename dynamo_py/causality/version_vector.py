@@ -118,15 +118,18 @@ class VersionVector(
         """Return this set with ``dot`` added."""
         if not self.cloud:
             # The usual case: the dot directly follows its actor's entry, or starts a new entry.
-            for index, entry in enumerate(self.entries):
-                if entry[0] == dot[0] and entry[1] == dot[1]:
-                    if dot[2] == entry[2] + 1 or (dot[0] == ORDERED and dot[2] > entry[2]):
-                        before, after = self.entries[:index], self.entries[index + 1 :]
-                        return VersionVector((*before, dot, *after))
+            boot, life, counter = dot
+            entries = self.entries
+            for entry in entries:
+                if entry[1] == life and entry[0] == boot:
+                    if counter == entry[2] + 1 or (boot == ORDERED and counter > entry[2]):
+                        advanced = list(entries)
+                        advanced[entries.index(entry)] = dot
+                        return VersionVector(tuple(advanced))
                     break
             else:
-                if dot[2] == 1 or dot[0] == ORDERED:
-                    return VersionVector(tuple(sorted((*self.entries, dot))))
+                if counter == 1 or boot == ORDERED:
+                    return VersionVector(tuple(sorted((*entries, dot))))
         counters = {(boot, life): counter for boot, life, counter in self.entries}
         return _canonical(counters, (*self.cloud, dot))
 

@@ -8,13 +8,14 @@ most once an hour, and only a limited number of keys per hour.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.siblings import Record
 from dynamo_py.config import SIBLINGS_MAX
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.wire.keys import SEPARATOR
 
 WARNING_INTERVAL_MS = 3_600_000
@@ -37,11 +38,19 @@ class Conflicts:
         self.values: dict[bytes, int] = {}
         """The number of values of each key."""
 
+    def note_changes(self, changes: Iterable[RecordChange]) -> None:
+        """Update the tracked keys, after the store has accepted ``changes``."""
+        for change in changes:
+            record = change.record
+            if record is not None and len(record.siblings) > 1:
+                self.note(change.key, record)
+            elif self.values:
+                self.values.pop(change.key, None)
+
     def note(self, key: bytes, record: Record) -> None:
         """Update the tracked number of values of ``key``, after ``record`` was stored for it.
 
-        Call this if the record has several siblings, or if the key is already tracked. Counters,
-        sets and maps are not counted as conflicts, because they merge automatically.
+        Counters, sets and maps are not counted as conflicts, because they merge automatically.
         """
         count = sum(each.value is not None and not data_type_of(each) for each in record.siblings)
         if count < 2:

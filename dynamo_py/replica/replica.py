@@ -17,10 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-import msgspec
-
 from dynamo_py.causality import (
-    EMPTY,
     HybridClock,
     Minter,
     Record,
@@ -37,6 +34,7 @@ from dynamo_py.errors import (
     DynamoError,
     without_frames,
 )
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.conflicts import Conflicts
 from dynamo_py.replica.hints import Hints
 from dynamo_py.replica.store import OnCommit, RowStore
@@ -46,38 +44,25 @@ from dynamo_py.replica.write_mirror import WriteMirror
 from dynamo_py.replica.writes import RecordMaker, Write, Written
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.runtime.subscribers import Subscribers
-from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, RowPage, Space
+from dynamo_py.storage.engine import (
+    ALL_KEYS,
+    FoundRecords,
+    KeyRange,
+    RowChange,
+    RowPage,
+    Space,
+)
+from dynamo_py.storage.engine import KeyAddress as KeyAddress
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 LOOKED_UP_TOGETHER = 8
-"""Minimum number of keys for which one bulk query checks which keys exist before they are read."""
+"""Minimum number of keys for which `Replica.stored_among` asks the store which keys exist."""
 
-KeyAddress = tuple[int, bytes]
-"""A key's address in the store: its partition and the key."""
-
-OnChange = Callable[[int, bytes, bytes | None, bytes | None, int], None]
-"""A callback for a changed record. Its arguments are the partition, the key, the encoded record
-before and after the change, and the digest of the old record (0 if unknown)."""
-OnRecord = Callable[[int, bytes, Record | None], None]
-"""A callback that gets the partition, the key, and the new record (None if it was removed)."""
-Derive = Callable[[bytes, bytes | None, bytes | None], Sequence[RowChange]]
-"""A function that returns the extra row changes, such as index entries, to commit with a record.
-Its arguments are the key, the old record and the new record."""
-
-
-class _RecordChange(msgspec.Struct, frozen=True, gc=False):
-    """A key's stored record before and after a change."""
-
-    partition: int
-    key: bytes
-    held: bytes | None
-    """The encoded record before the change, or None if there was none."""
-    record: Record
-    encoded: bytes
-    """The encoded form of `record`, which is the record after the change."""
-    held_digest: int
-    """The digest of `held`, or 0 if it is unknown."""
+OnChanges = Callable[[Sequence[RecordChange]], None]
+"""A callback for a batch of changed records."""
+Derive = Callable[[Sequence[RecordChange]], Sequence[RowChange]]
+"""A function that returns the extra row changes, such as index entries, to commit with a batch."""
 
 
 class Replica:
@@ -91,8 +76,7 @@ class Replica:
         *,
         wall_ms: Callable[[], int],
         on_damage: Callable[[int], None],
-        on_change: OnChange,
-        on_record: OnRecord,
+        on_changes: OnChanges,
         derive: Derive,
         hint_bytes_max: int = HINT_BYTES_MAX,
         before_fields: Callable[[], None],
@@ -100,17 +84,16 @@ class Replica:
         """Create a replica that keeps its records in ``store``.
 
         ``on_damage`` is called with the partition whenever a read finds a damaged record.
-        ``on_change`` and then ``on_record`` are called for each changed record, in the order of the
-        changes, once readers can see the change. ``before_fields`` is called before a record with
-        named fields is stored, and can reject the record by raising an exception.
+        ``on_changes`` is called with each batch of changed records, once readers can see them.
+        ``before_fields`` is called before a record with named fields is stored, and can reject the
+        record by raising an exception.
         """
         self._store = store
         self._minter = minter
         self._wall_ms = wall_ms
         self._on_damage = on_damage
         self._before_fields = before_fields
-        self._on_change = on_change
-        self._on_record = on_record
+        self._on_changes = on_changes
         self._derive = derive
         self.on_strong: Subscribers[[int, bytes, bytes | None, bytes | None]] = Subscribers()
         """Called after the record of a key in a strong bucket has changed. The arguments are the
@@ -149,6 +132,18 @@ class Replica:
         merged = decode_record(copy).merge(decode_record(hint.record))
         return encode_record(merged), hint.targets
 
+    def read_ordinary(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        """Return the records of several keys, with one call to the store.
+
+        The result omits the keys that have a hint or a damaged record, and may omit large records.
+        Use `read` for these keys.
+        """
+        found = self._store.get_records(addresses)
+        if not self.hints.may_hold_any:
+            return found
+        hint_of = self.hints.get_or_nothing
+        return {address: record for address, record in found.items() if hint_of(*address) is None}
+
     def report_damage(self, partition: int) -> None:
         """Report that some of this node's stored data about ``partition`` was lost."""
         self._on_damage(partition)
@@ -184,69 +179,58 @@ class Replica:
 
         Store errors are raised instead of returned, and mean that nothing was written.
         """
-        held = self._read_records([(partition, key) for partition, key, _ in writes])
+        addresses = [(partition, key) for partition, key, _ in writes]
+        held = self._read_records(addresses)
+        hints, record_after = self.hints, self.records.after
         if (
-            hinted_for is None
+            not any(held.values())
+            and hinted_for is None
             and len(held) == len(writes)
-            and not any(held.values())
-            and not self.hints.may_hold_any
+            and not hints.may_hold_any
             and all(write.is_plain for _, _, write in writes)
         ):
             first = self.records.first(writes)  # A fast path for bulk loads of new keys.
-            copies = [
-                _RecordChange(partition, key, None, written.record, written.encoded, 0)
-                for (partition, key, _), written in zip(writes, first, strict=True)
+            created = [
+                RecordChange(partition, key, None, written.encoded, written.record)
+                for (partition, key), written in zip(addresses, first, strict=True)
             ]
-            self._store_changes(copies, on_commit)
+            self._store_changes(created, on_commit)
             return first
         outcomes: list[Written | DynamoError] = []
-        changes: list[_RecordChange] = []
+        changes: list[RecordChange] = []
         for partition, key, write in writes:
             address = partition, key
             try:
-                if write.context is None and address not in held:
-                    raise Damaged("the copy that this write would replace is damaged")
                 copy = held.get(address)
-                hint = self.hints.get_or_nothing(partition, key)
-                kept = None if hint is None else hint.record
-                written = self.records.after(partition, key, copy, write, kept)
+                if copy is None and write.context is None and address not in held:
+                    raise Damaged("the copy that this write would replace is damaged")
+                hint = hints.get_or_nothing(partition, key) if hints.may_hold_any else None
+                written = record_after(partition, key, copy, write, hint.record if hint else None)
                 record, encoded = written.record, written.encoded
                 if hinted_for is not None:
-                    self.hints.keep(partition, key, record, encoded, target=hinted_for)
+                    hints.keep(partition, key, record, encoded, target=hinted_for)
             except (DynamoError, MemoryError) as error:
                 outcomes.append(without_frames(refusal_of(error)))
                 continue
             outcomes.append(written)
             if hinted_for is None:
                 held[address] = encoded
-                changes.append(_RecordChange(partition, key, copy, record, encoded, written.base))
-        if any(isinstance(each, Written) for each in outcomes):
+                changes.append(RecordChange(partition, key, copy, encoded, record, written.base))
+        if changes or any(isinstance(each, Written) for each in outcomes):
             self._store_changes(changes, on_commit)
         return outcomes
 
-    def _read_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes | None]:
+    def _read_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
         """Return each key's stored record or None, omitting keys whose records are damaged."""
-        found: dict[KeyAddress, bytes | None] = dict.fromkeys(addresses)
-        wanted: Sequence[KeyAddress] = list(found)
-        if len(wanted) >= LOOKED_UP_TOGETHER:
-            wanted = self._possibly_stored(wanted)
-        for address in wanted:
-            try:
-                found[address] = self.get(*address)
-            except Damaged:
-                self.records.record_loss(address[0])
-                del found[address]
+        found = self._store.get_records(addresses)
+        if len(found) < len(addresses):
+            for address in dict.fromkeys(addresses):
+                try:
+                    if address not in found:
+                        found[address] = self.get(*address)
+                except Damaged:
+                    self.records.record_loss(address[0])
         return found
-
-    def _possibly_stored(self, addresses: Sequence[KeyAddress]) -> Sequence[KeyAddress]:
-        """Filter out keys that certainly have no record, if enough keys share a partition."""
-        if len(addresses) < LOOKED_UP_TOGETHER * len({partition for partition, _ in addresses}):
-            return addresses
-        keys: dict[int, list[bytes]] = {}
-        for partition, key in addresses:
-            keys.setdefault(partition, []).append(key)
-        stored = {partition: self.stored_among(partition, each) for partition, each in keys.items()}
-        return [address for address in addresses if address[1] in stored[address[0]]]
 
     def merge(
         self, records: Sequence[ReplicaPut], on_commit: OnCommit | None, *, durable: bool = False
@@ -275,10 +259,15 @@ class Replica:
                 record = decode_record(encoded)
                 self.hints.keep(partition, key, record, encoded, target=put.hinted_for)
                 continue
-            address = partition, key
-            change = _merged(partition, key, held.get(address), encoded, put.base)
-            held[address] = change.encoded
-            changes.append(change)
+            address, base = (partition, key), put.base
+            copy = held.get(address)
+            digest = digest_of(key, copy) if base and copy is not None else 0
+            if copy is None or copy == encoded or (base and digest == base):
+                record = decode_outline(encoded)
+            else:
+                record, encoded = _merged(copy, encoded)
+            held[address] = encoded
+            changes.append(RecordChange(partition, key, copy, encoded, record, digest))
         self._store_changes(changes, on_commit, durable=durable)
 
     def stored_among(self, partition: int, keys: Sequence[bytes]) -> Collection[bytes]:
@@ -292,37 +281,40 @@ class Replica:
         return self._store.stored_among(Space.RECORDS, partition, keys)
 
     def _store_changes(
-        self, copies: Sequence[_RecordChange], on_commit: OnCommit | None, *, durable: bool = False
+        self, changes: Sequence[RecordChange], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
-        """Submit the changed records to the store, and notify the callbacks of each change.
+        """Submit the records that have changed, and send all of them to the mirror's receivers.
 
         ``on_commit`` also waits for any hints that were submitted to the store earlier.
         """
-        changes = []
-        changed = []
-        for copy in copies:
-            if copy.held == copy.encoded:
-                durable = True  # The record may still be pending, so `on_commit` must wait.
-            else:
-                changes.append(RowChange(Space.RECORDS, copy.partition, copy.key, copy.encoded))
-                changes += self._derive(copy.key, copy.held, copy.encoded)
-                changed.append(copy)
-        written = ((copy.partition, copy.key, copy.encoded) for copy in copies)
+        changed = [each for each in changes if each.before != each.after]
+        if len(changed) < len(changes):
+            durable = True  # An unchanged record may still be pending, so `on_commit` must wait.
+        written = ((each.partition, each.key, each.after) for each in changes if each.after)
         mirrored = self.mirror.mirrored(written, on_commit or _ignore)
         if mirrored:
             on_commit = mirrored.on_commit
-        self._store.submit(changes, on_commit, durable=durable)
+        rows = self._rows_of(changed)
+        self._store.submit(rows, on_commit, durable=durable)
         if mirrored:
             # Send only now, so that a write that the store rejects is not mirrored.
             mirrored.send()
-        for copy in changed:
-            partition, key, record = copy.partition, copy.key, copy.record
-            self._on_change(partition, key, copy.held, copy.encoded, copy.held_digest)
-            if key.startswith(STRONG_KEYS):
-                self.on_strong(partition, key, copy.held, copy.encoded)
-            self._on_record(partition, key, record)
-            if len(record.siblings) > 1 or self.conflicts.values:
-                self.conflicts.note(key, record)
+        self._report(changed)
+
+    def _rows_of(self, changes: Sequence[RecordChange]) -> list[RowChange]:
+        """Return the row changes that store ``changes`` and the rows derived from them."""
+        space = Space.RECORDS
+        rows = [RowChange(space, each.partition, each.key, each.after) for each in changes]
+        rows += self._derive(changes)
+        return rows
+
+    def _report(self, changes: Sequence[RecordChange]) -> None:
+        """Update the state derived from the records, after the store has accepted ``changes``."""
+        self._on_changes(changes)
+        self.conflicts.note_changes(changes)
+        for change in changes:
+            if change.key.startswith(STRONG_KEYS):
+                self.on_strong(change.partition, change.key, change.before, change.after)
 
     def collect(self, partition: int, key: bytes, digest: int, *, is_dropped: bool) -> bool:
         """Purge or trim the key's record if its digest is still ``digest``. Return True if done.
@@ -343,14 +335,11 @@ class Replica:
         if after is record:
             return False
         encoded = None if after is None else encode_record(after)
-        change = RowChange(Space.RECORDS, partition, key, encoded)
-        self._store.submit((change, *self._derive(key, held, encoded)), _ignore)
+        changes = [RecordChange(partition, key, held, encoded, after, digest)]
+        self._store.submit(self._rows_of(changes), _ignore)
         if after is None:
             self._minter.forget(key)
-        self._on_change(partition, key, held, encoded, digest)
-        if key.startswith(STRONG_KEYS):
-            self.on_strong(partition, key, held, encoded)
-        self._on_record(partition, key, after)
+        self._report(changes)
         return True
 
     def drop(self, partition: int, page: RowPage) -> int:
@@ -360,20 +349,15 @@ class Replica:
         received the records. Do not await between `scan` and this call, or a newer record could be
         deleted. If the store raises an error, nothing is deleted.
         """
-        keys = [*(key for key, _ in page.rows), *page.damaged_keys]
-        if keys:
+        changes = [RecordChange(partition, key, held, None, None) for key, held in page.rows]
+        changes += [RecordChange(partition, key, None, None, None) for key in page.damaged_keys]
+        if changes:
             self.records.record_loss(partition)
-            gone = [RowChange(Space.RECORDS, partition, key, None) for key in keys]
-            gone += [each for key, held in page.rows for each in self._derive(key, held, None)]
-            self._store.submit(gone, _ignore)
-        for key, held in page.rows:
-            self._on_change(partition, key, held, None, 0)
-            if key.startswith(STRONG_KEYS):
-                self.on_strong(partition, key, held, None)
-        for key in keys:
-            self._minter.forget(key)
-            self._on_record(partition, key, None)
-        return len(keys)
+            self._store.submit(self._rows_of(changes), _ignore)
+            for change in changes:
+                self._minter.forget(change.key)
+            self._report(changes)
+        return len(changes)
 
     def record_or_none(self, partition: int, key: bytes) -> bytes | None:
         """Return the key's encoded record, or None if the record is missing or damaged."""
@@ -406,24 +390,11 @@ class Replica:
         self.conflicts._check()
 
 
-def _merged(
-    partition: int, key: bytes, held: bytes | None, encoded: bytes, base: int
-) -> _RecordChange:
-    """Merge the incoming record ``encoded`` into the stored record ``held``.
-
-    ``base`` is the digest of the record from which the incoming record was derived. If it matches
-    ``held``, no merge is needed.
-    """
-    merged = EMPTY
-    held_digest = digest_of(key, held) if base and held is not None else 0
-    if held != encoded:
-        is_descendant = held is None or (base and held_digest == base)
-        merged = record = decode_outline(encoded) if is_descendant else decode_record(encoded)
-        if held is not None and not is_descendant:
-            merged = decode_record(held).merge(record)
-            if merged != record:
-                encoded = encode_record(merged)
-    return _RecordChange(partition, key, held, merged, encoded, held_digest)
+def _merged(held: bytes, incoming: bytes) -> tuple[Record, bytes]:
+    """Return the merge of two encoded records, and its encoded form."""
+    record = decode_record(incoming)
+    merged = decode_record(held).merge(record)
+    return merged, incoming if merged == record else encode_record(merged)
 
 
 def _ignore(error: object) -> None:

@@ -6,7 +6,16 @@ from collections.abc import Callable, Sequence
 from typing import Protocol, TypeAlias
 
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.engine import ALL_KEYS, EngineStats, KeyRange, RowChange, RowPage, Space
+from dynamo_py.storage.engine import (
+    ALL_KEYS,
+    EngineStats,
+    FoundRecords,
+    KeyAddress,
+    KeyRange,
+    RowChange,
+    RowPage,
+    Space,
+)
 
 OnCommit: TypeAlias = Callable[[StorageError | None], None]
 """A callback that is called once: with None if the commit succeeded, or with the error."""
@@ -34,6 +43,10 @@ class RowStore(Protocol):
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
         """Return a row's value, including pending changes. Raises `Damaged` if it is corrupt."""
+        ...
+
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        """Return several records. Damaged and large records may be omitted, and need `get`."""
         ...
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Protocol
 
-from dynamo_py.causality import HybridClock, Minter, Record, decode_record
+from dynamo_py.causality import HybridClock, Minter, decode_record
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
@@ -25,6 +27,14 @@ from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.locks import LOCK_PREFIX
 
 
+class IndexedBuckets(KnownBuckets, Protocol):
+    """The subset of `dynamo_py.cluster.maps.buckets.BucketMap` that `StoredCopies` uses."""
+
+    def indexed(self) -> Mapping[tuple[str, str], str]:
+        """Return the codec of each field with a secondary index, keyed by (bucket, field)."""
+        ...
+
+
 class StoredCopies:
     """Connects a node's store, its `Replica`, and derived state such as trees and the index."""
 
@@ -40,6 +50,9 @@ class StoredCopies:
     ) -> None:
         """``wall_ms`` returns the cluster's time. ``on_failure`` is called if a commit fails."""
         self._wall_ms = wall_ms
+        self._storage = storage
+        self._has_indexes = False
+        """Whether the properties of any bucket list indexed fields."""
         self.store = Committer(
             storage.engine,
             environment.offload,
@@ -67,9 +80,8 @@ class StoredCopies:
             clock,
             wall_ms=wall_ms,
             on_damage=self._on_damage,
-            on_change=self.trees.note,
-            on_record=self._on_record,
-            derive=self.index.changes,
+            on_changes=self._on_changes,
+            derive=self._index_changes,
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
@@ -87,9 +99,10 @@ class StoredCopies:
         """Return whether the node has no records and no hints, either committed or pending."""
         return self.store.is_empty(Space.RECORDS) and self.store.is_empty(Space.HINTS)
 
-    def on_cluster(self, nodes: Collection[bytes], buckets: KnownBuckets) -> None:
+    def on_cluster(self, nodes: Collection[bytes], buckets: IndexedBuckets) -> None:
         """Apply a new list of cluster members and new bucket properties."""
         self.index.buckets = buckets
+        self._has_indexes = bool(buckets.indexed())
         self.replica.records.is_alone &= len(nodes) == 1
         self.inspections.keep(nodes)
 
@@ -106,11 +119,21 @@ class StoredCopies:
         if key.startswith(LOCK_PREFIX):
             self.lease_ages.observe(key, before, after)
 
-    def _on_record(self, partition: int, key: bytes, record: Record | None) -> None:
-        self.candidates.note(partition, key, record)
-        self.inspections.note(partition, key)
-        if record is not None and is_sorted(key):
-            self.on_sorted(partition, key)
+    def _index_changes(self, changes: Sequence[RecordChange]) -> Sequence[RowChange]:
+        """Return the changes to the index that must be committed together with ``changes``."""
+        # Outside of indexed buckets, only HTTP index headers have entries. They are named fields.
+        if not (self._has_indexes or self._storage.has_fields):
+            return ()
+        rows_of = self.index.changes
+        return [row for each in changes for row in rows_of(each.key, each.before, each.after)]
+
+    def _on_changes(self, changes: Sequence[RecordChange]) -> None:
+        self.trees.note_changes(changes)
+        self.candidates.note_changes(changes)
+        self.inspections.note_changes(changes)
+        for change in changes:
+            if is_sorted(change.key) and change.after is not None:
+                self.on_sorted(change.partition, change.key)
 
     def _on_damage(self, partition: int) -> None:
         self.trees.damage_found(partition)

@@ -16,7 +16,7 @@ supplies the sources.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from contextlib import suppress
 
 import msgspec
@@ -39,16 +39,29 @@ class InSyncReplicas:
     def __init__(self, store: RowStore, partitions: int) -> None:
         self._store = store
         self._remaining_sources: dict[int, tuple[bytes, ...]] = {}
+        self._in_sync: set[int] = set()
+        """The partitions whose replicas have no remaining sources."""
         self.is_suspended = False
         """Whether all replicas are treated as not in sync, regardless of their stored status."""
         for partition in range(partitions):
             sources = _stored_sources(store, partition)
             if sources is not None:
-                self._remaining_sources[partition] = sources
+                self._set_sources(partition, sources)
+
+    def _set_sources(self, partition: int, sources: tuple[bytes, ...]) -> None:
+        self._remaining_sources[partition] = sources
+        if sources:
+            self._in_sync.discard(partition)
+        else:
+            self._in_sync.add(partition)
+
+    def voting(self) -> Set[int]:
+        """Return the partitions for which `is_voting` is true. Do not keep the result."""
+        return frozenset() if self.is_suspended else self._in_sync
 
     def is_voting(self, partition: int) -> bool:
         """Return whether the partition's replica is in sync, and counts towards read quorums."""
-        return not self.is_suspended and self._remaining_sources.get(partition, _UNKNOWN) == ()
+        return not self.is_suspended and partition in self._in_sync
 
     def is_held(self, partition: int) -> bool:
         """Return whether this node has a replica of ``partition``, in sync or not."""
@@ -83,7 +96,7 @@ class InSyncReplicas:
 
         The replica is in sync once `done` has been called for every source.
         """
-        self._remaining_sources[partition] = tuple(sorted(set(sources)))
+        self._set_sources(partition, tuple(sorted(set(sources))))
         self._store_or_skip(_row(partition, self._remaining_sources[partition]))
 
     def done(self, partition: int, source: bytes, on_commit: OnCommit) -> None:
@@ -98,13 +111,14 @@ class InSyncReplicas:
         def on_stored(error: StorageError | None) -> None:
             # If `hold` was called again in the meantime, the exchange no longer counts.
             if error is None and self._remaining_sources.get(partition) is before:
-                self._remaining_sources[partition] = remaining
+                self._set_sources(partition, remaining)
             on_commit(error)
 
         self._store.submit((_row(partition, remaining),), on_stored)
 
     def drop(self, partition: int) -> None:
         """Record that this node no longer has a replica of ``partition``."""
+        self._in_sync.discard(partition)
         if self._remaining_sources.pop(partition, None) is not None:
             self._store_or_skip(RowChange(Space.META, partition, _KEY, None))
 
@@ -117,9 +131,6 @@ class InSyncReplicas:
         """
         with suppress(DynamoError):
             self._store.submit((change,), _ignore)
-
-
-_UNKNOWN = (b"",)
 
 
 def _row(partition: int, sources: tuple[bytes, ...]) -> RowChange:

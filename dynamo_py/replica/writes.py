@@ -172,18 +172,17 @@ class RecordMaker:
         ``copy`` is the key's stored record and ``hint`` is the record in its hint, both encoded.
         The write is applied to the merge of the two.
         """
-        if copy is None and hint is None and write.is_plain:
-            return _write_to_new_key(write, self.minter.mint(key, EMPTY.vector), self._clock.now())
+        if hint is None:
+            if copy is not None:
+                if (written := self._overwritten(key, copy, write)) is not None:
+                    return written
+            elif write.is_plain:
+                dot = self.minter.mint(key, EMPTY.vector)
+                return _write_to_new_key(write, dot, self._clock.now())
         # A damaged record counts as lost. The minter then sees an empty record, and uses a new
         # actor.
-        held = EMPTY if copy is None else decode_outline(copy)
+        held = EMPTY if copy is None else decode_record(copy)
         sent = write.context
-        if hint is None and copy is not None and (sent or sent is None):
-            written = self._overwritten(key, copy, held, write)
-            if written is not None:
-                return written
-        if copy is not None and len(copy) >= LARGE_VALUE_BYTES:
-            held = decode_record(copy)  # The outline omits large values, which may be needed.
         if hint is not None:
             held = held.merge(decode_record(hint))
         seen = decode_context(sent) if isinstance(sent, bytes) else sent or held.context()
@@ -266,27 +265,30 @@ class RecordMaker:
         assert first is not None, "there is one write"
         return record, first
 
-    def _overwritten(self, key: bytes, copy: bytes, held: Record, write: Write) -> Written | None:
+    def _overwritten(self, key: bytes, copy: bytes, write: Write) -> Written | None:
         """Apply a write that replaces the record's only value, or return None for any other write.
 
         This is the fast path of `after` for the usual case, in which the client has read that
         value. It costs half as much, because it compares the context in encoded form, and has
         nothing to merge or reject.
         """
-        if len(held.siblings) != 1 or held.siblings[0].retried or write.retried:
+        sent, write_id = write.context, write.write_id
+        if sent == b"" or write.retried or write.fields or write.data_type or write.siblings:
             return None
-        if write.fields or write.data_type or write.siblings:
+        if len(copy) < LARGE_VALUE_BYTES:
+            held, may_be_applied = decode_record(copy), copy.find(write_id) >= 0
+        else:  # Copying or searching the value would take milliseconds.
+            held = decode_outline(copy)
+            may_be_applied = held.has_write(write_id)
+        if may_be_applied or len(held.siblings) != 1 or held.siblings[0].retried:
             return None
         if write.expiry_seen is not None and held.expiry_timestamp() > write.expiry_seen:
             return None
-        is_large = len(copy) >= LARGE_VALUE_BYTES  # Searching its bytes would take milliseconds.
-        if held.has_write(write.write_id) if is_large else write.write_id in copy:
-            return None  # The write may already have been applied.
         seen = held.context()
-        if write.context is not None and write.context != encode_context(seen):
+        if sent is not None and sent != encode_context(seen):
             return None
         dot = self.minter.mint(key, held.vector)
-        timestamp, write_id = self._clock.after(seen.timestamp), write.write_id
+        timestamp = self._clock.after(seen.timestamp)
         sibling = Sibling(dot, write.value, timestamp, write_id, False, write.expires_ms)
         record = held.overwritten(sibling, seen.seen)
         if self.is_alone:

@@ -43,7 +43,7 @@ from dynamo_py.runtime.environment import Offload, Phases, SyncFile
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
 from dynamo_py.storage.disk_health import DiskHealth
-from dynamo_py.storage.engine import Engine, RowChange, Space
+from dynamo_py.storage.engine import Engine, RowChange
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.pending import OnCommit, PendingBatch, call_back, copied
 from dynamo_py.storage.row_cache import RowCache
@@ -254,10 +254,7 @@ class Committer(VisibleRows):
             self._changes += len(batch.changes)
             self.durations.count(now - started)
         self._pending.drop(batch)
-        renew = self._cache.renew
-        for change in batch.changes.values():
-            if change.space is Space.RECORDS:
-                renew(change.partition, change.key, change.value)
+        self._cache.renew(batch.changes.values())
         call_back([batch], None)
         self._checkpoints.on_commit()
         self.disk.count_written(batch.size_bytes)

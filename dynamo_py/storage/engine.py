@@ -76,6 +76,10 @@ class RowChange(msgspec.Struct, frozen=True, gc=False):
 
 Address: TypeAlias = tuple[Space, int, bytes]
 """The address of a row: its space, partition and key."""
+KeyAddress: TypeAlias = tuple[int, bytes]
+"""The address of a record: its partition and key."""
+FoundRecords: TypeAlias = dict[KeyAddress, bytes | None]
+"""The encoded record at each address, or None if the key has no record."""
 
 
 ABOVE_ALL: Final = b"\xff" * 17
@@ -185,6 +189,14 @@ class Engine(Protocol):
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
         """Return a row's value, or None. Raises `Damaged` if the row fails its checksum."""
+        ...
+
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        """Return the values of several rows of `Space.RECORDS`, with None for a missing row.
+
+        The result omits damaged rows. It may also omit large rows, and all rows beyond a total of
+        about `SCAN_BYTES_MAX`, to bound its size. Read the omitted rows with `get`.
+        """
         ...
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.engine import Address, KeyRange, RowChange, Space
+from dynamo_py.storage.engine import Address, FoundRecords, KeyAddress, KeyRange, RowChange, Space
 from dynamo_py.storage.overlay import Newer
 
 BATCH_CHANGES_MAX = 4096
@@ -129,6 +129,16 @@ class PendingChanges:
             if change is not None:
                 return change
         return None
+
+    def records_among(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        """Return the newest pending value of each record that has one. O(addresses * batches)."""
+        found: FoundRecords = {}
+        for batch in self._batches:
+            changes, space = batch.changes, Space.RECORDS
+            for partition, key in addresses:
+                if (space, partition, key) in changes:
+                    found[partition, key] = changes[space, partition, key].value
+        return found
 
     def keys_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         """Return the subset of ``keys`` that have a pending change. O(keys * batches)."""

@@ -6,7 +6,10 @@ undone if a commit fails. Readers check the pending changes first (`dynamo_py.st
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterable
+
+from dynamo_py.storage.engine import FoundRecords, KeyAddress, RowChange, Space
 
 CACHE_BYTES_MAX = 32 * 1024 * 1024
 ROW_OVERHEAD_BYTES = 250
@@ -18,68 +21,78 @@ ROW_BYTES_MAX = 256 * 1024
 class RowCache:
     """A cache with one LRU list per partition. The partitions take turns to evict a row.
 
-    Each call is O(1).
+    Each call takes O(1) per row.
     """
 
     def __init__(self, *, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._partitions: dict[int, OrderedDict[bytes, bytes]] = {}
+        self._partitions: defaultdict[int, OrderedDict[bytes, bytes]] = defaultdict(OrderedDict)
         """The rows of each partition, by key. Keys are spread evenly, so a partition's oldest row
         is roughly as old as the oldest row overall. A single dict would take 30 ms to resize."""
-        self._evicting: list[int] = []
+        self._evicting: list[OrderedDict[bytes, bytes]] = []
         """The partitions that are next in turn to evict a row."""
         self.size_bytes = 0
         """The approximate memory use of all cached rows."""
 
     def get(self, partition: int, key: bytes) -> bytes | None:
         """Return the row's value, or None if it is not in the cache."""
-        rows = self._partitions.get(partition)
-        if rows is None or key not in rows:
-            return None
-        rows.move_to_end(key)
-        return rows[key]
+        return self.records_among(((partition, key),)).get((partition, key))
+
+    def records_among(self, addresses: Iterable[KeyAddress]) -> FoundRecords:
+        """Return the values of the rows that are in the cache."""
+        found: FoundRecords = {}
+        partitions = self._partitions
+        for address in addresses:
+            partition, key = address
+            rows = partitions.get(partition)
+            if rows is not None and key in rows:
+                rows.move_to_end(key)
+                found[address] = rows[key]
+        return found
 
     def put(self, partition: int, key: bytes, value: bytes) -> None:
         """Add a row that was read after a cache miss. The row must not be cached already."""
         if len(value) <= ROW_BYTES_MAX:
-            rows = self._partitions.setdefault(partition, OrderedDict())
+            rows = self._partitions[partition]
             rows[key] = value
-            self.size_bytes += _cost(key, value)
-            while self.size_bytes > self._bytes_max:
+            self.size_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
+            if self.size_bytes > self._bytes_max:
                 self._evict(rows)
 
-    def renew(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """Update a changed row if it is cached. A ``value`` of None removes it.
+    def renew(self, changes: Iterable[RowChange]) -> None:
+        """Apply committed changes to the records that are cached.
 
         A row that is not cached is not added until it is read. Otherwise, a bulk load would evict
         all the rows that are being read.
         """
-        rows = self._partitions.get(partition)
-        held = None if rows is None else rows.get(key)
-        if rows is None or held is None:
-            return
-        if value is None or len(value) > ROW_BYTES_MAX:
-            self.size_bytes -= _cost(key, rows.pop(key))
-            return
-        rows[key] = value
-        rows.move_to_end(key)
-        self.size_bytes += len(value) - len(held)
-        while self.size_bytes > self._bytes_max:
-            self._evict(rows)
+        partitions, records = self._partitions, Space.RECORDS
+        for change in changes:
+            rows, key = partitions.get(change.partition), change.key
+            if rows is None or key not in rows or change.space is not records:
+                continue
+            value = change.value
+            if value is None or len(value) > ROW_BYTES_MAX:
+                self.size_bytes -= len(key) + len(rows.pop(key)) + ROW_OVERHEAD_BYTES
+                continue
+            self.size_bytes += len(value) - len(rows[key])
+            rows[key] = value
+            rows.move_to_end(key)
+            if self.size_bytes > self._bytes_max:
+                self._evict(rows)
 
     def _evict(self, growing: OrderedDict[bytes, bytes]) -> None:
-        """Evict a row from the next partition in turn, or from ``growing`` if it has more rows."""
-        if not self._evicting:
-            self._evicting = list(self._partitions)
-        rows = max(growing, self._partitions[self._evicting.pop()], key=len)
-        key, dropped = rows.popitem(last=False)
-        self.size_bytes -= _cost(key, dropped)
+        """Evict rows until the cache is within its limit.
+
+        Each row comes from the next partition in turn, or from ``growing`` if that has more rows.
+        """
+        while self.size_bytes > self._bytes_max:
+            if not self._evicting:
+                self._evicting = list(self._partitions.values())
+            rows = self._evicting.pop()
+            key, value = (rows if len(rows) > len(growing) else growing).popitem(last=False)
+            self.size_bytes -= len(key) + len(value) + ROW_OVERHEAD_BYTES
 
     def _check(self) -> None:
         held = [row for rows in self._partitions.values() for row in rows.items()]
-        assert self.size_bytes == sum(_cost(*row) for row in held)
+        assert self.size_bytes == sum(len(k) + len(v) + ROW_OVERHEAD_BYTES for k, v in held)
         assert self.size_bytes <= self._bytes_max
-
-
-def _cost(key: bytes, value: bytes) -> int:
-    return len(key) + len(value) + ROW_OVERHEAD_BYTES

@@ -15,6 +15,8 @@ from dynamo_py.storage.engine import (
     ALL_KEYS,
     Engine,
     EngineStats,
+    FoundRecords,
+    KeyAddress,
     KeyRange,
     RowChange,
     RowPage,
@@ -53,6 +55,18 @@ class VisibleRows(ABC):
             if value is not None:
                 self._cache.put(partition, key, value)
         return value
+
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        """Return several records, including pending changes. See `Engine.get_records`."""
+        found = self._cache.records_among(addresses)
+        found |= self._pending.records_among(addresses)
+        if len(found) < len(addresses):
+            stored = self.engine.get_records([each for each in addresses if each not in found])
+            for (partition, key), value in stored.items():
+                if value is not None:
+                    self._cache.put(partition, key, value)
+            found |= stored
+        return found
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         """Return the keys that may have a committed or pending row. See `Engine.stored_among`."""

@@ -109,6 +109,25 @@ def test_of_many_keys_those_with_a_row_are_found(engine: Engine):
     assert engine.stored_among(Space.RECORDS, 8, keys) == set()
 
 
+def test_records_that_are_read_together_equal_those_read_one_by_one(engine: Engine):
+    choices = random.Random(1)
+    addresses = [(partition, b"%d" % number) for partition in (7, 8) for number in range(100)]
+    for step in range(3):  # The rows end up in the tables, the full log and the recent log.
+        values = [choices.choice((None, b"", choices.randbytes(3000))) for _ in range(80)]
+        changed = zip(choices.sample(addresses, len(values)), values, strict=True)
+        engine.apply([RowChange(Space.RECORDS, *address, value) for address, value in changed])
+        engine.apply([RowChange(Space.HINTS, *choices.choice(addresses), b"hint")])
+        while step == 0 and engine.checkpoint():
+            pass
+        if step == 1:
+            engine.checkpoint(4)
+    unused = [(9, b"%d" % number) for number in range(20)]
+    batches = [choices.choices(addresses, k=count) for count in (0, 1, 2, 9, 65, 300)]
+    for wanted in (*batches, unused, [*unused, *addresses]):
+        expected = {address: engine.get(Space.RECORDS, *address) for address in wanted}
+        assert engine.get_records(wanted) == expected
+
+
 def test_the_last_change_of_a_row_counts(engine: Engine):
     engine.apply([put(1, b"a", b"first"), remove(1, b"a"), put(1, b"a", b"last")])
     engine.apply([put(1, b"b", b"first"), remove(1, b"b")])

@@ -65,9 +65,8 @@ def build_listener(*args: Any, **given: Any) -> Listener:
 
 def build_replica(*args: Any, **given: Any) -> Replica:
     stand_ins = {
-        "on_change": ignore,
-        "on_record": ignore,
-        "derive": lambda *change: (),
+        "on_changes": ignore,
+        "derive": lambda changes: (),
         "before_fields": ignore,
     }
     return Replica(*args, **stand_ins | given)

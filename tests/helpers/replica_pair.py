@@ -82,7 +82,7 @@ class Side:
             HybridClock(clock.wall_ms),
             wall_ms=clock.wall_ms,
             on_damage=self._on_damage,
-            on_change=self.trees.note,
+            on_changes=self.trees.note_changes,
         )
         self.throttle = Throttle()
         self.tree_builder = TreeBuilder(self.trees, self.throttle)

@@ -54,7 +54,7 @@ class World:
         self.home = home
         store, replica = home.committer, home.replica
         self.trees = Trees(store, on_damage=lambda partition: None)
-        replica._on_change = self.trees.note
+        replica._on_changes = self.trees.note_changes
         self.in_sync_replicas = InSyncReplicas(store, PARTITIONS)
         self.copies = copies = SimpleNamespace(
             store=store,

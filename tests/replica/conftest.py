@@ -15,6 +15,8 @@ from dynamo_py.storage.engine import (
     ALL_KEYS,
     Address,
     EngineStats,
+    FoundRecords,
+    KeyAddress,
     KeyRange,
     RowChange,
     RowPage,
@@ -38,6 +40,10 @@ class FakeStore:
         if address in self.damaged:
             raise Damaged("a row fails its checksum")
         return self.rows.get(address)
+
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        intact = (each for each in addresses if (Space.RECORDS, *each) not in self.damaged)
+        return {address: self.get(Space.RECORDS, *address) for address in intact}
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         return {key for key in keys if (space, partition, key) in self.rows}

@@ -6,6 +6,7 @@ import pytest
 
 from dynamo_py.causality import NOTHING_SEEN, Context, Record, decode_record
 from dynamo_py.errors import DiskFull
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.storage.engine import Space
@@ -55,10 +56,9 @@ def test_all_records_of_a_page_are_dropped_and_no_others(node):
 def test_a_drop_is_reported_to_hash_trees_and_candidates(node):
     put(node, b"a", 1)
     held, reported = node.replica.get(P, KEY), []
-    node.replica._on_change = lambda *change: reported.append(change)
-    node.replica._on_record = lambda *change: reported.append(change)
+    node.replica._on_changes = reported.extend
     drop(node)
-    assert reported == [(P, KEY, held, None, 0), (P, KEY, None)]
+    assert reported == [RecordChange(P, KEY, held, None, None)]
 
 
 def test_a_copy_that_comes_back_after_its_drop_mints_under_a_new_actor(node, make_node):
@@ -87,11 +87,11 @@ def test_a_copy_that_the_store_refuses_to_drop_keeps_its_actor(node):
 def test_a_damaged_copy_is_dropped_without_being_read(node):
     first = put(node, b"a", 1)
     reported = []
-    node.replica._on_record = lambda *change: reported.append(change)
+    node.replica._on_changes = reported.extend
     node.store.damage(Space.RECORDS, P, KEY)
     assert drop(node) == 1
     assert node.replica.get(P, KEY) is None
-    assert reported == [(P, KEY, None)]
+    assert reported == [RecordChange(P, KEY, None, None, None)]
     merge(node, first.encoded)
     assert put(node, b"b", 2).record.siblings[-1].dot.actor != first.record.siblings[0].dot.actor
 
@@ -102,11 +102,11 @@ def test_a_damaged_copy_is_dropped_without_being_read(node):
 def test_a_tombstone_with_the_digest_is_collected_and_its_actor_given_up(node):
     tombstone = put(node, None, 1)
     changes = []
-    node.replica._on_change = lambda *change: changes.append(change)
+    node.replica._on_changes = changes.extend
     digest = digest_of(KEY, tombstone.encoded)
     assert collect(node, digest)
     assert node.replica.get(P, KEY) is None
-    assert changes == [(P, KEY, tombstone.encoded, None, digest)]
+    assert changes == [RecordChange(P, KEY, tombstone.encoded, None, None, digest)]
     again = put(node, b"v", 2).record
     assert again.vector.entries[0].actor != tombstone.record.vector.entries[0].actor
     assert len(again.vector.entries) == 1

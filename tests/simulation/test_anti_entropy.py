@@ -6,6 +6,7 @@ import trio
 
 from dyn_cli.cluster.in_sync import InSync
 from dynamo_py.node.node import Node
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing.simulation import Simulation
 
@@ -20,7 +21,7 @@ def lose(node: Node, key: bytes) -> None:
     record = node.replica.get(partition, key)
     assert record is not None
     node.committer.submit([RowChange(Space.RECORDS, partition, key, None)], lambda error: None)
-    node.trees.note(partition, key, record, None)
+    node.trees.note_changes([RecordChange(partition, key, record, None, None)])
 
 
 def rows_of(node: Node) -> dict[tuple[int, bytes], bytes]:

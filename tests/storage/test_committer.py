@@ -191,6 +191,26 @@ async def test_reads_see_pending_over_in_flight_over_committed():
             await committer.drain()
 
 
+async def test_records_that_are_read_together_show_the_newest_change():
+    gate = Gate()
+    committer = build_committer(MemoryEngine(), gate)
+    addresses = [(1, key) for key in (b"cached", b"in flight", b"pending", b"removed", b"missing")]
+    async with running(committer):
+        committer.submit([put(key, b"0") for _, key in addresses[:-1]], None)
+        await committer.drain()
+        assert list(committer.get_records(addresses * 2).values()) == [b"0"] * 4 + [None]
+        gate.shut()
+        committer.submit([put(b"in flight", b"1"), put(b"pending", b"1")], lambda error: None)
+        await gate.arrived.wait()
+        committer.submit([put(b"pending", b"2"), remove(b"removed")], None)
+        expected = dict(zip(addresses, (b"0", b"1", b"2", None, None), strict=True))
+        assert committer.get_records(addresses) == expected
+        gate.open()
+        await committer.drain()
+        assert committer.get_records(addresses) == expected
+        committer._check()
+
+
 async def test_is_empty_counts_pending_rows():
     committer = build_committer(RecordingEngine(), gate := Gate(is_open=False))
     async with running(committer):

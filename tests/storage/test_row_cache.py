@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.row_cache import ROW_BYTES_MAX, ROW_OVERHEAD_BYTES, RowCache
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d"])
@@ -17,7 +18,7 @@ def test_a_row_has_its_last_value_or_is_not_in_the_cache(changes):
     last: dict[bytes, bytes | None] = {}
     for key, value in changes:
         if value is None or cache.get(key[0] % 2, key) is not None:
-            cache.renew(key[0] % 2, key, value)
+            cache.renew([RowChange(Space.RECORDS, key[0] % 2, key, value)])
         else:
             cache.put(key[0] % 2, key, value)
         last[key] = value
@@ -48,7 +49,7 @@ def test_rows_that_are_read_stay_while_many_new_ones_come():
 def test_a_removed_row_is_not_returned():
     cache = RowCache()
     cache.put(0, b"a", b"1")
-    cache.renew(0, b"a", None)
+    cache.renew([RowChange(Space.RECORDS, 0, b"a", None)])
     assert cache.get(0, b"a") is None
     assert cache.size_bytes == 0
 
@@ -64,12 +65,19 @@ def test_a_large_row_is_not_kept_and_evicts_nothing():
 def test_a_row_that_has_become_large_leaves():
     cache = RowCache()
     cache.put(0, b"a", b"1")
-    cache.renew(0, b"a", bytes(ROW_BYTES_MAX + 1))
+    cache.renew([RowChange(Space.RECORDS, 0, b"a", bytes(ROW_BYTES_MAX + 1))])
     assert cache.get(0, b"a") is None
     assert cache.size_bytes == 0
 
 
 def test_a_row_that_was_not_read_stays_out_when_it_changes():
     cache = RowCache()
-    cache.renew(0, b"a", b"1")
+    cache.renew([RowChange(Space.RECORDS, 0, b"a", b"1")])
     assert cache.get(0, b"a") is None
+
+
+def test_a_hint_does_not_replace_the_cached_record_of_its_key():
+    cache = RowCache()
+    cache.put(0, b"a", b"record")
+    cache.renew([RowChange(Space.HINTS, 0, b"a", b"hint")])
+    assert cache.get(0, b"a") == b"record"

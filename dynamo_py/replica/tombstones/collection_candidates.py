@@ -16,13 +16,14 @@ finds the remaining keys. This module knows nothing about the ring or other node
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
 from dynamo_py.causality import Record, VersionVector
 from dynamo_py.causality.attempts import LANE_KEPT_MS, has_lane, repeated_in, timestamp_of
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
+from dynamo_py.replica.changes import RecordChange
 
 CANDIDATES_MAX = 50_000
 """Maximum number of tracked candidates. Each takes about 200 bytes in addition to its key."""
@@ -169,21 +170,31 @@ class CollectionCandidates:
         """Whether the table of candidates is more than half full."""
         return self.count > self._candidates_max // 2
 
-    def note(self, partition: int, key: bytes, record: Record | None) -> None:
-        """Add, reschedule or remove the candidate for ``key``, after its record has changed.
+    def note_changes(self, changes: Iterable[RecordChange]) -> None:
+        """Add, reschedule or remove the candidate for each key whose record has changed.
 
-        ``record`` is None if the record was removed. Takes O(siblings + version vector entries).
+        Takes O(siblings + version vector entries) per change.
         """
-        old_ms = None if record is None else self._old_enough_at_ms(record)
-        if old_ms is None:
-            if self.count:
-                self.drop(partition, key)
-            return
+        now_ms = self._wall_ms()
+        for change in changes:
+            record = change.record
+            old_ms = None if record is None else self._old_enough_at_ms(record, now_ms)
+            if old_ms is not None and record is not None:
+                self._schedule(change.partition, change.key, record, old_ms)
+            elif self.count:
+                self.drop(change.partition, change.key)
+
+    def note(self, partition: int, key: bytes, record: Record | None) -> None:
+        """Add, reschedule or remove the candidate for a record that a scan has found."""
+        self.note_changes((RecordChange(partition, key, None, None, record),))
+
+    def _schedule(self, partition: int, key: bytes, record: Record, old_ms: int) -> None:
+        """Add or reschedule the candidate for a record that is old enough from ``old_ms`` on."""
         keys = self._candidates.get(partition)
         known = None if keys is None else keys.get(key)
         if known is not None:
             known.old_ms = old_ms
-        if record is not None and is_overgrown(record):
+        if is_overgrown(record):
             if known is not None and known.blocked_by:
                 return  # Keep the scheduled retry, no matter how often the key is written.
             due_ms = self._wall_ms()
@@ -201,27 +212,24 @@ class CollectionCandidates:
         if due_ms < self._first_due_ms.get(partition, due_ms + 1):
             self._first_due_ms[partition] = due_ms
 
-    def _old_enough_at_ms(self, record: Record) -> int | None:
+    def _old_enough_at_ms(self, record: Record, now_ms: int) -> int | None:
         """Return the time at which the record is old enough to be purged or trimmed.
 
         Returns None if it will have nothing to remove within `HORIZON_MS`.
         """
-        siblings, vector = record.siblings, record.vector
+        siblings, vector, retired = record.siblings, record.vector, record.retired
         if len(siblings) == 1:
             only = siblings[0]
-            if only.value is None:
-                # A deleted key. The timestamp of the delete may be in the future.
-                return min(milliseconds(only.timestamp), self._wall_ms()) + self.after_ms
-            is_of_one_actor = vector.entries == (only.dot,) and not vector.cloud
-            if is_of_one_actor and not (only.expires_ms or record.retired):
+            if only.value is None or len(vector.entries) > 1 or (retired and has_lane(retired[0])):
+                # The key is deleted, or several coordinators or clients have written it.
+                written_ms = milliseconds(only.timestamp)  # This may be in the future.
+                return (written_ms if written_ms < now_ms else now_ms) + self.after_ms
+            if vector.entries == (only.dot,) and not (vector.cloud or only.expires_ms or retired):
                 return None  # Most records end here.
-            if len(vector.entries) > 1 or (record.retired and has_lane(record.retired[0])):
-                # The usual trimmable record: several coordinators or clients have written the key.
-                return min(milliseconds(only.timestamp), self._wall_ms()) + self.after_ms
         gone_ms = 0 if is_trimmable(record) else gone_from_ms(record)
-        if gone_ms is None or (gone_ms and gone_ms > self._wall_ms() + HORIZON_MS):
+        if gone_ms is None or (gone_ms and gone_ms > now_ms + HORIZON_MS):
             return None
-        newest_ms = self._wall_ms()  # A record without siblings has no timestamp.
+        newest_ms = now_ms  # A record without siblings has no timestamp.
         if record.siblings:
             # A node whose clock was ahead may have written timestamps that are in the future.
             written_ms = milliseconds(max([s.timestamp for s in record.siblings]))

@@ -11,12 +11,13 @@ members. This module knows nothing about the ring, other nodes or connections.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 import msgspec
 
 from dynamo_py.causality import decode_record
 from dynamo_py.errors import Damaged, StorageError
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.hints import Hints
 from dynamo_py.replica.store import PROPOSAL, RowStore
 from dynamo_py.replica.tombstones.collection_candidates import is_gone_at
@@ -73,6 +74,12 @@ class Inspections:
         self.is_regrouping = False
         """Whether older records of keys in sorted buckets may still be in other partitions."""
         hints.on_kept.subscribe(self.note)
+
+    def note_changes(self, changes: Iterable[RecordChange]) -> None:
+        """Mark the watched keys among ``changes`` as changed."""
+        if self._watched:
+            for change in changes:
+                self.note(change.partition, change.key)
 
     def note(self, partition: int, key: bytes) -> None:
         """Mark a watched key as changed, because a record, hint or proposal is stored for it."""

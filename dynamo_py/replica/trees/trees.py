@@ -2,7 +2,7 @@
 
 A tree is built when it is first requested (`want`), by scanning the partition in key order, one
 page at a time (`build_page`). A write during the scan updates the tree if the scan has already
-passed its key (`note`). Otherwise, the scan will read the new record later.
+passed its key (`note_changes`). Otherwise, the scan will read the new record later.
 
     no tree --want--> building --end of the scan--> built
     any tree --mark_dirty (damage found, or a commit failed)--> building, from the first key
@@ -23,11 +23,12 @@ changes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from heapq import nlargest
 from operator import itemgetter
 
 from dynamo_py.config import LARGE_VALUE_BYTES
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.trees.hash_tree import DigestInSteps, HashTree
 from dynamo_py.replica.trees.range_digests import (
@@ -73,23 +74,18 @@ class _Tree:
 
     def add(self, key: bytes, record: bytes) -> None:
         """Count and hash a record that the scan has read."""
-        self.count(key, None, record)
-        self.hash(key, None, record)
+        self.count(key, len(record), 1)
+        self.ranges.add(key, self.hashes.replace(key, None, record))
 
-    def hash(self, key: bytes, old: bytes | None, new: bytes | None, old_digest: int = 0) -> None:
-        """Update the tree and the range digests for a changed record. Call `count` first."""
-        self.ranges.add(key, self.hashes.replace(key, old, new, old_digest))
+    def count(self, key: bytes, record_bytes: int, sign: int) -> None:
+        """Update the sizes and range boundaries for a key that is added (1) or removed (-1).
 
-    def count(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Update the sizes and the range boundaries when the record ``new`` replaces ``old``."""
-        self.bytes += len(new or b"") - len(old or b"")
-        if (old is None) == (new is None):
-            return
-        sign = -1 if new is None else 1
+        Call this before you hash the change.
+        """
         self.keys += sign
-        self.bytes += sign * len(key)
+        self.bytes += sign * (len(key) + record_bytes)
         if ends_range(key):
-            if new is None:
+            if sign < 0:
                 self.ranges.join(key)
             else:
                 self.ranges.split(key)
@@ -115,31 +111,31 @@ class Trees:
 
     # --- changes --------------------------------------------------------------------------------
 
-    def note(
-        self,
-        partition: int,
-        key: bytes,
-        old: bytes | None,
-        new: bytes | None,
-        old_digest: int = 0,
-    ) -> None:
-        """Update the tree after the store has accepted a change of ``key`` from ``old`` to ``new``.
-
-        Pass the digest of ``old`` as ``old_digest`` if you know it.
-        """
-        tree = self._trees.get(partition)
-        if tree is None or not (tree.cursor is None or key <= tree.cursor):
-            return
-        tree.count(key, old, new)
-        if self._unhashed or (new is not None and len(new) >= LARGE_VALUE_BYTES):
-            self._hash_large(partition, key, old, new, old_digest)
-        else:
-            tree.hash(key, old, new, old_digest)
+    def note_changes(self, changes: Iterable[RecordChange]) -> None:
+        """Update the trees after the store has accepted ``changes``."""
+        trees = self._trees
+        for change in changes:
+            tree, key = trees.get(change.partition), change.key
+            if tree is None or not (tree.cursor is None or key <= tree.cursor):
+                continue
+            old, new = change.before, change.after
+            if old is not None and new is not None:
+                tree.bytes += len(new) - len(old)
+            elif new is not None:
+                tree.count(key, len(new), 1)
+            elif old is not None:
+                tree.count(key, len(old), -1)
+            else:
+                continue  # A damaged record was removed, which the tree does not include.
+            if self._unhashed or (new is not None and len(new) >= LARGE_VALUE_BYTES):
+                self._hash_large(change.partition, key, old, new, change.before_digest)
+            else:
+                tree.ranges.add(key, tree.hashes.replace(key, old, new, change.before_digest))
 
     def _hash_large(
         self, partition: int, key: bytes, old: bytes | None, new: bytes | None, old_digest: int
     ) -> None:
-        """Update the tree like `_Tree.hash`, but defer the hashing of ``new`` if it is large.
+        """Hash a change into its tree, but defer the hashing of ``new`` if it is large.
 
         If ``old`` was itself still waiting to be hashed, it is simply discarded.
         """
@@ -149,7 +145,8 @@ class Trees:
             self._unhashed[partition, key] = DigestInSteps(key, new)
             self.on_wanted()
             new = None
-        self._trees[partition].hash(key, old, new, old_digest)
+        tree = self._trees[partition]
+        tree.ranges.add(key, tree.hashes.replace(key, old, new, old_digest))
 
     def _hash_more(self, partition: int) -> None:
         """Hash the next part of one of the partition's waiting large records."""

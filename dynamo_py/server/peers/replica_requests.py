@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
-from dynamo_py.cluster.view import ClusterView
+from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import (
     Damaged,
     DynamoError,
@@ -160,19 +160,26 @@ class ReplicaRequests:
 
         The result stops early once its size reaches `BATCH_BYTES_MAX`.
         """
+        addresses = [(get.partition, get.key) for get in gets]
+        ordinary = self._replica.read_ordinary(addresses)
+        voting = self._in_sync_replicas.voting()
         records: list[ReplicaRecord | None] = []
         size_bytes = 0
-        for get in gets:
-            if size_bytes >= BATCH_BYTES_MAX:
-                break
-            try:
-                record, targets = self._replica.read(get.partition, get.key)
-            except Damaged:
-                records.append(None)
-                continue
-            is_voting = self._in_sync_replicas.is_voting(get.partition)
-            records.append(ReplicaRecord(record, is_voting, list(targets)))
-            size_bytes += len(record or b"")
+        for address in addresses:
+            if address in ordinary:
+                record, targets = ordinary[address], []
+            else:
+                try:
+                    record, hinted_for = self._replica.read(*address)
+                except Damaged:
+                    records.append(None)
+                    continue
+                targets = list(hinted_for)
+            records.append(ReplicaRecord(record, address[0] in voting, targets))
+            if record is not None:
+                size_bytes += len(record)
+                if size_bytes >= BATCH_BYTES_MAX:
+                    break
         return ReplicaRecords(records)
 
     def _puts(self, asked: ReplicaPuts, reply: OnReply) -> None:
@@ -187,8 +194,8 @@ class ReplicaRequests:
             return
 
         def on_commit(error: StorageError | None) -> None:
-            is_voting = self._in_sync_replicas.is_voting
-            non_voting = [at for at, put in enumerate(puts) if not is_voting(put.partition)]
+            voting = self._in_sync_replicas.voting()
+            non_voting = [at for at, put in enumerate(puts) if put.partition not in voting]
             reply(error or ReplicaAcks(self._is_durable, non_voting))
 
         if not puts or not puts[0].ballot:
@@ -316,15 +323,19 @@ class ReplicaRequests:
     def _placement_mismatch(self, requests: Sequence[Any]) -> OtherPlacement | None:
         """Return `OtherPlacement` for the first request with a different placement digest, if
         any."""
+        placement = self._view().placement
         for request in requests:
-            if not self._is_current(request.partition, request.placement_digest):
-                entries = self._view().placement.deciding_entries(request.partition)
-                return OtherPlacement(entries)
+            if not _matches(placement, request.partition, request.placement_digest):
+                return OtherPlacement(placement.deciding_entries(request.partition))
         return None
 
     def _is_current(self, partition: int, digest: int) -> bool:
         """Return whether ``digest`` matches this node's placement of ``partition``."""
-        placement = self._view().placement
-        if partition >= placement.partitions:
-            raise InvalidRequest(f"there is no partition {partition}")
-        return digest in (ANY_PLACEMENT, placement.digest(partition))
+        return _matches(self._view().placement, partition, digest)
+
+
+def _matches(placement: Placement, partition: int, digest: int) -> bool:
+    """Return whether a request with this placement ``digest`` may access ``partition``."""
+    if partition >= placement.partitions:
+        raise InvalidRequest(f"there is no partition {partition}")
+    return digest == placement.digest(partition) or digest == ANY_PLACEMENT

@@ -22,6 +22,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from itertools import chain
+from operator import attrgetter
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -35,6 +36,8 @@ from dynamo_py.storage.engine import (
     DiskSpace,
     Durability,
     EngineStats,
+    FoundRecords,
+    KeyAddress,
     KeyRange,
     RowChange,
     RowPage,
@@ -62,6 +65,8 @@ COMPACTING_LOG_BYTES_MAX = 16 * 1024 * 1024
 RESERVE_BYTES_MAX = 64 * 1024 * 1024
 """Disk space reserved for deletes and for moving the log into the tables. On a small disk, the
 reserve is a sixteenth of the disk instead."""
+
+_key_of, _space_of = attrgetter("key"), attrgetter("space")
 
 
 class LoggedEngine:
@@ -167,6 +172,12 @@ class LoggedEngine:
         value = self._recent.find(space, partition, key)
         return self._full.find(space, partition, key) if value is MISSING else value
 
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        found = self._recent.records_among(addresses)  # In the same order as `_newer`.
+        found = self._full.records_among(addresses) | found
+        older = [each for each in addresses if each not in found] if found else addresses
+        return self._tables.get_records(older) | found if older else found
+
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         recent = self._recent.rows_of(space, partition)  # In the same order as `_newer`.
         full = self._full.rows_of(space, partition)
@@ -270,7 +281,7 @@ class LoggedEngine:
 
     def _append(self, batch: Sequence[RowChange]) -> tuple[int | None, tuple[int, int]]:
         """Append a batch to the log. Return the file to sync, and the result of `_hint_growth`."""
-        assert all(change.key for change in batch), "keys are not empty"
+        assert all(map(_key_of, batch)), "keys are not empty"
         # Count first, because counting can fail, and a logged batch must become visible.
         hint_growth = self._hint_growth(batch)
         return self._log.append(self._sequence + 1, batch), hint_growth
@@ -286,7 +297,7 @@ class LoggedEngine:
     def _hint_growth(self, batch: Sequence[RowChange]) -> tuple[int, int]:
         """Return the net change in the number of hints and in their size that the batch causes."""
         # Looking up every hint is affordable, because there are usually few of them.
-        if not any(change.space is Space.HINTS for change in batch):
+        if Space.HINTS not in map(_space_of, batch):
             return 0, 0
         count = size_bytes = 0
         for change in last_changes(batch).values():

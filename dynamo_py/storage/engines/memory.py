@@ -15,6 +15,8 @@ from dynamo_py.storage.engine import (
     DiskSpace,
     Durability,
     EngineStats,
+    FoundRecords,
+    KeyAddress,
     KeyRange,
     RowChange,
     RowPage,
@@ -57,6 +59,11 @@ class MemoryEngine:
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
         with self._lock:
             return self._rows[space].get((partition, key))
+
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        with self._lock:
+            rows = self._rows[Space.RECORDS]
+            return {address: rows.get(address) for address in addresses}
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         with self._lock:

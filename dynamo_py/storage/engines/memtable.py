@@ -14,7 +14,7 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from dynamo_py.storage.engine import KeyRange, RowChange, Space
+from dynamo_py.storage.engine import FoundRecords, KeyAddress, KeyRange, RowChange, Space
 from dynamo_py.storage.overlay import NOTHING_NEWER, Newer
 
 
@@ -64,6 +64,17 @@ class Memtable:
     def find(self, space: Space, partition: int, key: bytes) -> bytes | Missing | None:
         """Return the row's value, None if it was removed, or `MISSING` if it has no change here."""
         return self._rows.get((space, partition), _NONE).get(key, MISSING)
+
+    def records_among(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        """Return the value of each record that has a change here, or None if it was removed."""
+        found: FoundRecords = {}
+        rows, space = self._rows, Space.RECORDS
+        if rows:
+            for partition, key in addresses:
+                value = rows.get((space, partition), _NONE).get(key, MISSING)
+                if value is not MISSING:
+                    found[partition, key] = value
+        return found
 
     def rows_of(self, space: Space, partition: int) -> Mapping[bytes, bytes | None]:
         """Return all rows of a partition in any order. Removed rows have the value None."""

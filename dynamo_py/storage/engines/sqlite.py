@@ -26,7 +26,8 @@ import math
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import groupby
+from functools import cache
+from itertools import chain, groupby
 from operator import itemgetter, lt
 from pathlib import Path
 from struct import Struct
@@ -41,6 +42,8 @@ from dynamo_py.storage.engine import (
     SCAN_BYTES_MAX,
     DamagedStore,
     EngineStats,
+    FoundRecords,
+    KeyAddress,
     KeyRange,
     RowChange,
     RowPage,
@@ -85,6 +88,13 @@ ROW_BYTES = 1024
 FREE_PAGES = 128
 """Number of free pages that the file keeps for reuse, in addition to an eighth of all its pages."""
 
+READ_ROWS_MAX = 64
+"""Maximum number of records that one statement looks up. Each number has its own statement."""
+READ_VALUE_BYTES_MAX = SCAN_BYTES_MAX // READ_ROWS_MAX
+"""Maximum size of a record that is read together with other records."""
+RANGE_CHECKED_MIN = 8
+"""Minimum number of keys per partition for which a query first checks if their range is empty."""
+
 _KEYS_PER_PAGE = 256
 _TOTAL = "SELECT rows, bytes FROM totals WHERE space = ?"
 
@@ -121,6 +131,21 @@ _COUNT = _for_each_space(
 _ANY_BETWEEN = _for_each_space(
     "SELECT * FROM (SELECT 1 FROM {table} WHERE partition = ? AND key BETWEEN ? AND ? LIMIT 1)"
 )
+
+
+@cache
+def _select_records(count: int) -> str:
+    """Return the query for ``count`` records, whose parameters are pairs of partition and key.
+
+    Each result row has the index of its pair, the value (NULL if it is too large) and the checksum.
+    """
+    pairs = ",".join(f"({index},?,?)" for index in range(count))
+    return (
+        f"SELECT column1, CASE WHEN {_VALUE_BYTES} <= {READ_VALUE_BYTES_MAX} THEN {_VALUE} END,"
+        f" checksum FROM (VALUES {pairs})"
+        " CROSS JOIN {table} ON partition = column2 AND key = column3"
+    ).format(table=TABLES[Space.RECORDS])
+
 
 # The writer inserts into this view, whose triggers belong to the connection, not to the file.
 _CHANGES = """
@@ -241,11 +266,41 @@ class SqliteTables:
         row = self._reader.row(_SELECT[space], (partition, key), has_value=True)
         return None if row is None else _checked_value(space, partition, key, row)
 
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        """Return several records, except for damaged and large ones. See `Engine.get_records`."""
+        if len(addresses) >= RANGE_CHECKED_MIN and self._are_ranges_empty(addresses):
+            return dict.fromkeys(addresses)
+        found: FoundRecords = {}
+        space, size_bytes = Space.RECORDS, 0
+        while addresses and size_bytes < SCAN_BYTES_MAX:
+            wanted, addresses = addresses[:READ_ROWS_MAX], addresses[READ_ROWS_MAX:]
+            rows = self._reader.rows(_select_records(len(wanted)), [*chain(*wanted)])
+            found.update(dict.fromkeys(wanted))
+            for index, value, stored_checksum in rows:
+                partition, key = address = wanted[index]
+                if _is_intact(value, space, partition, key, stored_checksum):
+                    found[address] = value
+                    size_bytes += len(value)
+                else:
+                    found.pop(address, None)
+        return found
+
+    def _are_ranges_empty(self, addresses: Sequence[KeyAddress]) -> bool:
+        """Return True if the keys are in few partitions, and no record is among or between them."""
+        if len(addresses) < RANGE_CHECKED_MIN * len({partition for partition, _ in addresses}):
+            return False
+        return all(
+            self._is_range_empty(Space.RECORDS, partition, [key for _, key in its_addresses])
+            for partition, its_addresses in groupby(sorted(addresses), itemgetter(0))
+        )
+
+    def _is_range_empty(self, space: Space, partition: int, keys: Sequence[bytes]) -> bool:
+        # During a bulk load in key order, no row is between the new keys. One query shows that.
+        return self._reader.row(_ANY_BETWEEN[space], (partition, min(keys), max(keys))) is None
+
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         """Return the subset of ``keys`` that have a row. See `Engine.stored_among`."""
-        # During a bulk load in key order, no row is between the new keys. One query shows that.
-        ends = (partition, min(keys), max(keys))
-        if self._reader.row(_ANY_BETWEEN[space], ends) is None:
+        if self._is_range_empty(space, partition, keys):
             return set()
         # Pad to a power of two, so that only a few distinct statements have to stay prepared.
         padded_count = 1 << (len(keys) - 1).bit_length()
@@ -580,8 +635,7 @@ class SqliteTables:
 
 def checksum(space: Space, partition: int, key: bytes, value: bytes) -> int:
     """Return the CRC-32 that is stored with a row."""
-    header = crc32(_CHECKSUM_HEADER.pack(space, partition, len(key)))
-    return crc32(value, crc32(key, header))
+    return crc32(value, crc32(_CHECKSUM_HEADER.pack(space, partition, len(key)) + key))
 
 
 def _is_intact(

@@ -65,6 +65,20 @@ class SnapshotReader:
                 raise translated_in_use(error, self._path) from error
         return found
 
+    def rows(self, statement: str, parameters: Sequence[object]) -> list[Row]:
+        """Execute a query, and return all of its rows."""
+        with self._lock:  # Like `row`, this inlines `_snapshot`.
+            try:
+                if not self._is_current:
+                    self._renew()
+                found = self._cursor.execute(statement, parameters).fetchall()
+                if not self._may_keep:
+                    self._end()
+            except (sqlite3.Error, MemoryError) as error:
+                self._is_current = False
+                raise translated_in_use(error, self._path) from error
+        return found
+
     def _large(self, value_id: int) -> object:
         """Return the large value with this id, or None. Call this only during a read."""
         found = self._cursor.execute(_LARGE, (value_id,)).fetchone()

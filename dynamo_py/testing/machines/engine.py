@@ -23,6 +23,8 @@ from dynamo_py.storage.engine import (
     DiskSpace,
     Durability,
     EngineStats,
+    FoundRecords,
+    KeyAddress,
     KeyRange,
     RowChange,
     RowPage,
@@ -80,6 +82,10 @@ class SimulatedEngine:
         if type(value) is Corrupt:
             raise _damaged(space, key)
         return value
+
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        found = self._rows.get_records(addresses)
+        return {address: value for address, value in found.items() if type(value) is not Corrupt}
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         return self._rows.stored_among(space, partition, keys)

@@ -67,7 +67,7 @@ class Holder:
     def __init__(self, home, nursery) -> None:
         self.home, self._nursery = home, nursery
         self.trees = Trees(home.committer, on_damage=home.damaged.append)
-        home.replica._on_change = self.trees.note
+        home.replica._on_changes = self.trees.note_changes
         self.throttle = Permits()
         tree_builder = TreeBuilder(self.trees, Throttle())
         nursery.start_soon(tree_builder.run)

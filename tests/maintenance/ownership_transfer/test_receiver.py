@@ -270,7 +270,7 @@ async def test_transfers_show_the_progress_of_each_copy(receiver, autojump_clock
     receiver.request(3)
     await trio.sleep(2)
     home, record = receiver.home, receiver.home.record(0)
-    home.replica._on_change = receiver.trees.note
+    home.replica._on_changes = receiver.trees.note_changes
     merge_one(home.replica, 1, b"b\0k", record)
     size = len(b"b\0k") + len(record)
     assert receiver.receiver.transfers() == [

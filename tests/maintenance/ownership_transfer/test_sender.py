@@ -130,7 +130,7 @@ async def test_a_transferred_token_has_the_next_version(owner, node_id):
 
 
 async def test_each_new_primary_is_asked_to_copy_its_partition_and_told_the_size(owner, node_id):
-    owner.home.replica._on_change = owner.trees.note
+    owner.home.replica._on_changes = owner.trees.note_changes
     await owner.write(1)
     digests = [owner.state.placement.digest(partition) for partition in range(4)]
     await owner.run_round()

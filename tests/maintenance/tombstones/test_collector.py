@@ -22,7 +22,6 @@ from dynamo_py.causality import (
     Dot,
     HybridClock,
     Minter,
-    Record,
     VersionVector,
     decode_record,
     merge_all,
@@ -37,6 +36,7 @@ from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector, _obstacle
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX, CollectionCandidates
 from dynamo_py.replica.tombstones.inspections import Inspections
 from dynamo_py.replica.tombstones.watermarks import Watermarks
@@ -227,7 +227,7 @@ class Member:
             HybridClock(clock.wall_ms),
             wall_ms=clock.wall_ms,
             on_damage=ignore,
-            on_record=self._on_record,
+            on_changes=self._on_changes,
         )
         self.inspections = Inspections(
             self.committer, self.replica.hints, self.committer.engine.get, wall_ms=clock.wall_ms
@@ -265,9 +265,9 @@ class Member:
             after_s=AFTER_S,
         )
 
-    def _on_record(self, partition: int, key: bytes, record: Record | None) -> None:
-        self.candidates.note(partition, key, record)
-        self.inspections.note(partition, key)
+    def _on_changes(self, changes: list[RecordChange]) -> None:
+        self.candidates.note_changes(changes)
+        self.inspections.note_changes(changes)
 
     def handle(self, message: Message, on_reply: OnReply) -> None:
         """Handle a message of another member, or of this one."""

@@ -30,9 +30,7 @@ class Home:
         self.inspections = Inspections(
             node.store, node.replica.hints, self.read, wall_ms=lambda: node.now_ms
         )
-        self.replica._on_record = lambda partition, key, record: self.inspections.note(
-            partition, key
-        )
+        self.replica._on_changes = self.inspections.note_changes
         self.found: list[list[KeyState] | StorageError] = []
 
     def read(self, space, partition, key):

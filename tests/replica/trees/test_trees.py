@@ -21,6 +21,7 @@ from dynamo_py.causality import (
 )
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull
+from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.trees.hash_tree import EMPTY_HASH, STEP_BYTES, HashTree, digest_of
 from dynamo_py.replica.trees.range_digests import ends_range
 from dynamo_py.replica.trees.trees import PAGE_ROWS, Trees
@@ -44,7 +45,7 @@ class Home:
             HybridClock(lambda: 0),
             wall_ms=lambda: 0,
             on_damage=self.trees.damage_found,
-            on_change=self.trees.note,
+            on_changes=self.trees.note_changes,
         )
 
     def merge(self, key: bytes, number: int) -> None:
@@ -136,7 +137,7 @@ def test_large_records_are_hashed_in_steps_and_count_like_others(notes):
             if new is not None:
                 rows[key] = new
             wanted.clear()
-            trees.note(P, key, old, new)
+            trees.note_changes([RecordChange(P, key, old, new, None)])
             assert not (wanted and trees.is_built(P)), "the builder is called for nothing"
     while trees.is_building(P):
         assert trees.tree(P) is None
@@ -299,7 +300,7 @@ def test_a_tree_is_built_again_after_a_read_has_found_damage(home):
 def test_the_check_finds_a_record_that_is_in_the_tree_alone(home):
     home.trees.want(P)
     home.build()
-    home.trees.note(P, b"b\0a", None, record(1))
+    home.trees.note_changes([RecordChange(P, b"b\0a", None, record(1), None)])
     with pytest.raises(AssertionError):
         home.trees._check()
 

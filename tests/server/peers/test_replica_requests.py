@@ -110,6 +110,9 @@ class Store:
     def hint_bytes(self) -> int:
         return self.engine.hint_bytes
 
+    def get_records(self, addresses: Sequence[tuple[int, bytes]]) -> dict:
+        return {} if self.is_damaged else self.engine.get_records(addresses)
+
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         return self.engine.stored_among(space, partition, keys)
 

@@ -15,11 +15,13 @@ import pytest
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull, DynamoError, StorageError, SyncFailed
-from dynamo_py.storage.engine import DamagedStore, RowChange, Space
+from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, RowChange, Space
 from dynamo_py.storage.engines import sqlite as sqlite_module
 from dynamo_py.storage.engines.sqlite import (
     INLINE_BYTES_MAX,
     INSERTED_MIN,
+    READ_ROWS_MAX,
+    READ_VALUE_BYTES_MAX,
     WRITTEN_BYTES,
     SqliteTables,
     checksum,
@@ -149,6 +151,8 @@ def test_a_damaged_row_is_named_and_the_others_are_read(path: Path):
         assert engine.get(Space.RECORDS, 1, b"a") == b"value"
         with pytest.raises(Damaged, match="b'b'"):
             engine.get(Space.RECORDS, 1, b"b")
+        found = engine.get_records([(1, key) for key in (b"a", b"b", b"b", b"d")])
+        assert found == {(1, b"a"): b"value", (1, b"d"): None}
         page = engine.scan(Space.RECORDS, 1, b"", 10)
         assert [key for key, _ in page.rows] == [b"a", b"c"]
         assert page.damaged_keys == (b"b",)
@@ -157,6 +161,18 @@ def test_a_damaged_row_is_named_and_the_others_are_read(path: Path):
         engine.apply([put(b"b", b"whole again")])
         assert engine.get(Space.RECORDS, 1, b"b") == b"whole again"
         assert engine.scan(Space.RECORDS, 1, b"", 10).damaged_keys == ()
+
+
+@pytest.mark.parametrize("has_large_table", [False, True])
+def test_reading_many_records_omits_large_ones_and_stops_at_a_total_size(path, has_large_table):
+    value = bytes(READ_VALUE_BYTES_MAX)
+    addresses = [(1, b"%03d" % number) for number in range(READ_ROWS_MAX + 1)]
+    with closing(SqliteTables(path)) as engine:
+        engine.allows_large_table = has_large_table
+        engine.apply([put(b"large", value + b"!"), *(put(key, value) for _, key in addresses)])
+        assert engine.get_records([(1, b"large"), addresses[0]]) == {addresses[0]: value}
+        found = engine.get_records(addresses)
+        assert found == dict.fromkeys(addresses[: SCAN_BYTES_MAX // len(value)], value)
 
 
 def test_a_changed_byte_on_the_disk_is_noticed(path: Path):
