@@ -2,32 +2,34 @@
 
 Each run starts all three systems, and applies each load to one system after the other. The first
 loads come from a generator written in C, and measure the servers. The remaining loads come from
-Python programs that use each system's client. docs/PERFORMANCE.md describes the comparison.
+Python programs that use each system's client. The run ends with the open loops of
+`bench.peers.open_loop`. docs/PERFORMANCE.md describes the comparison.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import trio
 
 from bench.peers import loadgen
 from bench.peers.loadgen import LoadResult
+from bench.peers.open_loop import measure_latencies
 from bench.peers.page import tables, update_pages
 from bench.peers.results import Load, Measurement, Run, others_cores
-from bench.peers.servers import SYSTEMS, System
+from bench.peers.servers import SYSTEMS, System, version_of
 from bench.programs import Program, running
 from dyn_cli.bench.results import this_machine, write
 from dyn_cli.bench.servers import cpu_s
 from dyn_cli.dev.temporary import until_signal
-from dyn_cli.framework.failures import Failed
+from dyn_cli.framework.failures import ExitStatus, Failed
 
 IN_C: dict[str, dict[str, int]] = {
     "64 in flight": {"connections": 1, "in_flight": 64},
@@ -42,8 +44,32 @@ IN_PYTHON = {
 OPERATIONS = ("put", "get")
 SWAPS = Load("Python", "16 threads", "swap")
 """The compare-and-set load, which uses the store's strong buckets and etcd's transactions."""
+CLOSED_LOOPS = {
+    "c": [Load("C", way, operation) for way in IN_C for operation in OPERATIONS],
+    "python": [
+        *(Load("Python", way, operation) for way in IN_PYTHON for operation in OPERATIONS),
+        SWAPS,
+    ],
+}
+"""The loads of each part that is measured in turns."""
+OPEN_LOOP = "open-loop"
+PARTS = (*CLOSED_LOOPS, OPEN_LOOP)
 FILL_CONNECTIONS = 64
 OTHERS_CORES_MAX = 0.2
+
+
+class Plan(NamedTuple):
+    """The systems and parts that each run measures, and for how long."""
+
+    systems: Sequence[str]
+    parts: Sequence[str]
+    turns: int
+    times: dict[str, Any]
+    """The duration and the warm-up of each closed loop."""
+    open_seconds: float
+    options: dict[str, int]
+    """The options of the C generator that describe the records."""
+    first_port: int | None
 
 
 class Subject:
@@ -59,10 +85,11 @@ class Subject:
         self._options = options
         self._programs: dict[str, Program] = {}
 
-    async def prepare(self, stack: AsyncExitStack) -> None:
-        """Write all records, and start the Python clients, which run until ``stack`` is closed."""
-        await self._generate("put", fill=1, connections=FILL_CONNECTIONS)
-        for way in ("threads", "asyncio"):
+    async def prepare(self, stack: AsyncExitStack, clients: Collection[str]) -> None:
+        """Write the records of ``clients``. The Python clients run until ``stack`` is closed."""
+        if "C" in clients:
+            await self._generate("put", fill=1, connections=FILL_CONNECTIONS)
+        for way in ("threads", "asyncio") if "Python" in clients else ():
             context = running(self.system.name, way, self.system.targets)
             self._programs[way] = await stack.enter_async_context(context)
 
@@ -114,26 +141,36 @@ class Subject:
             raise Failed(f"{self.system.name}: a server has ended by itself") from None
 
 
-async def measure_run(
-    names: Sequence[str],
-    generator: Path,
-    turns: int,
-    times: dict[str, Any],
-    options: dict[str, int],
-) -> Run:
-    """Start the systems, measure them alternately, and stop them. Raises `Failed` on failure."""
-    loads = [Load("C", way, operation) for way in IN_C for operation in OPERATIONS]
-    loads += [Load("Python", way, operation) for way in IN_PYTHON for operation in OPERATIONS]
-    loads.append(SWAPS)
+async def measure_run(plan: Plan, generator: Path) -> Run:
+    """Measure each part of the plan once. Raises `Failed` on failure."""
+    versions = {name: version_of(name) for name in plan.systems if name != "store"}
+    loads = [load for part in plan.parts for load in CLOSED_LOOPS.get(part, ())]
+    measurements = await _measure_turns(plan, loads, generator) if loads else []
+    open_loops = []
+    if OPEN_LOOP in plan.parts:
+        open_loops = await measure_latencies(
+            generator, plan.open_seconds, plan.first_port, plan.options
+        )
+    return Run(
+        machine=this_machine(),
+        versions=versions,
+        measurements=tuple(measurements),
+        open_loops=tuple(open_loops),
+    )
+
+
+async def _measure_turns(plan: Plan, loads: Sequence[Load], generator: Path) -> list[Measurement]:
+    """Start the systems, measure them alternately, and stop them."""
     found = []
     async with AsyncExitStack() as stack:
         contexts = Path(stack.enter_context(TemporaryDirectory())) / "contexts"
         subjects = []
-        for name in names:
-            system = await stack.enter_async_context(SYSTEMS[name](generator))
-            subjects.append(Subject(system, generator, times, contexts=contexts, **options))
-            await subjects[-1].prepare(stack)
-        for turn in range(1, turns + 1):
+        for name in plan.systems:
+            system = await stack.enter_async_context(SYSTEMS[name](generator, plan.first_port))
+            subject = Subject(system, generator, plan.times, contexts=contexts, **plan.options)
+            await subject.prepare(stack, {load.client for load in loads})
+            subjects.append(subject)
+        for turn in range(1, plan.turns + 1):
             # Alternate the order, so that one system's background work does not always slow the
             # same competitor.
             subjects.reverse()
@@ -143,7 +180,7 @@ async def measure_run(
                     if measurement is not None:
                         found.append(measurement)
                         click.echo(_line(measurement), err=True)
-    return Run(machine=this_machine(), measurements=tuple(found))
+    return found
 
 
 def _busy_s() -> float:
@@ -163,6 +200,14 @@ def _line(found: Measurement) -> str:
 
 
 @click.command()
+@click.option(
+    "--part",
+    "parts",
+    type=click.Choice(PARTS),
+    multiple=True,
+    default=PARTS,
+    help="Measure only these parts. Repeatable.",
+)
 @click.option("--runs", type=click.IntRange(1), default=3, show_default=True)
 @click.option(
     "--turns", type=click.IntRange(1), default=5, show_default=True, help="Turns per run."
@@ -171,6 +216,13 @@ def _line(found: Measurement) -> str:
     "--seconds", type=float, default=0.5, show_default=True, help="Duration of each load."
 )
 @click.option("--warm-up", type=float, default=0.2, show_default=True)
+@click.option(
+    "--open-seconds",
+    type=click.FloatRange(1, 100),
+    default=30,
+    show_default=True,
+    help="Duration of the open loop of puts. The gets take a third of it.",
+)
 @click.option("--records", type=click.IntRange(128), default=10_000, show_default=True)
 @click.option("--value-bytes", type=click.IntRange(1, 700), default=100, show_default=True)
 @click.option(
@@ -183,36 +235,46 @@ def _line(found: Measurement) -> str:
     show_default=True,
     help="Directory for the results.",
 )
+@click.option("--port", type=int, help="First port to try.")
 @click.option("--publish", is_flag=True, help="Write the results into README.md and the docs.")
 def main(
+    parts: tuple[str, ...],
     runs: int,
     turns: int,
     seconds: float,
     warm_up: float,
+    open_seconds: float,
     records: int,
     value_bytes: int,
     names: tuple[str, ...],
     directory: Path,
+    port: int | None,
     publish: bool,
 ) -> None:
     """Benchmark the store against etcd and Valkey, and print the results."""
     times = {"seconds": seconds, "warm_up_s": warm_up}
     options = {"records": records, "value_bytes": value_bytes}
+    if not {"store", "etcd"} <= set(names):
+        if publish or set(parts) == {OPEN_LOOP}:
+            raise click.UsageError("--publish and the open loop need the systems store and etcd")
+        parts = tuple(part for part in parts if part != OPEN_LOOP)
+    plan = Plan(names, parts, turns, times, open_seconds, options, port)
     found = []
     try:
         generator = loadgen.built(directory)
         for number in range(1, runs + 1):
-            run = partial(measure_run, names, generator, turns, times, options)
-            found.append(trio.run(until_signal, run))
+            found.append(trio.run(until_signal, partial(measure_run, plan, generator)))
             write(found[-1], directory / f"run-{number}.json")
             if (cores := others_cores(found[-1])) > OTHERS_CORES_MAX:
                 note = f"run {number}: other programs used {cores:.1f} cores: take it again"
                 click.echo(note, err=True)
-        click.echo(tables(found))
+        click.echo("\n\n".join(tables(found).values()))
         if publish:
             update_pages(found)
     except Failed as error:
         raise click.ClickException(error.message) from error
+    except KeyboardInterrupt:
+        raise SystemExit(ExitStatus.INTERRUPTED) from None
 
 
 if __name__ == "__main__":

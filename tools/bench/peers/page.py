@@ -10,9 +10,10 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import median
 from typing import Literal
 
-from bench.peers.results import Figure, Load, Run, figure, loads, ratio
+from bench.peers.results import Figure, Latencies, Load, Measurement, Run, figure, loads, ratio
 from dyn_cli.bench.results import number
 from dyn_cli.framework.failures import Refused
 from dyn_cli.framework.output import counted
@@ -40,6 +41,8 @@ FIGURES: dict[str, Figure] = {
 the CPU time that is shown in that client's table: the servers' for C, and the client's for
 Python."""
 CPU_OF = {"C": "server", "Python": "client"}
+PERCENTILES = ("50", "99", "99.9")
+NAMES = {"store": "dynamo-py", "etcd": "etcd", "valkey": "Valkey"}
 
 
 def table(runs: Sequence[Run], client: str) -> str:
@@ -63,7 +66,38 @@ def table(runs: Sequence[Run], client: str) -> str:
             ]
         lines.append(f"| {' | '.join([*cells, number(rates[2], 0)])} |")
     turns = max(each.turn for run in runs for each in run.measurements)
-    return "\n".join([*lines, "", f"{counted(len(runs), 'run')} of {counted(turns, 'turn')}."])
+    extent = f"{counted(len(runs), 'run')} of {counted(turns, 'turn')}"
+    return "\n".join([*lines, "", f"{extent}{_with_versions(runs, SYSTEMS)}."])
+
+
+def open_loop_table(runs: Sequence[Run]) -> str:
+    """Return the Markdown table of the open loops, with the median of all runs in each cell."""
+    lines = [
+        "| open loop | system | requests/s | requests | p50 ms | p99 ms | **p99.9 ms** |"
+        " range of p99.9 |",
+        "|---|---|--:|--:|--:|--:|--:|--:|",
+    ]
+    loops = [each for run in runs for each in run.open_loops]
+    for operation in dict.fromkeys(each.operation for each in loops):
+        for system in SYSTEMS[:2]:
+            own = [each for each in loops if (each.operation, each.system) == (operation, system)]
+            by_run = [[each.percentiles_ms[name] for each in own] for name in PERCENTILES]
+            p50, p99, p999 = (number(median(figures), 1) for figures in by_run)
+            cells = [f"{operation}s", NAMES[system]]
+            cells.append(number(median(each.per_second for each in own), 0))
+            cells.append(number(median(each.requests for each in own), 0))
+            cells += [p50, p99, f"**{p999}**"]
+            cells.append(f"{number(min(by_run[-1]), 1)} to {number(max(by_run[-1]), 1)}")
+            lines.append(f"| {' | '.join(cells)} |")
+    checkpoints = counted(sum(each.checkpoints for each in loops), "checkpoint")
+    extent = f"{counted(len(runs), 'run')}{_with_versions(runs, ['etcd'])}"
+    return "\n".join([*lines, "", f"{extent}. A node completed {checkpoints} during these loads."])
+
+
+def _with_versions(runs: Sequence[Run], systems: Sequence[str]) -> str:
+    versions = runs[0].versions
+    names = [f"{NAMES[system]} {versions[system]}" for system in systems if system in versions]
+    return f", with {' and '.join(names)}" if names else ""
 
 
 def headline(runs: Sequence[Run]) -> str:
@@ -91,20 +125,26 @@ def _ratio(runs: Sequence[Run], load: Load, name: str) -> float | None:
     return ratio(runs, load, FIGURES[name], "store", "etcd")
 
 
-def tables(runs: Sequence[Run]) -> str:
-    """Return all tables as Markdown."""
-    return "\n\n".join([table(runs, "C"), table(runs, "Python"), headline(runs)])
+def tables(runs: Sequence[Run]) -> dict[tuple[Path, str], str]:
+    """Return each table whose loads were measured, by its page and its name."""
+    clients = [client for client in CPU_OF if any(load.client == client for load in loads(runs))]
+    found = {(PERFORMANCE, f"from {client}"): table(runs, client) for client in clients}
+    if any(run.open_loops for run in runs):
+        found[PERFORMANCE, "open loop"] = open_loop_table(runs)
+    if len(clients) == len(CPU_OF):
+        found[README, "headline"] = headline(runs)
+    return found
 
 
 def update_pages(runs: Sequence[Run], root: Path = ROOT) -> None:
     """Write the tables into the pages. Raise `Refused` if any measured request failed."""
     for run in runs:
-        for each in run.measurements:
+        results: list[Measurement | Latencies] = [*run.measurements, *run.open_loops]
+        for each in results:
             if each.failed:
                 raise Refused(f"{each.system}: {each.failed} requests have failed: {each.failure}")
-    _replace(root / README, "headline", headline(runs))
-    for client in CPU_OF:
-        _replace(root / PERFORMANCE, f"from {client}", table(runs, client))
+    for (page, name), text in tables(runs).items():
+        _replace(root / page, name, text)
 
 
 def _replace(page: Path, name: str, text: str) -> None:

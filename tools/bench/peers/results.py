@@ -40,11 +40,30 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     failure: str
 
 
+class Latencies(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one open loop on one system."""
+
+    system: str
+    operation: str
+    per_second: float
+    """The rate at which requests were scheduled."""
+    requests: int
+    """Number of successful requests."""
+    percentiles_ms: dict[str, float]
+    checkpoints: int
+    """Number of checkpoints that one node of the store completed during the load."""
+    failed: int
+    failure: str
+
+
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """All measurements taken between starting the systems and stopping them."""
+    """All measurements of one run, which starts each system with an empty directory."""
 
     machine: MeasuringMachine
+    versions: dict[str, str]
+    """The versions of etcd and Valkey, by system."""
     measurements: tuple[Measurement, ...]
+    open_loops: tuple[Latencies, ...]
 
 
 def others_cores(run: Run) -> float:
@@ -52,7 +71,7 @@ def others_cores(run: Run) -> float:
 
     Results from a busy machine are unreliable.
     """
-    return median(each.others_cores for each in run.measurements)
+    return median([each.others_cores for each in run.measurements] or [0.0])
 
 
 Figure = Callable[[Measurement], float]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -249,6 +250,31 @@ async def test_the_generator_announces_the_newest_protocol_level(program):
     async with served(server) as address:
         await fill(program, "store", address)
     assert server.terms.level == LEVEL, "update generator/store.c, or nodes translate its replies"
+
+
+@pytest.mark.parametrize("system", SERVERS)
+async def test_an_open_loop_counts_exactly_the_requests_scheduled_after_the_warm_up(
+    program, system
+):
+    load = {"records": 10, "connections": 2, "rate": 1024, "warm_up": 1 / 64, "seconds": 1 / 32}
+    async with served(SERVERS[system]()) as address:
+        result = await loadgen.run(program, system, "put", [address], **load)
+    assert (result.ended, result.operations, result.failed) == (48, 32, 0)
+
+
+async def test_a_stall_delays_every_request_that_an_open_loop_schedules_during_it(program):
+    class Stalling(FakeValkey):
+        async def __call__(self, stream: trio.SocketStream) -> None:
+            await stream.socket.recv(1, socket.MSG_PEEK)
+            await trio.sleep(0.1)
+            await super().__call__(stream)
+
+    # All requests are due within 50 ms, but only the first can be sent before the stall ends.
+    load = {"records": 10, "rate": 200, "warm_up": 0, "seconds": 0.05}
+    async with served(Stalling()) as address:
+        result = await loadgen.run(program, "valkey", "put", [address], **load)
+    assert result.operations == 10
+    assert result.percentiles_ms["50"] >= 50
 
 
 async def test_a_server_that_closes_the_connection_is_reported(program):

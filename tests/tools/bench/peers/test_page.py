@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from bench.peers.page import HEADLINES, PERFORMANCE, README, ROOT, table, update_pages
-from bench.peers.results import Load, Measurement, Run, figure, ratio
+from bench.peers.results import Latencies, Load, Measurement, Run, figure, ratio
 from dyn_cli.bench.results import this_machine
 from dyn_cli.framework.failures import Refused
 
@@ -32,7 +32,27 @@ def measured(system: str, per_second: float, turn: int = 1, load: Load = PUTS) -
 
 
 def run_of(*measurements: Measurement) -> Run:
-    return Run(machine=this_machine(), measurements=measurements)
+    return Run(
+        machine=this_machine(), versions={"etcd": "3.5.1"}, measurements=measurements, open_loops=()
+    )
+
+
+def run_with_open_loops(store_ms: float, etcd_ms: float) -> Run:
+    """Return a run of only open loops, with these 99.9th percentiles."""
+    loops = [
+        Latencies(
+            system=system,
+            operation="put",
+            per_second=2000,
+            requests=60_000,
+            percentiles_ms={"50": 1, "99": 2, "99.9": slowest_ms},
+            checkpoints=int(system == "store"),
+            failed=0,
+            failure="",
+        )
+        for system, slowest_ms in (("etcd", etcd_ms), ("store", store_ms))
+    ]
+    return replace(run_of(), open_loops=tuple(loops))
 
 
 def run_with_rates(*rates: tuple[float, float]) -> Run:
@@ -59,10 +79,24 @@ def test_a_system_without_a_load_has_an_empty_cell():
     assert "| puts, 64 in flight | 300 | 200 | **1.50** | 2.0 | 2.0 | 100 | 100 | - |" in text
 
 
-def test_the_pages_have_a_place_for_each_table(tmp_path: Path):
+def copy_pages(directory: Path) -> None:
     for page in (README, PERFORMANCE):
-        (tmp_path / page).parent.mkdir(exist_ok=True)
-        (tmp_path / page).write_text((ROOT / page).read_text())
+        (directory / page).parent.mkdir(exist_ok=True)
+        (directory / page).write_text((ROOT / page).read_text())
+
+
+def test_publishing_only_the_open_loop_keeps_the_other_tables(tmp_path: Path):
+    copy_pages(tmp_path)
+    update_pages([run_with_open_loops(ms, 20) for ms in (9, 50, 7)], tmp_path)
+    before, after = ((root / PERFORMANCE).read_text() for root in (ROOT, tmp_path))
+    assert "| puts | dynamo-py | 2,000 | 60,000 | 1.0 | 2.0 | **9.0** | 7.0 to 50.0 |" in after
+    assert "3 runs, with etcd 3.5.1. A node completed 3 checkpoints" in after
+    assert after.partition("<!-- open loop")[0] == before.partition("<!-- open loop")[0]
+    assert (tmp_path / README).read_text() == (ROOT / README).read_text()
+
+
+def test_the_pages_have_a_place_for_each_table(tmp_path: Path):
+    copy_pages(tmp_path)
     rows = [
         measured(system, 100, load=Load(client, way, operation))
         for client, way, _ in HEADLINES

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from bench.peers.servers import _running, _wait_listening, program_in
+from bench.peers.servers import _running, _wait_listening, program_in, version_of
 from dyn_cli.dev.processes import ProcessState, state_of
 from dyn_cli.framework.failures import Refused
 
@@ -35,6 +35,14 @@ def test_a_program_is_found_in_its_package_and_made_executable(tmp_path, monkeyp
     monkeypatch.syspath_prepend(tmp_path)
     assert program_in("apackage", "bin/server") == program
     assert os.access(program, os.X_OK)
+
+
+def test_a_server_on_the_path_takes_priority_over_its_wheel(tmp_path, monkeypatch):
+    program = tmp_path / "valkey-server"
+    program.write_text("#!/bin/sh\necho Valkey server v=1.22.3 bits=64\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert version_of("valkey") == "1.22.3"
 
 
 @pytest.mark.parametrize(("package", "path"), [("nosuchpackage", "x"), ("bench", "nosuchfile")])
