@@ -1,15 +1,18 @@
 """Stores the rows of a file or of another database in the cluster, one *window* at a time.
 
-A window is a bounded run of consecutive rows, which are read and stored concurrently. After each
-window, the `Ledger` counts its rows and saves the position in the source. The window size therefore
-limits both the memory use and the work that an interruption loses.
+A window is a bounded run of consecutive rows. Its rows are stored in the order of their partitions
+and keys, because a node handles each partition's share of a message as one batch. The next window
+is read in the meantime. After each window, the `Ledger` counts its rows and saves the position in
+the source. The window size therefore limits both the memory use and the work that an interruption
+loses.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Protocol
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, NamedTuple, Protocol
 
 from dyn_cli.files.columns import Columns, key_and_value
 from dyn_cli.files.ledger import ImportProgress, Ledger, ReadRow
@@ -25,6 +28,7 @@ from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.bulk import by_node
+from dynamo_py.client.routing.requests import Requests
 from dynamo_py.errors import DynamoError, InvalidRequest, PermissionDenied
 from dynamo_py.wire.client.backups import EXPIRED, SavedValue
 from dynamo_py.wire.keys import routing_key
@@ -32,10 +36,12 @@ from dynamo_py.wire.keys import routing_key
 IN_FLIGHT_MAX = 8
 """Maximum number of messages in flight. Each message has up to 128 keys or one large value."""
 WINDOW_ROWS = 8192
-WINDOW_BYTES = 4 * 1024 * 1024
+WINDOW_BYTES = 8 * 1024 * 1024
 WINDOW_S = 1.0
 """A window of rows ends when it reaches any of these three limits. If the source cannot resume
 after the current row, the window continues until it can, up to twice the limit."""
+READ_AHEAD_BYTES_MAX = WINDOW_BYTES + 1024 * 1024
+"""Size of a window from which the next window is not read in advance."""
 LOOKED_UP_MAX = 2000
 """Maximum number of already imported keys that a resumed import checks with individual gets. Up to
 this number, a scan would cost more."""
@@ -45,7 +51,16 @@ UNMERGED = (
     " value may be wrong: export it again with this release"
 )
 
-_Pending = tuple[ReadRow, ImportedKey]
+
+class _Pending(NamedTuple):
+    """A valid row that has to be stored."""
+
+    partition: int
+    read: ReadRow
+    entry: ImportedKey
+
+
+_Convert = Callable[[SourceRow], tuple[ReadRow, ImportedKey | None]]
 
 
 class RowSource(Protocol):
@@ -61,6 +76,55 @@ class RowSource(Protocol):
         ``line`` is the line number at that position.
         """
         ...
+
+
+class _Window:
+    """Consecutive rows of a source, which can be read in several steps."""
+
+    def __init__(self, source: Iterator[SourceRow], convert: _Convert, requests: Requests) -> None:
+        self.rows: list[ReadRow] = []
+        self.by_key: defaultdict[bytes, list[_Pending]] = defaultdict(list)
+        """The rows to store for each routing key, in the order of the source."""
+        self.size_bytes = 0
+        self._reading = self._read(source, convert, requests)
+        self._error: Exception | None = None
+
+    def read_ahead(self, count: int) -> None:
+        """Read up to ``count`` more rows. If the source fails, `fill` raises the error."""
+        try:
+            for _ in islice(self._reading, count):
+                pass
+        except Exception as error:  # The previous window must still be stored and counted.
+            self._error = error
+
+    def fill(self) -> None:
+        """Read rows until the window is full or the source ends."""
+        if self._error is not None:
+            raise self._error
+        for _ in self._reading:
+            pass
+
+    def _read(
+        self, source: Iterator[SourceRow], convert: _Convert, requests: Requests
+    ) -> Iterator[None]:
+        """Add the rows of ``source`` until the window is full, and yield between two rows."""
+        started_s = requests.monotonic()
+        for row in source:
+            read, entry = convert(row)
+            self.rows.append(read)
+            self.size_bytes += len(row.text)
+            if entry is not None:
+                self.size_bytes += entry.size_bytes
+                key = entry.routing_key
+                self.by_key[key].append(_Pending(requests.partition_of(key), read, entry))
+            filled = max(
+                len(self.rows) / WINDOW_ROWS,
+                self.size_bytes / WINDOW_BYTES,
+                (requests.monotonic() - started_s) / WINDOW_S,
+            )
+            if filled >= (1 if row.end is not None else 2):
+                return
+            yield
 
 
 class Importer:
@@ -117,10 +181,15 @@ class Importer:
         if not done.rows:
             await self._check_rights()
         rows = self._source.rows(done.end, done.line)
-        while window := await self._store_window(rows):
-            self._ledger.add(window)
-            del window  # Free the rows before reading the next window.
+        window = _Window(rows, self._convert, requests)
+        window.fill()
+        while window.rows:
+            following = _Window(rows, self._convert, requests)
+            await self._store_window(window, following)
+            self._ledger.add(window.rows)
             on_progress()
+            window = following  # Free the stored rows before reading more.
+            window.fill()
         self._ledger.finish()
 
     async def _check_rights(self) -> None:
@@ -145,85 +214,61 @@ class Importer:
 
     # --- one window -------------------------------------------------------------------------------
 
-    async def _store_window(self, rows: Iterator[SourceRow]) -> list[ReadRow]:
-        """Read and store the next window of rows, and return them with their outcomes.
+    async def _store_window(self, window: _Window, following: _Window) -> None:
+        """Store the rows of ``window``, and start to read the ``following`` window."""
+        # Two windows with very large rows would need too much memory.
+        is_small = window.size_bytes < READ_AHEAD_BYTES_MAX
+        read_ahead = following.read_ahead if is_small else lambda count: None
+        by_key = window.by_key
+        left = [by_key[key] for key in sorted(by_key)]
+        left.sort(key=lambda rows: rows[0].partition)
+        # For each key, store its last row. If the nodes reject that row, try the previous row.
+        while left:
+            await self._store_all([rows[-1] for rows in left], read_ahead)
+            left = [rows for rows in left if not rows.pop().read.stored and rows]
 
-        Returns an empty list at the end of the source.
+    async def _store_all(self, pending: list[_Pending], on_batch: Callable[[int], None]) -> None:
+        """Store the rows, whose keys must all be different, and record the outcome of each row.
+
+        ``on_batch`` is called with the number of rows in each batch that has been stored.
         """
-        window: list[ReadRow] = []
-        seen: set[bytes] = set()
-        repeated: defaultdict[bytes, list[_Pending]] = defaultdict(list)
-
-        def first_of_each_key() -> Iterator[_Pending]:
-            for read, entry in self._read_window(rows, window):
-                if (key := entry.routing_key) in seen:
-                    repeated[key].append((read, entry))  # Send it after the key's first row.
-                else:
-                    seen.add(key)
-                    yield read, entry
-
-        await self._store_all(first_of_each_key())
-        pending_by_key = list(repeated.values())
-        # For each repeated key, store its last row. If the nodes reject that row, try the previous
-        # row.
-        while pending_by_key:
-            await self._store_all([each[-1] for each in pending_by_key])
-            pending_by_key = [each for each in pending_by_key if not each.pop()[0].stored and each]
-        return window
-
-    def _read_window(self, rows: Iterator[SourceRow], window: list[ReadRow]) -> Iterator[_Pending]:
-        """Append the next rows to ``window`` until it is full, and yield each row that is valid and
-        has not expired."""
-        started_s, size_bytes = self._requests.monotonic(), 0
-        for row in rows:
-            window.append(read := ReadRow(row._replace(content="")))
-            now_s = self._requests.monotonic()
-            size_bytes += len(row.text)
-            try:
-                entry = self._entry(row)
-            except UNREADABLE_ROW as error:
-                read.reason = str(error) or "the row cannot be read"
-            else:
-                size_bytes += entry.size_bytes
-                if isinstance(row.content, Saved):
-                    loss = UNMERGED if _are_unmerged_states(entry.values) else loss_of(row.content)
-                    if loss:
-                        read.row = read.row._replace(loss=loss)
-                now_ms = now_s * 1000 + self._offset_ms
-                read.has_expired = all(0 < value.expires_ms <= now_ms for value in entry.values)
-                if not read.has_expired:
-                    yield read, entry
-            filled = max(
-                len(window) / WINDOW_ROWS, size_bytes / WINDOW_BYTES, (now_s - started_s) / WINDOW_S
-            )
-            if filled >= (1 if row.end is not None else 2):
-                return
-
-    async def _store_all(self, pending: Iterable[_Pending]) -> None:
-        """Store the rows, whose keys must all be different, and record the outcome of each row."""
         requests = self._requests
-
-        def address_of(each: _Pending) -> tuple[int, int]:
-            return requests.partition_of(each[1].routing_key), each[1].size_bytes
-
-        batches = by_node(requests, pending, address_of)
+        batches = by_node(requests, pending, lambda each: (each.partition, each.entry.size_bytes))
 
         async def store_batches() -> None:
             for batch in batches:
                 now_ms = int(requests.monotonic() * 1000 + self._offset_ms)
-                entries = [entry for _, entry in batch]
+                entries = [each.entry for each in batch]
                 outcomes = await store_entries(self._store, entries, now_ms, wait_s=self._wait_s)
-                for read, entry in batch:
+                for partition, read, entry in batch:
                     if isinstance(outcome := outcomes[entry.routing_key], DynamoError):
                         read.reason = outcome.message
                     elif outcome == EXPIRED:
                         read.has_expired = True
                     else:
-                        read.stored = expected_key(requests, entry)
+                        read.stored = expected_key(requests, partition, entry)
+                on_batch(len(batch))
 
         await requests.in_parallel(store_batches, IN_FLIGHT_MAX)
 
     # --- from a row to a key ----------------------------------------------------------------------
+
+    def _convert(self, row: SourceRow) -> tuple[ReadRow, ImportedKey | None]:
+        """Return the row's entry for the ledger, and the key to store unless the row is invalid or
+        has expired."""
+        read = ReadRow(row._replace(content=""))
+        try:
+            entry = self._entry(row)
+        except UNREADABLE_ROW as error:
+            read.reason = str(error) or "the row cannot be read"
+            return read, None
+        if isinstance(row.content, Saved):
+            loss = UNMERGED if _are_unmerged_states(entry.values) else loss_of(row.content)
+            if loss:
+                read.row = read.row._replace(loss=loss)
+        now_ms = self._requests.monotonic() * 1000 + self._offset_ms
+        read.has_expired = all(0 < value.expires_ms <= now_ms for value in entry.values)
+        return read, None if read.has_expired else entry
 
     def _bucket_of(self, row: SourceRow) -> str:
         named = row.content.bucket if isinstance(row.content, Saved | ImportedKey) else ""

@@ -66,15 +66,14 @@ def _saved_key(requests: Requests, entry: ImportedKey, now_ms: int) -> SavedKey:
     return SavedKey(entry.routing_key, NEWEST, requests.write_id(), values)
 
 
-def expected_key(requests: Requests, entry: ImportedKey) -> ExpectedKey:
+def expected_key(requests: Requests, partition: int, entry: ImportedKey) -> ExpectedKey:
     """Return a fingerprint of the state that ``entry`` has in the cluster after `store_entries`.
 
     The row number is left at 0 for the ledger to fill in.
     """
-    key = entry.routing_key
     default_ms = ANY_EXPIRY if requests.properties_of(entry.bucket).ttl_ms else 0
     values = [
         fingerprint_of(each.value, each.expires_ms or default_ms, each.fields.items())
         for each in entry.values
     ]
-    return ExpectedKey(0, requests.partition_of(key), key, 0, b"".join(values))
+    return ExpectedKey(0, partition, entry.routing_key, 0, b"".join(values))

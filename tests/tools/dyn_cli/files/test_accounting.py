@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import random
 import subprocess
 import sys
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
 from dyn_cli.files import exporting, importing
 from dyn_cli.files.ledger import Ledger
+from dyn_cli.files.plans import FileSource
 from dyn_cli.framework.failures import ExitStatus
 from dynamo_py.backup.restore.expected import ExpectedKeys
 from dynamo_py.backup.sending import restore_keys
 from dynamo_py.causality.data_types import TypeState, encode_state
+from dynamo_py.client.routing.bulk import by_node
 from dynamo_py.http.riak.operations import change_in
 from dynamo_py.wire.client.backups import SavedKey, SavedValue
 from dynamo_py.wire.keys import routing_key
@@ -79,6 +83,38 @@ def test_rows_read_are_stored_replaced_expired_or_rejected(seed, bucket, dyn_cli
     ]
     assert len(Path("rows.jsonl.rejected").read_text().splitlines()) == counts["rejected"]
     assert sorted(os.listdir()) == ["rows.jsonl", "rows.jsonl.rejected"]
+
+
+def test_each_window_is_sent_in_the_order_of_partitions_and_keys(
+    bucket, dyn_cli, store, monkeypatch
+):
+    sent = []
+
+    def record(requests, pending, partition_and_size):
+        sent.append([each.entry.routing_key for each in pending])
+        return by_node(requests, pending, partition_and_size)
+
+    monkeypatch.setattr(importing, "by_node", record)
+    write_rows({"bucket": bucket.name, "key": f"k{n}", "text": ""} for n in range(20))
+    assert dyn_cli("import", "rows.jsonl").status == 0
+    keys = [routing_key(bucket.name, f"k{n}") for n in range(20)]
+    partition_of = store.low_level.requests.partition_of
+    windows = (keys[:10], keys[10:])
+    assert sent == [sorted(each, key=lambda key: (partition_of(key), key)) for each in windows]
+
+
+def test_a_window_is_counted_although_reading_the_next_window_fails(bucket, dyn_cli, monkeypatch):
+    def fail_in_second_window(self, end, line, rows=FileSource.rows):
+        yield from islice(rows(self, end, line), 11)
+        raise OSError(errno.EIO, "the disk has failed")
+
+    write_rows({"bucket": bucket.name, "key": f"k{n}", "text": ""} for n in range(20))
+    command = ("import", "rows.jsonl", "--bucket", bucket.name)
+    with monkeypatch.context() as patched:
+        patched.setattr(FileSource, "rows", fail_in_second_window)
+        assert "the disk has failed" in dyn_cli(*command).err
+    assert "going on after 10 lines" in dyn_cli(*command).err
+    assert len(contents(bucket)) == 20
 
 
 def rewrite_source(bucket) -> None:
