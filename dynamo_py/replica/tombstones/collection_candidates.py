@@ -23,6 +23,7 @@ import msgspec
 from dynamo_py.causality import Record, VersionVector
 from dynamo_py.causality.attempts import LANE_KEPT_MS, has_lane, repeated_in, timestamp_of
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
+from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.replica.changes import RecordChange
 
 CANDIDATES_MAX = 50_000
@@ -91,6 +92,18 @@ def is_overgrown(record: Record) -> bool:
         if oldest and record.timestamp() - timestamp_of(oldest) > 2 * timestamp_at(LANE_KEPT_MS):
             return True
     return len(record.vector.entries) > len(record.siblings) + UNNEEDED_MAX
+
+
+def is_worth_trimming(record: Record) -> bool:
+    """Return whether the record should be rewritten only in order to trim it.
+
+    Restored values wait for their next write, unless the record `is_overgrown`. A restore can
+    replace every key of a cluster, and trimming them all would cost more than the restore itself.
+    """
+    is_restored = record.siblings and all(
+        original_timestamp_of(sibling.write_id) for sibling in record.siblings
+    )
+    return is_overgrown(record) if is_restored else is_trimmable(record)
 
 
 def is_gone_at(record: Record, now_ms: int) -> bool:
@@ -220,13 +233,14 @@ class CollectionCandidates:
         siblings, vector, retired = record.siblings, record.vector, record.retired
         if len(siblings) == 1:
             only = siblings[0]
-            if only.value is None or len(vector.entries) > 1 or (retired and has_lane(retired[0])):
+            is_shared = len(vector.entries) > 1 or (retired and has_lane(retired[0]))
+            if only.value is None or (is_shared and not original_timestamp_of(only.write_id)):
                 # The key is deleted, or several coordinators or clients have written it.
                 written_ms = milliseconds(only.timestamp)  # This may be in the future.
                 return (written_ms if written_ms < now_ms else now_ms) + self.after_ms
             if vector.entries == (only.dot,) and not (vector.cloud or only.expires_ms or retired):
                 return None  # Most records end here.
-        gone_ms = 0 if is_trimmable(record) else gone_from_ms(record)
+        gone_ms = 0 if is_worth_trimming(record) else gone_from_ms(record)
         if gone_ms is None or (gone_ms and gone_ms > now_ms + HORIZON_MS):
             return None
         newest_ms = now_ms  # A record without siblings has no timestamp.

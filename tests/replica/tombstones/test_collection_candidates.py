@@ -22,7 +22,7 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.attempts import LANE_KEPT_MS, attempt_of
 from dynamo_py.causality.hlc import timestamp_at
-from dynamo_py.causality.write_ids import MARKER
+from dynamo_py.causality.write_ids import MARKER, restored_write_id
 from dynamo_py.replica.tombstones.collection_candidates import (
     FEW_LANES,
     HORIZON_MS,
@@ -323,6 +323,24 @@ def test_a_value_is_a_candidate_if_its_record_can_be_trimmed(candidates):
     candidates.note(1, b"b", record(sibling(1), retired=[b"id"]))
     candidates.note(1, b"c", record(sibling(1), sibling(2)))
     assert [len(list(candidates.in_partition(1))), candidates.count] == [2, 2]
+
+
+def test_restored_values_are_not_rewritten_to_trim_a_few_entries(candidates, clock):
+    def restored(boot: int, expires_ms: int = 0) -> Sibling:
+        write_id = restored_write_id(timestamp(NOW_MS - DAY_MS), boot)
+        return msgspec.structs.replace(sibling(boot, expires_ms=expires_ms), write_id=write_id)
+
+    many = [Dot(boot, 1, 1) for boot in range(5, 6 + UNNEEDED_MAX)]
+    few = many[:UNNEEDED_MAX]
+    candidates.note(1, b"one", record(restored(1), dead=few, retired=[b"id"]))
+    candidates.note(1, b"siblings", record(restored(1), restored(2), dead=few))
+    candidates.note(1, b"overgrown", record(restored(1), dead=many))
+    candidates.note(1, b"written since", record(restored(1), sibling(2), dead=few))
+    candidates.note(1, b"expiring", record(restored(1, NOW_MS + 2 * AFTER_MS), dead=few))
+    clock.now_ms += AFTER_MS
+    assert candidates.due(1, 10) == [b"overgrown", b"written since"]
+    clock.now_ms += AFTER_MS
+    assert candidates.due(1, 10) == [b"overgrown", b"written since", b"expiring"]
 
 
 def test_a_key_with_many_unneeded_entries_is_due_however_often_it_is_written(candidates, clock):
