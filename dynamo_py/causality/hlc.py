@@ -63,6 +63,21 @@ class HybridClock:
             self._last = after
         return after
 
+    def follow_wall(self) -> None:
+        """Read the wall clock like `now`, but do not use up a timestamp."""
+        self._last = self.now() - 1
+
+    def next_after(self, seen: int) -> int:
+        """Return a timestamp like `after`, but normally without reading the wall clock.
+
+        Call `follow_wall` first. One call is enough for a batch of writes.
+        """
+        timestamp = self._last + 1
+        if timestamp <= seen:
+            return self.after(seen)
+        self._last = timestamp
+        return timestamp
+
     def several(self, count: int) -> range:
         """Return ``count`` consecutive timestamps, starting at the value that `now` would
         return."""

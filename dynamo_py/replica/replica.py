@@ -90,6 +90,7 @@ class Replica:
         """
         self._store = store
         self._minter = minter
+        self._clock = clock
         self._wall_ms = wall_ms
         self._on_damage = on_damage
         self._before_fields = before_fields
@@ -196,6 +197,7 @@ class Replica:
             ]
             self._store_changes(created, on_commit)
             return first
+        self._clock.follow_wall()
         outcomes: list[Written | DynamoError] = []
         changes: list[RecordChange] = []
         for partition, key, write in writes:

@@ -170,7 +170,8 @@ class RecordMaker:
         """Assign a dot to ``write``, and return the record that results from applying it.
 
         ``copy`` is the key's stored record and ``hint`` is the record in its hint, both encoded.
-        The write is applied to the merge of the two.
+        The write is applied to the merge of the two. Call `HybridClock.follow_wall` before each
+        batch of writes.
         """
         if hint is None:
             if copy is not None:
@@ -288,7 +289,7 @@ class RecordMaker:
         if sent is not None and sent != encode_context(seen):
             return None
         dot = self.minter.mint(key, held.vector)
-        timestamp = self._clock.after(seen.timestamp)
+        timestamp = self._clock.next_after(seen.timestamp)
         sibling = Sibling(dot, write.value, timestamp, write_id, False, write.expires_ms)
         record = held.overwritten(sibling, seen.seen)
         if self.is_alone:

@@ -42,12 +42,15 @@ class RowCache:
         """Return the values of the rows that are in the cache."""
         found: FoundRecords = {}
         partitions = self._partitions
+        # Reordering touches several objects, and is useless while no eviction is near.
+        is_filling_up = self.size_bytes > self._bytes_max // 2
         for address in addresses:
             partition, key = address
             rows = partitions.get(partition)
             if rows is not None and key in rows:
-                rows.move_to_end(key)
                 found[address] = rows[key]
+                if is_filling_up:
+                    rows.move_to_end(key)
         return found
 
     def put(self, partition: int, key: bytes, value: bytes) -> None:
@@ -75,8 +78,7 @@ class RowCache:
                 self.size_bytes -= len(key) + len(rows.pop(key)) + ROW_OVERHEAD_BYTES
                 continue
             self.size_bytes += len(value) - len(rows[key])
-            rows[key] = value
-            rows.move_to_end(key)
+            rows[key] = value  # The read before the write has already marked the row as used.
             if self.size_bytes > self._bytes_max:
                 self._evict(rows)
 

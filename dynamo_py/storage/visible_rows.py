@@ -61,7 +61,8 @@ class VisibleRows(ABC):
         found = self._cache.records_among(addresses)
         found |= self._pending.records_among(addresses)
         if len(found) < len(addresses):
-            stored = self.engine.get_records([each for each in addresses if each not in found])
+            missing = [each for each in addresses if each not in found] if found else addresses
+            stored = self.engine.get_records(missing)
             for (partition, key), value in stored.items():
                 if value is not None:
                     self._cache.put(partition, key, value)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -157,3 +159,15 @@ def test_after_a_write_that_is_far_ahead_the_clock_goes_on_as_before():
     assert clock.now() == before + 3
     assert clock.after(near) == near + 1
     assert clock.now() == near + 2
+
+
+def test_a_batch_that_reads_the_wall_clock_once_gets_the_same_timestamps():
+    choices, wall_ms = random.Random(1), NOON_MS
+    batched, single = HybridClock(lambda: wall_ms), HybridClock(lambda: wall_ms)
+    steps_ms = (0, 0, 1, -1, 2 * AHEAD_MS_MAX, -2 * AHEAD_MS_MAX)
+    for _ in range(500):
+        wall_ms += choices.choice(steps_ms)
+        batched.follow_wall()
+        for _ in range(choices.randint(1, 4)):
+            seen = stamp(wall_ms + choices.choice(steps_ms), choices.randrange(3))
+            assert batched.next_after(seen) == single.after(seen)

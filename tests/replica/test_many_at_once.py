@@ -9,8 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.causality import NOTHING_SEEN, decode_record, encode_context
+from dynamo_py.causality.attempts import attempt_of, youngest
 from dynamo_py.causality.codec import encode_record
-from dynamo_py.causality.siblings import EMPTY
+from dynamo_py.causality.siblings import EMPTY, Context, Record, Sibling
+from dynamo_py.causality.version_vector import Dot, vector_of
 from dynamo_py.errors import Damaged
 from dynamo_py.replica.replica import LOOKED_UP_TOGETHER
 from dynamo_py.replica.writes import Write
@@ -115,6 +117,23 @@ def test_two_writes_of_a_batch_replace_a_damaged_copy(node):
     node.store.damage(Space.RECORDS, P, KEYS[0])
     outcomes = node.replica.write([(P, KEYS[0], write_of(number)) for number in (2, 3)], ignore)
     assert [len(written.record.siblings) for written in outcomes] == [1, 2]
+
+
+def test_reading_many_keys_omits_those_with_a_hint_or_a_damaged_record(node):
+    stored = [write_one(node.replica, P, KEYS[n], write_of(n)).encoded for n in range(3)]
+    node.store.damage(Space.RECORDS, P, KEYS[1])
+    node.replica.merge([ReplicaPut(P, KEYS[2], 0, stored[2], bytes(16))], ignore)
+    found = node.replica.read_ordinary([(P, key) for key in KEYS[:4]])
+    assert found == {(P, KEYS[0]): stored[0], (P, KEYS[3]): None}
+
+
+@given(st.lists(st.integers(0, 20), min_size=1, max_size=9, unique=True))
+def test_the_context_of_a_single_value_has_the_newest_attempts_and_timestamp(timestamps):
+    only = Sibling(Dot(1, 1, 1), b"v", timestamps[0], b"own")
+    superseded = youngest(attempt_of(timestamp, b"%d" % timestamp) for timestamp in timestamps[1:])
+    record = Record(vector_of([only.dot]), (only,), (), superseded)
+    seen = youngest((*superseded, only.attempt))
+    assert record.context() == Context(record.vector, max(timestamps), seen)
 
 
 def test_hints_of_a_batch_are_committed_with_it(node):

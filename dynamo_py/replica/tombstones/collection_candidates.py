@@ -198,8 +198,12 @@ class CollectionCandidates:
                 self.drop(change.partition, change.key)
 
     def note(self, partition: int, key: bytes, record: Record | None) -> None:
-        """Add, reschedule or remove the candidate for a record that a scan has found."""
-        self.note_changes((RecordChange(partition, key, None, None, record),))
+        """Add, reschedule or remove the candidate for one key, such as a key that a scan found."""
+        old_ms = None if record is None else self._old_enough_at_ms(record, self._wall_ms())
+        if old_ms is not None and record is not None:
+            self._schedule(partition, key, record, old_ms)
+        else:
+            self.drop(partition, key)
 
     def _schedule(self, partition: int, key: bytes, record: Record, old_ms: int) -> None:
         """Add or reschedule the candidate for a record that is old enough from ``old_ms`` on."""

@@ -174,8 +174,11 @@ class LoggedEngine:
 
     def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
         found = self._recent.records_among(addresses)  # In the same order as `_newer`.
-        found = self._full.records_among(addresses) | found
-        older = [each for each in addresses if each not in found] if found else addresses
+        if (full := self._full).batches:
+            found = full.records_among(addresses) | found
+        if not found:
+            return self._tables.get_records(addresses)
+        older = [each for each in addresses if each not in found]
         return self._tables.get_records(older) | found if older else found
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:

@@ -140,11 +140,17 @@ def _select_records(count: int) -> str:
     Each result row has the index of its pair, the value (NULL if it is too large) and the checksum.
     """
     pairs = ",".join(f"({index},?,?)" for index in range(count))
-    return (
-        f"SELECT column1, CASE WHEN {_VALUE_BYTES} <= {READ_VALUE_BYTES_MAX} THEN {_VALUE} END,"
-        f" checksum FROM (VALUES {pairs})"
-        " CROSS JOIN {table} ON partition = column2 AND key = column3"
-    ).format(table=TABLES[Space.RECORDS])
+    return f"""
+        SELECT column1, CASE
+            WHEN typeof(value) = 'integer' THEN (
+                SELECT large.value FROM {LARGE_TABLE} AS large
+                WHERE large.id = stored.value AND length(large.value) <= {READ_VALUE_BYTES_MAX}
+            )
+            WHEN length(value) <= {READ_VALUE_BYTES_MAX} THEN value
+        END, checksum
+        FROM (VALUES {pairs})
+        CROSS JOIN {TABLES[Space.RECORDS]} AS stored ON partition = column2 AND key = column3
+    """
 
 
 # The writer inserts into this view, whose triggers belong to the connection, not to the file.
@@ -267,7 +273,12 @@ class SqliteTables:
         return None if row is None else _checked_value(space, partition, key, row)
 
     def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
-        """Return several records, except for damaged and large ones. See `Engine.get_records`."""
+        """Return several records, with one query per `READ_ROWS_MAX`. See `Engine.get_records`."""
+        if len(addresses) == 1:  # The query for a single row is cheaper.
+            try:
+                return {addresses[0]: self.get(Space.RECORDS, *addresses[0])}
+            except Damaged:
+                return {}
         if len(addresses) >= RANGE_CHECKED_MIN and self._are_ranges_empty(addresses):
             return dict.fromkeys(addresses)
         found: FoundRecords = {}
