@@ -24,6 +24,7 @@ from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
+from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.errors import DynamoError
 from dynamo_py.http.protocol.exchange import (
     Handler,
@@ -152,6 +153,9 @@ class _Requests(_Proxy):
             except DynamoError as error:
                 _mark_error(span, message, error)
                 raise
+
+    async def get_each(self, gets: ManyGets) -> None:
+        await get_separately(self, gets)  # Each get has its own span.
 
 
 def _mark_error(span: Span, message: Message, error: DynamoError) -> None:

@@ -5,13 +5,13 @@ The same classes serve a cluster and an embedded node, because `Requests` hides 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from datetime import timedelta
 from functools import partial
 from operator import itemgetter
-from typing import Any, Generic, Literal, TypeVar, cast, overload
+from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast, overload
 
 import msgspec
 
@@ -42,7 +42,15 @@ from dynamo_py.client.results import (
 )
 from dynamo_py.client.routing.bulk import VALUE_BYTES_MAX as BULK_VALUE_BYTES_MAX
 from dynamo_py.client.routing.bulk import Attempted, NumberedValue, overwrite_in_bulk
-from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for, expected
+from dynamo_py.client.routing.many_gets import KeyReply, ManyGets, WantedKey
+from dynamo_py.client.routing.requests import (
+    TIMEOUT_S,
+    Countdown,
+    Requests,
+    ask_for,
+    expected,
+    unexpected,
+)
 from dynamo_py.client.scans.conditions import ANY, find_message
 from dynamo_py.client.scans.finding import Finding
 from dynamo_py.client.scans.scan_ranges import scan_range
@@ -86,7 +94,7 @@ from dynamo_py.wire.keys import bucket_prefix, prefixed_key
 from dynamo_py.wire.locks import LOCKS
 
 IN_FLIGHT_MAX = 64
-"""Maximum number of keys that a bulk call such as `Bucket.get_many` requests concurrently."""
+"""Maximum number of keys that a bulk call such as `Bucket.delete_many` handles concurrently."""
 PROPERTIES_S = 1.0
 """Timeout for checking whether a bucket has a new codec, after its codec has rejected a value."""
 
@@ -96,6 +104,14 @@ Values = Mapping[str, V] | Mapping[bytes, V] | Mapping[Key, V]
 """Values by key. This is a union because type checkers reject a mapping with `str` keys as a
 mapping with `Key` keys."""
 R = TypeVar("R")
+
+
+class _Reading(NamedTuple):
+    """How a bucket encodes and reads values while it has ``properties``."""
+
+    properties: BucketProperties
+    codec: Codec
+    is_last_write_wins: bool
 
 
 @answers(STORE_SUGGESTIONS)
@@ -282,6 +298,7 @@ class Bucket(Generic[V]):
         self.name = self._prefix[:-1].decode(errors="replace")
         if self._is_strong:
             strong.refuse_resolver(resolver)
+        self._last_reading: _Reading | None = None
 
     def _properties(self) -> BucketProperties:
         return self._requests.properties_of(self.name)
@@ -294,7 +311,18 @@ class Bucket(Generic[V]):
         return codec_named(properties.codec) if properties.codec else self._default_codec
 
     def _current_codec(self) -> Codec:
-        return self._codec(self._properties())
+        return self._reading().codec
+
+    def _reading(self) -> _Reading:
+        """Return how values are encoded and read now. This changes only with the properties."""
+        properties, reading = self._requests.properties_of(self.name), self._last_reading
+        if reading is None or reading.properties is not properties:
+            codec, is_last_write_wins = (
+                self._codec(properties),
+                self._is_last_write_wins(properties),
+            )
+            reading = self._last_reading = _Reading(properties, codec, is_last_write_wins)
+        return reading
 
     async def _has_new_codec(self, used: Codec, left: Countdown) -> bool:
         """Fetch the bucket's properties, and return whether its codec now differs from ``used``.
@@ -340,25 +368,22 @@ class Bucket(Generic[V]):
         Raises `QuorumNotMet` if too few replicas reply.
         """
         quorum = self._read_quorum(r, pr)
-        message = wire.Get(self._key(key), quorum, self._requests.ring_digest, node)
+        message = wire.Get(
+            prefixed_key(self._prefix, key), quorum, self._requests.ring_digest, node
+        )
         if self._is_strong and message.is_decided:
             timeout = await wait_for_abandoned(self._requests, self._queues, message.key, timeout)
         reply = await self._requests.ask(message, timeout_s=timeout)
-        return self._fetched(key, expected(wire.Fetched, reply, message))
+        if type(reply) is not wire.Fetched:
+            raise unexpected(wire.Get, reply)
+        return self._fetched(key, reply)
 
-    def _fetched(self, key: Key, reply: wire.Fetched) -> Fetched:
+    def _fetched(self, key: Key, reply: wire.Fetched, reading: _Reading | None = None) -> Fetched:
         """Decode the reply to a get, and merge its siblings if the bucket was given a resolver."""
-        properties, resolver = self._properties(), self._resolver
-        is_last_write_wins = self._is_last_write_wins(properties)
-        codec = self._codec(properties)
+        _, codec, is_last_write_wins = reading or self._reading()
+        resolver = self._resolver
         try:
-            found = fetched(
-                key,
-                reply,
-                codec.decode,
-                is_last_write_wins=is_last_write_wins,
-                are_same=codec.are_same,
-            )
+            found = fetched(key, reply, codec.decode, is_last_write_wins, codec.are_same)
         except UnreadableValue:
             found = without_unreadable_losers(self._undecoded(key, reply), codec.decode)
         if self._model is not None:
@@ -378,8 +403,7 @@ class Bucket(Generic[V]):
         return expected(wire.Fetched, reply, message)
 
     def _undecoded(self, key: Key, reply: wire.Fetched) -> Fetched:
-        is_last_write_wins = self._is_last_write_wins(self._properties())
-        return fetched(key, reply, bytes, is_last_write_wins=is_last_write_wins)
+        return fetched(key, reply, bytes, self._reading().is_last_write_wins)
 
     @suggests_keywords(WRITING)
     async def put(
@@ -415,7 +439,7 @@ class Bucket(Generic[V]):
         seen = context_bytes(context)
         if self._is_strong and if_absent:  # An empty context matches only a key without a value.
             seen, if_absent = b"", False
-        codec = self._codec(self._properties())
+        codec = self._reading().codec
         try:
             data = codec.encode(value)
         except InvalidRequest as error:
@@ -662,7 +686,7 @@ class Bucket(Generic[V]):
         reader = self
         if self._model is not None:  # A model does not apply to CRDTs.
             reader = copy(self)
-            reader._model, reader._given_codec = None, RAW
+            reader._model, reader._given_codec, reader._last_reading = None, RAW, None
         return TypedKey(self._requests, self._key(key), data_type, partial(reader.get, key))
 
     @overload
@@ -866,11 +890,55 @@ class Bucket(Generic[V]):
         read failed. ``r`` is the read quorum, as in `get`.
         """
         left = Countdown(self._requests, timeout)
+        wanted = await _listed(keys, timeout)
+        # A single get is faster alone, because it can read the replicas directly.
+        found = await self._get_together(wanted, r, left) if len(wanted) > 1 else {}
 
         async def get(key: Key) -> Fetched:
             return await self.get(key, r=r, timeout=left())
 
-        return await self._for_each(keys, get, timeout)
+        if len(found) < len(wanted):
+            found |= await self._for_each([key for key in wanted if key not in found], get)
+        return {key: found[key] for key in wanted}
+
+    async def _get_together(
+        self, keys: Iterable[Key], r: QuorumLike, left: Countdown
+    ) -> dict[Key, Fetched | DynamoError]:
+        """Read ``keys`` together, and return their results or errors.
+
+        Keys are left to `get` if an argument is invalid, or if they wait for a cancelled update.
+        """
+        found: dict[Key, Fetched | DynamoError] = {}
+        try:
+            quorum = self._read_quorum(r, None)
+        except InvalidRequest:
+            return found
+
+        def wanted() -> Iterator[WantedKey]:
+            for key in keys:
+                try:
+                    routing_key = prefixed_key(self._prefix, key)
+                except InvalidRequest:
+                    continue
+                if not (self._is_strong and self._queues.abandoned_write(routing_key)):
+                    yield key, routing_key
+
+        def take(replies: Sequence[KeyReply]) -> None:
+            reading = self._reading()
+            for key, reply in replies:
+                try:
+                    if type(reply) is wire.Fetched:
+                        found[key] = self._fetched(key, reply, reading)
+                        continue
+                    error = reply if isinstance(reply, DynamoError) else unexpected(wire.Get, reply)
+                except DynamoError as unreadable:
+                    error = unreadable
+                if self._requests.is_closed:
+                    raise error
+                found[key] = error
+
+        await self._requests.get_each(ManyGets(wanted(), quorum, left, take))
+        return found
 
     @suggests_keywords(WRITING)
     async def overwrite_many(
@@ -927,7 +995,7 @@ class Bucket(Generic[V]):
         """
         if len(values) < 2 or self._is_strong:
             return {}
-        requests, encode = self._requests, self._codec(self._properties()).encode
+        requests, encode = self._requests, self._current_codec().encode
         routed = []
         for key in values:
             try:
@@ -965,19 +1033,12 @@ class Bucket(Generic[V]):
         async def delete(key: Key) -> Stored:
             return await self.delete(key, timeout=left())
 
-        return _all_stored(await self._for_each(keys, delete, timeout))
+        return _all_stored(await self._for_each(await _listed(keys, timeout), delete))
 
     async def _for_each(
-        self,
-        keys: Iterable[Key] | Scanned,
-        call: Callable[[Key], Awaitable[R]],
-        timeout_s: float | None = None,
+        self, wanted: Sequence[Key], call: Callable[[Key], Awaitable[R]]
     ) -> dict[Key, R | DynamoError]:
-        """Run ``call`` for each key with bounded concurrency. Return each key's result or error.
-
-        If ``keys`` is a scan, ``timeout_s`` limits the time for reading its remaining keys.
-        """
-        wanted = await keys_left(keys, timeout_s) if isinstance(keys, Scanned) else _distinct(keys)
+        """Run ``call`` for each key with bounded concurrency. Return each key's result or error."""
         found: dict[Key, R | DynamoError] = {}
         waiting = iter(wanted)
 
@@ -1010,7 +1071,7 @@ class Bucket(Generic[V]):
     ) -> Stored:
         requests = self._requests
         message = wire.Put(
-            self._key(key),
+            prefixed_key(self._prefix, key),
             data,
             context,
             b"" if earlier is None else earlier.write_id,
@@ -1042,21 +1103,25 @@ class Bucket(Generic[V]):
         return prefixed_key(self._prefix, key)
 
 
-def _distinct(keys: Iterable[Key]) -> list[Key]:
-    """Return ``keys`` without duplicates.
+async def _listed(keys: Iterable[Key] | Scanned, timeout_s: float | None) -> list[Key]:
+    """Return ``keys`` without duplicates. ``timeout_s`` limits the time for finishing a scan.
 
     Raises `InvalidRequest` if ``keys`` is a single key, or anything else but an iterable of keys.
     """
+    if isinstance(keys, Scanned):
+        return await keys_left(keys, timeout_s)
     if isinstance(keys, str | bytes):
         raise InvalidRequest(f"keys: several keys, as in [{keys!r}], not one")
     if not isinstance(keys, Iterable):
         raise InvalidRequest(f"keys: a list of str or bytes, or a scan, not {keys!r}")
     distinct: dict[Key, None] = {}
-    for each in keys:
-        key = each.key if isinstance(each, Fetched) else each  # From a scan with values.
-        if not isinstance(key, Hashable):
-            raise InvalidRequest(f"keys: each is str or bytes, not {type(key).__name__}")
-        distinct[key] = None
+    for each in cast(Iterable[Key | Fetched], keys):
+        # A scan with values returns `Fetched` results.
+        key = each.key if isinstance(each, Fetched) else each
+        try:
+            distinct[key] = None
+        except TypeError:
+            raise InvalidRequest(f"keys: each is str or bytes, not {type(key).__name__}") from None
     return list(distinct)
 
 

@@ -111,7 +111,7 @@ class Fetched(msgspec.Struct, Generic[V_co], frozen=True):
         unless they come from separate calls of `Bucket.update`: each of those represents a change
         that would otherwise be lost.
         """
-        shown = self._shown
+        shown = self.siblings if self.chosen is None else self.chosen  # `_shown`, without a call.
         if len(shown) > 1 and not self.are_equal:
             raise SiblingsFound(
                 f"{self.key!r} has {len(shown)} values: none was written in place of the others. A"
@@ -215,7 +215,6 @@ def fetched(
     key: str | bytes,
     reply: wire.Fetched,
     decode: Callable[[bytes], Any],
-    *,
     is_last_write_wins: bool = False,
     are_same: Callable[[Any, Any], bool] = operator.eq,
 ) -> Fetched:
@@ -303,4 +302,4 @@ def nothing_deleted(found: Fetched) -> Stored:
 
 def dot_text(dot: Dot) -> str:
     """Format a dot, the unique id of a write, for display."""
-    return f"{dot.boot:016x}.{dot.life}:{dot.counter}"
+    return "%016x.%d:%d" % dot  # noqa: UP031 - twice as fast as an f-string

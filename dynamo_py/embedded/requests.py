@@ -9,6 +9,7 @@ import trio
 
 from dynamo_py.client.backends.on_trio import repeat_in
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.routing.requests import (
     RemoteRequests,
     Step,
@@ -101,6 +102,10 @@ class EmbeddedRequests:
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
         """See `Requests.repeat`."""
         return repeat_in(self._node.nursery, step, delay_s)
+
+    async def get_each(self, gets: ManyGets) -> None:
+        """See `Requests.get_each`."""
+        await get_separately(self, gets)
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """Execute ``message`` on the node and return the reply. Raises the node's error on

@@ -31,6 +31,7 @@ from dynamo_py.causality import (
 from dynamo_py.causality.hlc import COUNTER_BITS
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.net.links.link import NoTimestamps
@@ -284,6 +285,9 @@ class MemoryRequests:
 
     async def in_parallel(self, task, count: int) -> None:
         await in_parallel(task, count)
+
+    async def get_each(self, gets: ManyGets) -> None:
+        await get_separately(self, gets)
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         await trio.lowlevel.checkpoint()

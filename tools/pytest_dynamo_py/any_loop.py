@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests, AsyncioWakeup
+from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.routing.requests import opened_before_fork, store_closed
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.sockets import Endpoint
@@ -50,6 +51,9 @@ class _AnyLoopRequests(AsyncioRequests):
         if self.is_closed:
             raise store_closed()
         return await self._at_home(super().ask(message, timeout_s=timeout_s))
+
+    async def get_each(self, gets: ManyGets) -> None:
+        await get_separately(self, gets)  # Codecs and resolvers must run in the caller's loop.
 
     async def aclose(self) -> None:
         if not self.is_closed:

@@ -133,7 +133,8 @@ def run_all(tasks: list[Coroutine[Wait, None, None]]) -> Generator[Wait, None, N
                     except StopIteration:
                         del waits[task]
             if waits:
-                yield _Any(wait for wait in waits.values() if wait is not None)
+                # This does not suspend if one task has just ended the wait of another.
+                yield from wait_for(_Any(wait for wait in waits.values() if wait is not None))
     finally:
         for task in waits:
             task.close()

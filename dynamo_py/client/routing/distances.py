@@ -71,9 +71,11 @@ class Distances(Latencies[str]):
         self.next_trial_s = 0.0
         """The earliest time at which `trial` should be called again."""
 
-    def end(self, name: str, began: float, now: float, *, is_answered: bool) -> None:
+    def end(
+        self, name: str, began: float, now: float, *, is_answered: bool, count: int = 1
+    ) -> None:
         """See `Latencies.end`."""
-        Latencies.end(self, name, began, now, is_answered=is_answered)
+        Latencies.end(self, name, began, now, is_answered=is_answered, count=count)
         node = self._floors.get(name) or self._add_floor(name, now)
         node.asked_s = now
         took_s = now - began

@@ -25,13 +25,17 @@ class LockedDistances(Distances):
         super().__init__()
         self._lock = threading.RLock()
 
-    def sent(self, name: str, now: float) -> None:
-        with self._lock:
-            super().sent(name, now)
+    # These two methods run for every request, and naming the base class is faster than `super`.
 
-    def end(self, name: str, began: float, now: float, *, is_answered: bool) -> None:
+    def sent(self, name: str, now: float, count: int = 1) -> None:
         with self._lock:
-            super().end(name, began, now, is_answered=is_answered)
+            Distances.sent(self, name, now, count)
+
+    def end(
+        self, name: str, began: float, now: float, *, is_answered: bool, count: int = 1
+    ) -> None:
+        with self._lock:
+            Distances.end(self, name, began, now, is_answered=is_answered, count=count)
 
     def discard_slow_floors(self, names: Iterable[str]) -> None:
         with self._lock:

@@ -8,7 +8,8 @@ has recovered.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from random import Random
@@ -25,6 +26,14 @@ from dynamo_py.client.routing.attempts import (
 )
 from dynamo_py.client.routing.copies import FirstTwoEqual
 from dynamo_py.client.routing.distances import Distances
+from dynamo_py.client.routing.many_gets import (
+    GetWindow,
+    KeyGet,
+    ManyGets,
+    PendingReply,
+    SentGets,
+    WantedKey,
+)
 from dynamo_py.client.routing.node_stats import NodeStats
 from dynamo_py.client.routing.router import Router
 from dynamo_py.client.routing.writes import Writes
@@ -177,6 +186,10 @@ class Requests(RequestSender, Protocol):
         """Return the address that gets batches for ``partition`` first, if it is known."""
         ...
 
+    async def get_each(self, gets: ManyGets) -> None:
+        """Read many keys concurrently. Each get has the same result as if `ask` had sent it."""
+        ...
+
     def write_id(self) -> bytes:
         """Return 16 random bytes, for use as a write id that belongs to no lane."""
         ...
@@ -229,23 +242,14 @@ async def ask_for(requests: RequestSender, message: Request[M], *, timeout_s: fl
 def expected(kind: type[M], reply: Message, message: Message) -> M:
     """Return ``reply`` if it is an instance of ``kind``. Otherwise, raise `ProtocolError`."""
     if not isinstance(reply, kind):
-        raise ProtocolError(
-            f"a {type(message).__name__} was answered by a {type(reply).__name__}",
-            outcome="unknown",
-        )
+        raise unexpected(type(message), reply)
     return reply
 
 
-class PendingReply(Protocol):
-    """A future for one reply. Pass it as ``on_reply``, and then await `wait`."""
-
-    def __call__(self, reply: Message | DynamoError, /) -> None:
-        """Store the reply, and wake the caller."""
-        ...
-
-    async def wait(self) -> Message:
-        """Wait for the reply and return it. If the reply is an error, raise it."""
-        ...
+def unexpected(asked: type[Message], reply: Message) -> ProtocolError:
+    """Return the error for a ``reply`` that does not answer a request of the type ``asked``."""
+    text = f"a {asked.__name__} was answered by a {type(reply).__name__}"
+    return ProtocolError(text, outcome="unknown")
 
 
 class ClientLinks(Protocol):
@@ -479,52 +483,171 @@ class RemoteRequests:
         if self.writes.unsettled and self.writes.must_settle_before(message):
             await self.writes.settle(self.ask, self.in_parallel, message, timeout_s)
             started = now = self.monotonic()
-        partition = self._partition(message)
-        if isinstance(message, Get) and (copies := self._comparable(message, partition, now)):
+        partition, measured = self._partition(message), self._router.measured(message)
+        if type(message) is Get and (copies := self._comparable(message, partition, now)):
             if fetched := await self._compare_copies(message, copies, timeout_s, now):
                 return fetched
             now = self.monotonic()
-        size_bytes = _value_bytes(message)
-        attempt_s = max(ATTEMPT_S_MIN, timeout_s * ATTEMPT_SHARE)
-        most_informative: DynamoError | None = None
+        if not now < deadline:
+            raise self._concluded(timed_out(timeout_s), message, 0)
+        order = self._order(message, partition, measured, now)
+        try:
+            reply = await self._attempt(order[0], message, measured, now, timeout_s, deadline)
+        except DynamoError as error:
+            failure = error
+        else:
+            self._router.answered(order[0])
+            return reply
+        return await self._retry(message, order, failure, started, timeout_s, deadline)
+
+    async def _retry(
+        self,
+        message: Message,
+        order: Sequence[str],
+        failure: DynamoError,
+        started: float,
+        timeout_s: float,
+        deadline: float,
+    ) -> Message:
+        """Continue a request whose first attempt, at the first address of ``order``, has failed.
+
+        The request goes to the other addresses in turn. After the last address, it backs off and
+        starts another round, in the order that is best by then.
+        """
+        address, *untried = order
+        errors: list[DynamoError] = []
+        most_informative = None
         attempt = rounds = 0
-        while now < deadline:
-            errors: list[DynamoError] = []
-            measured = self._router.measured(message)
-            for address in self._order(message, partition, measured, now):
-                wait_s = min(attempt_s, deadline - now)
-                if wait_s <= 0:
-                    break
-                try:
-                    if size_bytes >= LARGE_VALUE_BYTES:
-                        await self._reserve_memory(address, size_bytes, wait_s)
-                        now = self.monotonic()
-                        wait_s = deadline - now  # Too large to abort and resend to another node.
-                    sent = as_attempt(message, attempt, now - started) if attempt else message
-                    answer = self._answer()
-                    self._request(address, sent, wait_s, now, measured, answer)
-                    reply = await answer.wait()
-                except DynamoError as error:
-                    now = self.monotonic()
-                    if not (error.retryable or _is_too_old(error, message)):
-                        raise concluded(error, message, attempt) from error.__cause__
-                    errors.append(error)
-                    most_informative = more_informative(most_informative, error)
-                    attempt += error.outcome == "unknown"
-                    self._record_failure(address, error)
+        while True:
+            if not (failure.retryable or _is_too_old(failure, message)):
+                raise self._concluded(failure, message, attempt) from failure.__cause__
+            errors.append(failure)
+            most_informative = more_informative(most_informative, failure)
+            attempt += failure.outcome == "unknown"
+            self._record_failure(address, failure)
+            measured, now = self._router.measured(message), self.monotonic()
+            if not untried or now >= deadline:
+                if final := self._final_error(message, errors, most_informative):
+                    raise self._concluded(final, message, attempt)
+                await self._back_off(errors, rounds, deadline)
+                errors, rounds, now = [], rounds + 1, self.monotonic()
+                if now >= deadline:
+                    raise self._concluded(most_informative, message, attempt)
+                untried = list(self._order(message, self._partition(message), measured, now))
+            address = untried.pop(0)
+            try:
+                reply = await self._attempt(
+                    address, message, measured, now, timeout_s, deadline, attempt, started
+                )
+            except DynamoError as error:
+                failure = error
+            else:
+                self._router.answered(address)
+                return reply
+
+    def _final_error(
+        self, message: Message, errors: Sequence[DynamoError], most_informative: DynamoError
+    ) -> DynamoError | None:
+        """Return the error to raise if a round's ``errors`` show that another round is useless."""
+        if self._denials and all(a in self._denials for a in self._router.addresses):
+            return self._why_no_node(self._denials)  # The user was removed.
+        return _only_too_old(errors, message) or (most_informative if are_final(errors) else None)
+
+    def _concluded(self, error: DynamoError, message: Message, attempts: int) -> DynamoError:
+        """Return the error that a request raises. See `attempts.concluded`."""
+        return concluded(error, message, attempts)
+
+    def _attempt(
+        self,
+        address: str,
+        message: Message,
+        measured: Distances | None,
+        now: float,
+        timeout_s: float,
+        deadline: float,
+        attempt: int = 0,
+        started: float = 0.0,
+    ) -> Awaitable[Message]:
+        """Send ``message`` to one node, and return an awaitable for the reply.
+
+        ``attempt`` is the number of earlier attempts that may have been applied. The first of them
+        was made at the time ``started``.
+        """
+        wait_s = _attempt_s(timeout_s, deadline - now)
+        if type(message) is not Get and _value_bytes(message) >= LARGE_VALUE_BYTES:
+            return self._upload(address, message, measured, wait_s, deadline, attempt, started)
+        sent = as_attempt(message, attempt, now - started) if attempt else message
+        answer = self._answer()
+        self._request(address, sent, wait_s, now, measured, answer)
+        return answer.wait()
+
+    async def _upload(
+        self,
+        address: str,
+        message: Message,
+        measured: Distances | None,
+        wait_s: float,
+        deadline: float,
+        attempt: int,
+        started: float,
+    ) -> Message:
+        """Make an `_attempt` with a large value, for which the node has to reserve memory first."""
+        await self._reserve_memory(address, _value_bytes(message), wait_s)
+        now, answer = self.monotonic(), self._answer()
+        sent = as_attempt(message, attempt, now - started) if attempt else message
+        # The attempt gets all the time, because the value is too large to resend to another node.
+        self._request(address, sent, deadline - now, now, measured, answer)
+        return await answer.wait()
+
+    async def get_each(self, gets: ManyGets) -> None:
+        """See `Requests.get_each`."""
+        await GetWindow(gets, self._send_gets, self._answer).run(self.in_parallel)
+
+    def _send_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:
+        """Make the first attempt of each key's get. `_retry` continues the gets that fail."""
+        quorum, left, ring = window.gets.quorum, window.gets.left, self._router.digest
+        timeout_s, now, writes = left(), self.monotonic(), self.writes
+        gets = [(key, Get(routing_key, quorum, ring)) for key, routing_key in keys]
+        if timeout_s <= 0 or writes.unsettled:
+            ready = []
+            for key, get in gets:
+                if timeout_s <= 0 or writes.must_settle_before(get):
+                    window.split_off(key, partial(self.ask, get, timeout_s=timeout_s))
                 else:
-                    self._router.answered(address)
-                    return reply
-            if self._denials and all(a in self._denials for a in self._router.addresses):
-                most_informative = self._why_no_node(self._denials)  # The user was removed.
-                break
-            if (too_old := _only_too_old(errors, message)) or are_final(errors):
-                most_informative = too_old or most_informative
-                break
-            await self._back_off(errors, rounds, deadline)
-            rounds += 1
-            now = self.monotonic()
-        raise concluded(most_informative or timed_out(timeout_s), message, attempt)
+                    ready.append((key, get))
+            gets = ready
+
+        async def retry(address: str, get: Get, failure: DynamoError) -> Message:
+            order = self._order(get, self._partition(get), self._router.gets, self.monotonic())
+            order = [address, *(other for other in order if other != address)]
+            return await self._retry(get, order, failure, now, timeout_s, now + timeout_s)
+
+        for address, group in self._by_first_address(gets, now).items():
+            sent = SentGets(window, group, address, self._router, self.monotonic, retry)
+            wait_s = _attempt_s(timeout_s, timeout_s)
+            for index, (_, get) in enumerate(group):
+                self._links.request(
+                    address, get, wait_s=wait_s, on_reply=partial(sent.on_reply, index)
+                )
+
+    def _by_first_address(self, gets: Sequence[KeyGet], now: float) -> dict[str, list[KeyGet]]:
+        """Group gets that are sent together by the address that `_order` tries first."""
+        routing, measured = self._router.routing, self._router.gets
+        assert routing is not None, "connected first"
+        groups: defaultdict[str, list[KeyGet]] = defaultdict(list)
+        healthy = set()  # `_order` has found no reason to avoid these addresses.
+        for each in gets:
+            get = each[1]
+            partition = routing.partition_of(get.key)
+            usual = routing.order(partition)
+            if usual and usual[0] in healthy:
+                groups[usual[0]].append(each)
+                continue
+            order = self._order(get, partition, measured, now)
+            groups[order[0]].append(each)
+            if order is usual and not get.needs_arbiter:
+                healthy.add(order[0])
+        return groups
 
     def _comparable(self, get: Get, partition: int | None, now: float) -> Sequence[str]:
         """Return the replicas that ``get`` can read directly, or none if it needs a coordinator.
@@ -626,7 +749,7 @@ class RemoteRequests:
         order = self._router.order(partition, now, measured)
         if partition is None:
             return order
-        if isinstance(message, _GET_OR_PUT):
+        if type(message) is Get or type(message) is Put:
             if message.needs_arbiter:
                 return self._router.arbiter_first(partition, order)
             if measured is not None and measured.is_suspect(order[0], now):
@@ -684,7 +807,7 @@ class RemoteRequests:
         routing = self._router.routing
         if routing is None:
             return None
-        if isinstance(message, _WITH_KEY):
+        if type(message) is Get or type(message) is Put or type(message) is Explain:
             return routing.partition_of(message.key)
         if isinstance(message, BULK) and (key := message.first_key) is not None:
             return routing.partition_of(key)
@@ -707,6 +830,13 @@ class RemoteRequests:
         await self._sleep(max(0.0, min(deadline - self.monotonic(), jittered_s)))
 
 
+def _attempt_s(timeout_s: float, left_s: float) -> float:
+    """Return the timeout of an attempt, if ``left_s`` seconds of ``timeout_s`` are left."""
+    share_s = timeout_s * ATTEMPT_SHARE
+    attempt_s = share_s if share_s > ATTEMPT_S_MIN else ATTEMPT_S_MIN  # Faster than `max`.
+    return attempt_s if attempt_s < left_s else left_s
+
+
 def _is_too_old(error: DynamoError, message: Message) -> bool:
     """Return whether ``error`` means that the node's release is too old to know ``message``."""
     is_new = isinstance(message, Find | GetTokenBound | RaiseTokens | RestoreUsers)
@@ -726,8 +856,6 @@ def _value_bytes(message: Message) -> int:
     return message.upload_bytes if isinstance(message, BULK) else 0
 
 
-_GET_OR_PUT = (Get, Put)
-_WITH_KEY = (Get, Put, Explain)
 _DEFAULT = Quorum()
 
 

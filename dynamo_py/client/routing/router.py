@@ -315,6 +315,11 @@ class Router:
         is_one_spare = len(free) == 3 or all(address in quick for address in free)
         return free if is_one_spare else []
 
+    @property
+    def gets(self) -> Distances:
+        """The latency tracker for gets."""
+        return self._stats.gets
+
     def measured(self, message: Message) -> Distances | None:
         """Return the latency tracker for requests like ``message``, or None if there is none.
 
@@ -322,9 +327,9 @@ class Router:
         """
         if self.routing is None:
             return None
-        if isinstance(message, Get):
+        if type(message) is Get:
             return self._stats.gets if message.only is None else None
-        return self._stats.puts if isinstance(message, Put) else None
+        return self._stats.puts if type(message) is Put else None
 
     def around_slow(
         self, partition: int, order: list[str], measured: Distances, now: float

@@ -108,21 +108,24 @@ class Latencies(Generic[Name]):
 
     # --- measuring -----------------------------------------------------------------------------
 
-    def sent(self, name: Name, now: float) -> None:
-        """Record that a request is being sent to ``name``. The caller must call `end` later."""
+    def sent(self, name: Name, now: float, count: int = 1) -> None:
+        """Record that ``count`` requests are being sent to ``name``. Call `end` for them later."""
         peer = self._peers.get(name) or self._add(name)
         if not peer.in_flight:
             peer.silent_s = now
-        peer.in_flight += 1
+        peer.in_flight += count
 
-    def end(self, name: Name, began: float, now: float, *, is_answered: bool) -> None:
+    def end(
+        self, name: Name, began: float, now: float, *, is_answered: bool, count: int = 1
+    ) -> None:
         """Record that the request that was sent at ``began`` has ended, with or without a reply.
 
         An unanswered request is counted only if it took longer than the current latency, so that
-        failing quickly does not make a peer look fast.
+        failing quickly does not make a peer look fast. A ``count`` above 1 also ends other
+        requests, whose response times are not measured.
         """
         peer = self._peers[name]
-        peer.in_flight -= 1
+        peer.in_flight -= count
         took_s = now - began
         if is_answered:
             peer.silent_s = now

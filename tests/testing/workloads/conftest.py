@@ -12,6 +12,7 @@ import trio
 import dynamo_py
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.bucket import Store
+from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.testing.workloads import Client, Workload
 from dynamo_py.wire import messages as wire
@@ -74,6 +75,9 @@ class Spoiled:
 
     async def in_parallel(self, task, count: int) -> None:
         await self._honest.in_parallel(task, count)
+
+    async def get_each(self, gets: ManyGets) -> None:
+        await get_separately(self, gets)
 
     async def ask(self, message: wire.Message, *, timeout_s: float) -> wire.Message:
         spoiled = self.spoil(message)
