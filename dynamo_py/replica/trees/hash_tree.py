@@ -12,8 +12,9 @@ Invariants: the tree depends only on the set of (key, record) pairs. Only an emp
 
 from __future__ import annotations
 
-import struct
+import sys
 from array import array
+from collections.abc import Iterable
 
 import mmh3
 
@@ -28,7 +29,8 @@ LEAF_LEVEL = 2
 EMPTY_HASH = 0
 """The hash of a tree node that has no records below it."""
 
-_CHILDREN = struct.Struct(f">{FANOUT}Q")
+_CHILDREN_BYTES = FANOUT * 8
+_NO_CHILDREN = bytes(_CHILDREN_BYTES)
 
 
 def leaf_of(key: bytes) -> int:
@@ -105,7 +107,7 @@ class HashTree:
     def root(self) -> int:
         """Return the root hash, which is `EMPTY_HASH` for an empty tree. O(changed leaves)."""
         if self._root is None:
-            self._root = _hash_of(self.children(0, 0))
+            self._root = _hash_of(_big_endian(self._updated_inner()))
         return self._root
 
     def children(self, level: int, index: int) -> list[int]:
@@ -114,25 +116,39 @@ class HashTree:
         Raises `IndexError` for any other node.
         """
         if level == 0 and index == 0:
-            changed, self._changed = self._changed, 0
-            while changed:
-                inner = changed.bit_length() - 1
-                changed ^= 1 << inner
-                self._inner[inner] = _hash_of(self.children(1, inner))
-            return self._inner.tolist()
+            return self._updated_inner().tolist()
         if level == 1 and 0 <= index < FANOUT:
             return self._leaves[index * FANOUT : (index + 1) * FANOUT].tolist()
         raise IndexError(f"no inner node {index} on level {level}")
 
+    def _updated_inner(self) -> array[int]:
+        """Rehash the inner nodes whose leaves have changed, and return all inner hashes."""
+        changed, self._changed = self._changed, 0
+        # Under load nearly all inner nodes change, so the leaves are converted in one step.
+        leaves = _big_endian(self._leaves) if changed else b""
+        while changed:
+            inner = changed.bit_length() - 1
+            changed ^= 1 << inner
+            start = inner * _CHILDREN_BYTES
+            self._inner[inner] = _hash_of(leaves[start : start + _CHILDREN_BYTES])
+        return self._inner
+
     def _check(self) -> None:
         assert len(self._leaves) == LEAVES == FANOUT**LEAF_LEVEL
-        inner = [_hash_of(self.children(1, index)) for index in range(FANOUT)]
+        inner = [_hash_of(_big_endian(self.children(1, index))) for index in range(FANOUT)]
         assert self.children(0, 0) == inner
-        assert self.root() == _hash_of(inner)
+        assert self.root() == _hash_of(_big_endian(inner))
         assert (self.root() == EMPTY_HASH) == (not any(self._leaves))
 
 
-def _hash_of(children: list[int]) -> int:
-    if not any(children):
-        return EMPTY_HASH
-    return mmh3.hash64(_CHILDREN.pack(*children), signed=False)[0]
+def _big_endian(hashes: Iterable[int]) -> bytes:
+    """Encode hashes as big-endian numbers of 8 bytes each."""
+    copy = array("Q", hashes)
+    if sys.byteorder == "little":
+        copy.byteswap()
+    return copy.tobytes()
+
+
+def _hash_of(children: bytes) -> int:
+    """Return the hash of a tree node, given the encoded hashes of its children."""
+    return EMPTY_HASH if children == _NO_CHILDREN else mmh3.hash64(children, signed=False)[0]

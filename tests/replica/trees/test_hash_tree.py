@@ -82,6 +82,13 @@ def test_a_node_without_records_below_it_has_the_empty_hash():
     assert HashTree().children(0, 0) == [EMPTY_HASH] * FANOUT
 
 
+def test_the_root_is_the_same_as_in_release_0_3():
+    tree = HashTree()
+    for number in range(100):
+        tree.replace(b"key %d" % number, None, b"record")
+    assert tree.root() == 2571479257013664179
+
+
 def test_a_digest_depends_on_where_the_key_ends():
     assert digest_of(b"ab", b"c") != digest_of(b"a", b"bc")
 
