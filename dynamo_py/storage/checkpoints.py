@@ -2,19 +2,22 @@
 
 Many changes to the same row cost the tables no more than a single change, and adjacent rows cost
 little more than a single row. A checkpoint therefore waits until the log is large, or for a minute.
-Its writes delay the commits of every process that uses the same disk, so it works in small steps
-with long pauses between them. As the log grows, the pauses get shorter and the steps get larger:
+Its writes delay the commits of every process that uses the same disk, so it works in small steps,
+and no faster than the incoming writes require:
 
-    log size (MiB)   starts        step size     pause after a step     commits
-    up to 16         after 60 s    about 8 ms    10 times the step      continue
-    16 to 32         immediately   about 8 ms    shrinks to zero        continue
-    32 to 48         immediately   about 8 ms    none                   continue
-    48 to 64         immediately   4,096 rows    none                   continue
-    64 and more      immediately   4,096 rows    none                   wait for the next step
+    state of the log               step size     pause after a step
+    below its target size          about 8 ms    10 times the step, or until it reaches the target
+    up to 2 MiB above the target   not reduced   none
+    further above the target       doubles       none
+    48 MiB and more                4,096 rows    none
+    64 MiB and more                4,096 rows    none, and each commit waits for the next step
 
-Each step syncs twice. If those syncs alone take longer than the target time, steps that are sized
-by time move hardly any rows. So once the log urgently has to shrink, a step moves a fixed number of
-rows instead.
+The target is normally 32 MiB, the size at which a checkpoint starts. If a burst of writes outruns
+the checkpoint, the target rises with the log. It then falls only as fast as later writes arrive,
+because moving the whole backlog without pauses would slow down all requests for many seconds.
+
+Each step syncs twice. If those syncs alone take longer than 8 ms, steps that are sized by time
+move hardly any rows. That is why steps that fall behind grow, however long they take.
 """
 
 from __future__ import annotations
@@ -28,16 +31,19 @@ from dynamo_py.errors import StorageError
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.engine import STEP_ROWS, Engine
 
-CHECKPOINT_LOG_BYTES = 16 * 1024 * 1024
-"""Log size at which a checkpoint starts immediately. A restart typically reads twice this much."""
+CHECKPOINT_LOG_BYTES = 32 * 1024 * 1024
+"""Log size at which a checkpoint starts immediately. A restart reads up to twice this much,
+unless the writes have outpaced the checkpoints."""
 
-BEHIND_LOG_BYTES = 2 * CHECKPOINT_LOG_BYTES
-"""Log size from which a checkpoint no longer pauses between steps."""
+BEHIND_BYTES_MAX = 2 * 1024 * 1024
+"""Maximum amount by which the log may exceed its target size before steps grow and the target
+rises."""
 
-URGENT_LOG_BYTES = 3 * CHECKPOINT_LOG_BYTES
-"""Log size from which checkpoint steps have the maximum size, even if that delays commits."""
+URGENT_LOG_BYTES = 48 * 1024 * 1024
+"""Log size from which checkpoint steps have the maximum size and no pauses, even if that delays
+commits."""
 
-LOG_BYTES_MAX = 4 * CHECKPOINT_LOG_BYTES
+LOG_BYTES_MAX = 64 * 1024 * 1024
 """Log size at which commits wait for the next checkpoint step. The log is limited because all of it
 is also in memory, and a restart reads up to twice this much."""
 
@@ -49,7 +55,7 @@ STEP_S = 0.008
 STEP_ROWS_MIN, STEP_ROWS_MAX = 64, 4096
 
 PAUSE_FACTOR = 10.0
-"""The pause after a step, as a multiple of the step's duration, while the log is small."""
+"""The longest pause after a step, as a multiple of the step's duration."""
 IDLE_PAUSE_FACTOR = 1.0
 """Replaces `PAUSE_FACTOR` while nothing is being committed."""
 
@@ -73,8 +79,10 @@ class Checkpoints:
         """Set when the log reaches `CHECKPOINT_LOG_BYTES`, or `start_now` is called."""
         self._step_rows = STEP_ROWS
         self._stepped = trio.Event()
-        self._commit_waiting = trio.Event()
-        """Set when a commit is waiting for the next step."""
+        self._resume = trio.Event()
+        """Set to end the pause after a step early."""
+        self._target_bytes = CHECKPOINT_LOG_BYTES
+        """The log size from which a checkpoint does not pause."""
         self.count = 0
         """Number of completed checkpoints."""
         self.start_now()  # Rows that an earlier process left in the log have waited long enough.
@@ -86,6 +94,8 @@ class Checkpoints:
             self._is_due.set()
             if log_bytes >= CHECKPOINT_LOG_BYTES:
                 self._is_urgent.set()
+            if log_bytes >= self._target_bytes:
+                self._resume.set()
 
     def start_now(self) -> None:
         """Start the next checkpoint immediately, unless the log is empty."""
@@ -101,7 +111,7 @@ class Checkpoints:
     async def wait_step(self) -> None:
         """Skip the current pause, and wait until the next step has finished or failed."""
         self.on_commit()
-        self._commit_waiting.set()
+        self._resume.set()
         await self._stepped.wait()
 
     async def run(self) -> None:
@@ -123,20 +133,33 @@ class Checkpoints:
             if not await self._step():
                 break
             took_s = trio.current_time() - started
-            log_bytes = self._engine.log_bytes
-            if log_bytes >= URGENT_LOG_BYTES:
-                self._step_rows = STEP_ROWS_MAX
-            elif took_s < STEP_S / 2:
-                self._step_rows = min(STEP_ROWS_MAX, self._step_rows * 2)
-            elif took_s > 2 * STEP_S:
-                self._step_rows = max(STEP_ROWS_MIN, self._step_rows // 2)
-            headroom = (BEHIND_LOG_BYTES - log_bytes) / CHECKPOINT_LOG_BYTES
-            self._commit_waiting = trio.Event()
+            self._resize_step(took_s)
+            self._move_target()
+            self._resume = trio.Event()
+            if self._engine.log_bytes >= self._target_bytes:
+                self._resume.set()
             last, sequence = sequence, self._engine.sequence
             factor = IDLE_PAUSE_FACTOR if sequence == last else PAUSE_FACTOR
-            with trio.move_on_after(took_s * factor * min(1.0, max(0.0, headroom))):
-                await self._commit_waiting.wait()
+            with trio.move_on_after(took_s * factor):
+                await self._resume.wait()
         self.count += 1
+
+    def _resize_step(self, took_s: float) -> None:
+        """Choose the size of the next step, given the duration of the last step."""
+        log_bytes = self._engine.log_bytes
+        if log_bytes >= URGENT_LOG_BYTES:
+            self._step_rows = STEP_ROWS_MAX
+        elif log_bytes > self._target_bytes + BEHIND_BYTES_MAX or took_s < STEP_S / 2:
+            self._step_rows = min(STEP_ROWS_MAX, self._step_rows * 2)
+        elif log_bytes < self._target_bytes and took_s > 2 * STEP_S:
+            self._step_rows = max(STEP_ROWS_MIN, self._step_rows // 2)
+
+    def _move_target(self) -> None:
+        """Lower the target by half of the space below it, or raise it after a burst of writes."""
+        log_bytes = self._engine.log_bytes
+        lowered = min(self._target_bytes, (self._target_bytes + log_bytes) // 2)
+        target_bytes = max(CHECKPOINT_LOG_BYTES, lowered, log_bytes - BEHIND_BYTES_MAX)
+        self._target_bytes = min(URGENT_LOG_BYTES, target_bytes)
 
     async def _step(self) -> bool:
         """Run one checkpoint step, and return whether more steps are needed."""

@@ -12,6 +12,7 @@ import trio.testing
 
 from dynamo_py.errors import DiskFull, StorageError
 from dynamo_py.storage.checkpoints import (
+    BEHIND_BYTES_MAX,
     CHECKPOINT_AFTER_S,
     CHECKPOINT_LOG_BYTES,
     IDLE_PAUSE_FACTOR,
@@ -52,6 +53,18 @@ class SteppedEngine(MemoryEngine):
             return True
         self.left, self.log_bytes = self.steps, 0
         return False
+
+
+class DrainedEngine(SteppedEngine):
+    """An engine whose checkpoint never ends, and frees `ROW_BYTES` of the log for each row."""
+
+    ROW_BYTES = 1024
+
+    def checkpoint(self, rows: int = STEP_ROWS) -> bool:
+        self.rows.append(rows)
+        self._sequence += 1
+        self.log_bytes -= rows * self.ROW_BYTES
+        return True
 
 
 @asynccontextmanager
@@ -102,10 +115,9 @@ async def test_a_log_that_a_restart_has_found_is_checkpointed_at_once(
 @pytest.mark.parametrize(
     ("log_bytes", "is_busy", "rests"),
     [
-        (CHECKPOINT_LOG_BYTES, True, PAUSE_FACTOR),
-        (1.5 * CHECKPOINT_LOG_BYTES, True, PAUSE_FACTOR / 2),
-        (3 * CHECKPOINT_LOG_BYTES, True, 0),
-        (CHECKPOINT_LOG_BYTES, False, IDLE_PAUSE_FACTOR),
+        (CHECKPOINT_LOG_BYTES - 1, True, PAUSE_FACTOR),
+        (URGENT_LOG_BYTES, True, 0),
+        (1, False, IDLE_PAUSE_FACTOR),
     ],
 )
 async def test_the_rest_after_a_step_is_short_if_the_log_is_long_or_nothing_is_committed(
@@ -138,10 +150,44 @@ async def test_a_step_has_as_many_rows_as_fit_into_its_time(
     assert (engine.rows[0], engine.rows[-1]) == (STEP_ROWS, rows)
 
 
+async def write_steadily(engine: DrainedEngine, rows_per_s: int, seconds: int) -> list[int]:
+    """Commit 100 times a second beside slow steps. Return the log's size after each commit."""
+    sizes = []
+    async with running(engine, step_s=3 * STEP_S) as checkpoints:
+        for _ in range(100 * seconds):
+            await trio.sleep(0.01)
+            engine.log_bytes += rows_per_s // 100 * engine.ROW_BYTES
+            checkpoints.on_commit()
+            sizes.append(engine.log_bytes)
+    return sizes
+
+
+async def test_the_backlog_of_a_burst_is_moved_at_the_pace_of_the_later_writes(
+    autojump_clock: trio.testing.MockClock,
+):
+    engine = DrainedEngine(URGENT_LOG_BYTES - 1024 * 1024)
+    sizes = await write_steadily(engine, rows_per_s=600, seconds=5)
+    assert engine.rows[-1] == STEP_ROWS_MIN
+    moved_per_s = 600 + (sizes[200] - sizes[-1]) / engine.ROW_BYTES / 3
+    assert 1.2 * 600 < moved_per_s < 2.2 * 600
+
+
+@pytest.mark.parametrize("rows_per_s", [600, 5000, 30_000])
+async def test_steps_grow_only_as_far_as_needed_to_keep_the_log_level(
+    autojump_clock: trio.testing.MockClock, rows_per_s: int
+):
+    engine = DrainedEngine(CHECKPOINT_LOG_BYTES)
+    sizes = await write_steadily(engine, rows_per_s, seconds=5)
+    assert max(sizes) < CHECKPOINT_LOG_BYTES + 2 * BEHIND_BYTES_MAX
+    needed_rows = max(STEP_ROWS_MIN, rows_per_s * 3 * STEP_S)
+    assert max(engine.rows[3:]) <= 4 * needed_rows
+
+
 async def test_a_commit_that_waits_for_a_step_ends_the_rest(
     autojump_clock: trio.testing.MockClock,
 ):
-    engine = SteppedEngine(CHECKPOINT_LOG_BYTES)
+    engine = SteppedEngine(1)
+    engine.is_busy = True
     async with running(engine) as checkpoints:
         await trio.sleep(2 * STEP_S)
         assert len(engine.done_s) == 1

@@ -50,7 +50,7 @@ from dynamo_py.storage.engine import DamagedStore, RowChange
 AHEAD_BYTES = 256 * 1024
 """Number of zero bytes that are preallocated in a new segment, or when a segment has to grow."""
 
-PREPARED_BYTES_MAX = 16 * 1024 * 1024
+PREPARED_BYTES_MAX = 32 * 1024 * 1024
 """Maximum number of zero bytes that are preallocated in a segment before it receives batches."""
 
 SPARE_MAX = 2
