@@ -9,9 +9,16 @@ import random
 import pytest
 import trio
 
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.causality import EMPTY, Dot, Sibling, encode_record
+from dynamo_py.client.scans.conditions import ANY, find_message
+from dynamo_py.coordinator.multi_key import find as find_coordinator
+from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.errors import InvalidRequest, NodeUnavailable
+from dynamo_py.replica.index.index import ENTRY_RECORDS_BYTES_MAX
 from dynamo_py.replica.index.index_parts import COMPLETE
 from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.peer.index import GetEntries
+from dynamo_py.wire.peer.replicas import ReplicaPut
 
 BUCKET = "people"
 CITIES = ["Berlin", "Lima", "Paris", "Rome"]
@@ -249,21 +256,119 @@ async def test_expired_values_are_not_found(cluster):
 
 @pytest.mark.parametrize("after", ["Lima", "Tokyo"])
 async def test_a_value_that_changes_while_it_is_looked_for_is_found(cluster, after):
+    padding = "x" * ENTRY_RECORDS_BYTES_MAX  # Such a record is not sent with its entry.
     node = await cluster.start("n1")
     async with cluster.store_at("n1") as store:
         await index(store)
         bucket = store.bucket(BUCKET, codec="json")
-        await bucket.overwrite("ann", {"city": "Rome"})
+        await bucket.overwrite("ann", {"city": "Rome", "padding": padding})
         coordinator = node.coordinators.main
         get = coordinator.get_all
 
         async def change_and_get(*asked, **options):
-            await bucket.overwrite("ann", {"city": after})
+            await bucket.overwrite("ann", {"city": after, "padding": padding})
             return await get(*asked, **options)
 
         coordinator.get_all = change_and_get
         assert await find(store, "city") == ["ann"]
         assert await find(store, "city", reverse=True) == ["ann"]
+        assert await find(store, "city", "Rome") == []
+
+
+async def found_at(node, city: str) -> list[tuple[bytes, bytes]]:
+    """Return the keys and records of the first page that ``node`` finds for a city."""
+    asked = find_message(f"{BUCKET}\0".encode(), "city", city, ANY, reverse=False)
+    deadline = node.clock.monotonic() + 20
+    page = await node.client_service.requests._finder.find(asked, deadline=deadline)
+    return list(zip(page.keys, page.records, strict=True))
+
+
+def record_gets(node) -> list[bytes]:
+    """Return a list that collects the keys which the finds of ``node`` read with gets."""
+    keys, get_all = [], node.coordinators.main.get_all
+
+    async def recording(gets, **options):
+        keys.extend(get.key for get in gets)
+        return await get_all(gets, **options)
+
+    node.coordinators.main.get_all = recording
+    return keys
+
+
+async def test_records_that_come_with_entries_are_the_newest(cluster):
+    await cluster.start_many(4)
+    choice, newest = random.Random(1), {}
+    async with cluster.store_at("n1") as store:
+        await index(store)
+        await wait_indexed(cluster)
+    view = cluster["n1"].view
+    for number in range(16):
+        key, record = f"{BUCKET}\0p{number:02}".encode(), EMPTY
+        partition = view.partition_of(key)
+        primaries = [n for n in cluster.nodes if view.is_primary(partition, n.view.me)]
+        for version in range(1, 4):  # Each write may miss one replica.
+            city = choice.choice([*CITIES[:2], None])
+            value = city and json.dumps({"city": city, "version": version}).encode()
+            sibling = Sibling(Dot(1, 0, version), value, version, bytes([version]))
+            record = record.update(record.context(), sibling)
+            newest[key] = city, encode_record(record)
+            for node in choice.sample(primaries, choice.choice((2, 3))):
+                node.copies.replica.merge([ReplicaPut(partition, key, 0, newest[key][1])], None)
+    for node in cluster.nodes:
+        for city in CITIES[:2]:
+            expected = [(key, record) for key, (its, record) in newest.items() if its == city]
+            assert await found_at(node, city) == expected
+
+
+@pytest.mark.parametrize(
+    ("bucket", "size_bytes", "gets"),
+    [(BUCKET, 10, 0), (BUCKET, ENTRY_RECORDS_BYTES_MAX // 3, 2), ("strong/people", 10, 4)],
+)
+async def test_only_large_and_strong_records_need_gets(cluster, bucket, size_bytes, gets):
+    node = await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        await store.admin.set_bucket(bucket, codec="json", index="city")
+        for key in "abcd":
+            value = {"city": "Rome", "padding": "x" * size_bytes}
+            await store.bucket(bucket, codec="json").overwrite(key, value)
+        read = record_gets(node)
+        assert len([each async for each in store.bucket(bucket).find("city", "Rome")]) == 4
+        assert len(read) == gets
+
+
+async def test_a_spare_node_is_asked_only_if_another_node_fails(cluster, monkeypatch):
+    monkeypatch.setattr(find_coordinator, "SPARE_S", math.inf)
+    await cluster.start_many(3)
+    async with cluster.store_at("n1") as store:
+        await index(store)
+        await store.bucket(BUCKET, codec="json").put("ann", {"city": "Rome"}, w=3)
+    await wait_indexed(cluster)
+    asked, faults, ask = [], {}, Peers.ask
+
+    def ask_or_fail(self, view, node, message, *, wait_s, on_reply):
+        fault = None
+        if isinstance(message, GetEntries):
+            asked.append(view.name_of(node))
+            fault = faults.get(asked[-1])
+        if fault == "down":
+            on_reply(NodeUnavailable("the node is down"))
+        elif fault is None:
+            ask(self, view, node, message, wait_s=wait_s, on_reply=on_reply)
+
+    async def nodes_asked(hedge_s: float, **new_faults: str) -> list[str]:
+        monkeypatch.setattr(find_coordinator, "HEDGE_S", hedge_s)
+        asked.clear()
+        faults.clear()
+        faults.update(new_faults)
+        assert len(await found_at(cluster["n1"], "Rome")) == 1
+        return sorted(asked)
+
+    monkeypatch.setattr(Peers, "ask", ask_or_fail)
+    assert await nodes_asked(math.inf, n3="silent") == ["n1", "n2", "n3"]
+    assert await nodes_asked(math.inf) == ["n1", "n2"]
+    assert await nodes_asked(0.001, n2="silent") == ["n1", "n2", "n3"]
+    assert await nodes_asked(math.inf) == ["n1", "n3"]
+    assert await nodes_asked(math.inf, n3="down") == ["n1", "n2", "n3"]
 
 
 async def test_a_field_that_is_named_while_another_is_indexed_has_all_its_entries(make_cluster):

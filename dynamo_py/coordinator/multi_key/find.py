@@ -4,6 +4,12 @@ Each node is asked once, for a page of its index entries from all its partitions
 then knows all entries up to the end of the shortest page. It checks each entry against the merged
 record of its key, because a replica may have missed the latest write.
 
+A node that was too slow for the quorum of a recent query is *spare*. It is asked only if the other
+nodes are slow, or do not form a quorum.
+
+The nodes send small records together with their entries. If a quorum of them has sent the same
+record, a get would return that record too. The coordinator reads all other records with gets.
+
 While the index is being built, the coordinator waits, because reading the records instead would
 slow down the build. After `BUILD_WAIT_S` it replies with an empty page, and the client asks again.
 
@@ -15,7 +21,8 @@ release, or if there are more oversized records than the replicas will search
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -25,18 +32,20 @@ import trio
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.bucket_kinds import older_members
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.errors import DeadlineExceeded, DynamoError, InvalidRequest
 from dynamo_py.replica.conflicts import shown_key
-from dynamo_py.replica.index.entries import has_long_term, split_entry
+from dynamo_py.replica.index.entries import has_long_term, key_of_entry
 from dynamo_py.replica.index.fields import indexed_fields
 from dynamo_py.replica.index.search import EntrySearch
+from dynamo_py.ring import is_sorted
 from dynamo_py.storage.engine import KeyRange
-from dynamo_py.wire.client.buckets import BucketProperties
+from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.finding import Find, FoundPage
-from dynamo_py.wire.client.values import Get, Scan, ScanPage
+from dynamo_py.wire.client.values import Fetched, Get, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR, split_routing_key
 from dynamo_py.wire.levels import LEVEL_WITH_CONDITIONS, LEVEL_WITH_INDEX
 from dynamo_py.wire.messages import Message
@@ -57,6 +66,10 @@ BUILD_WAIT_S = 1.0
 """Maximum time for which one request waits for an index to be built."""
 POLL_S = 0.01
 """The first pause between two checks of the build. Each further pause is twice as long."""
+SPARE_S = 1.0
+"""How long a node is treated as spare after a query has reached its quorum without it."""
+HEDGE_S = 0.02
+"""Time after which a query that has no quorum yet also asks the spare nodes."""
 EMPTY_PAGES_MAX = 16
 """Maximum number of additional pages read for one reply, as long as no record matches."""
 
@@ -92,10 +105,13 @@ class _Answers:
         self._message = message
         self._hinted = view.nodes_with_pending_hints(message.bucket)
         self._required = required
-        self._waiting = 0
+        self.silent: set[bytes] = set()
+        """The nodes that were asked, and have not answered yet."""
         self._votes = [0] * view.ring.partitions
         """Number of replies that count towards the quorum, by partition."""
         self.sources: list[_Source] = []
+        self._records: list[Mapping[bytes, bytes]] = []
+        """The records that each node has sent with its entries, unless it may be missing writes."""
         self.shapes: set[str] = set()
         self.without_quorum = set(range(view.ring.partitions))
         """The partitions that do not have a quorum of replies yet."""
@@ -103,25 +119,27 @@ class _Answers:
         """The progress of each node that is still building the index."""
         self.decided = trio.Event()
 
-    def ask(self, peers: Peers, *, level: int, wait_s: float) -> None:
-        """Ask every node that is up and has at least the protocol level ``level``."""
+    def ask(self, peers: Peers, nodes: Collection[bytes], *, wait_s: float) -> None:
+        """Ask ``nodes``. `decided` is set when they have all answered, or a quorum has."""
         view = self._view
-        nodes = [each for each in view.nodes.values() if view.is_up(each.node)]
-        nodes = [each for each in nodes if each.level >= level]
-        self._waiting = len(nodes)
-        if not nodes:
+        self.silent.update(nodes)
+        self.decided = trio.Event()
+        if not self.silent:
             self.decided.set()
-        for each in nodes:
-            on_reply = partial(self._on_reply, each.node, each.level < LEVEL_WITH_CONDITIONS)
-            peers.ask(view, each.node, self._message, wait_s=wait_s, on_reply=on_reply)
+        # This node comes last, so that the others work while it reads its own index.
+        for node in sorted(nodes, key=view.me.__eq__):
+            on_reply = partial(self._on_reply, node, view.nodes[node].level < LEVEL_WITH_CONDITIONS)
+            peers.ask(view, node, self._message, wait_s=wait_s, on_reply=on_reply)
 
     def _on_reply(self, node: bytes, truncates: bool, reply: Message | DynamoError) -> None:
-        self._waiting -= 1
+        self.silent.discard(node)
         if isinstance(reply, Entries) and not (
             truncates and has_long_term((self._message.start, *reply.entries, reply.next_start))
         ):
             is_hinted = node in self._hinted
             self.sources.append(_Source(reply.entries, reply.next_start, is_hinted))
+            if not is_hinted:
+                self._records.append(reply.records)
             self.shapes.update(reply.shapes)
             if reply.built < self._view.ring.partitions:
                 self.building[node] = reply.built, reply.progress
@@ -129,8 +147,20 @@ class _Answers:
                 self._votes[partition] += 1
                 if self._votes[partition] == self._required:
                     self.without_quorum.discard(partition)
-        if not self._waiting or not self.without_quorum:
+        if not self.silent or not self.without_quorum:
             self.decided.set()
+
+    def agreed_records(self, required: int) -> dict[bytes, bytes]:
+        """Return the records that ``required`` or more nodes have sent, if none differs."""
+        sent: dict[bytes, list[bytes]] = {}
+        for records in self._records:
+            for key, record in records.items():
+                sent.setdefault(key, []).append(record)
+        return {
+            key: copies[0]
+            for key, copies in sent.items()
+            if copies.count(copies[0]) == len(copies) >= required
+        }
 
     def _counted(self, node: bytes, answer: Entries) -> frozenset[int]:
         """Return the partitions for which the reply of ``node`` counts towards the quorum."""
@@ -144,6 +174,24 @@ class _Answers:
         return frozenset(each for each in counted if each < answer.built)
 
 
+class _SpareNodes:
+    """The nodes that were too slow to be part of the quorum of a recent query."""
+
+    def __init__(self) -> None:
+        self._nodes: frozenset[bytes] = frozenset()
+        self._until_s = -math.inf
+
+    def record(self, nodes: Collection[bytes]) -> None:
+        """Record the nodes that had not answered when a query to all nodes had its quorum."""
+        self._nodes, self._until_s = frozenset(nodes), trio.current_time() + SPARE_S
+
+    def among(self, view: ClusterView, nodes: Sequence[bytes]) -> list[bytes]:
+        """Return the ``nodes`` that a query asks only if the other nodes are not enough."""
+        if view.hinted or trio.current_time() >= self._until_s:
+            return []
+        return [node for node in nodes if node in self._nodes]
+
+
 class FindCoordinator:
     """Coordinates the `Find` requests (queries by secondary index) that reach one node."""
 
@@ -152,6 +200,7 @@ class FindCoordinator:
         self._peers = peers
         self._wall_ms = coordinator.wall_ms
         self._coordinator = coordinator
+        self._spare = _SpareNodes()
 
     async def find(self, asked: Find, *, deadline: float) -> FoundPage:
         """Return a page of matching records. Raises `QuorumNotMet` if too few replicas answer."""
@@ -188,18 +237,29 @@ class FindCoordinator:
         seen = KeyRange(is_reversed=asked.reverse).until(end)
         entries = {entry for source in sources for entry in source.entries if entry in seen}
         is_degraded = any(source.degraded for source in sources)
-        page = await self._checked(asked, entries, end, match, deadline)
+        needs = needs_of_get(match.quorum, view.ring.replicas_in_force)
+        agreed = answers.agreed_records(max(needs.answers, needs.primaries))
+        page = await self._checked(asked, entries, agreed, end, match, deadline)
         is_empty = not entries and end is None and not is_scanned
         warning = match.selection.mismatch(answers.shapes) if is_empty else ""
         return msgspec.structs.replace(page, degraded=is_degraded or page.degraded, warning=warning)
 
     async def _checked(
-        self, asked: Find, entries: set[bytes], end: bytes | None, match: _Match, deadline: float
+        self,
+        asked: Find,
+        entries: set[bytes],
+        agreed: Mapping[bytes, bytes],
+        end: bytes | None,
+        match: _Match,
+        deadline: float,
     ) -> FoundPage:
-        """Read the records of ``entries`` in order, and return a page of the matching records."""
+        """Check the records of ``entries`` in order, and return a page of the matching records.
+
+        ``agreed`` has the records that do not have to be read.
+        """
         first: dict[bytes, bytes] = {}
         for entry in sorted(entries, reverse=asked.reverse):
-            first.setdefault(split_entry(entry)[1], entry)
+            first.setdefault(key_of_entry(entry), entry)
         waiting, found = list(first), list[_Result]()
         now_ms, is_degraded = self._wall_ms(), False
         done, largest_bytes, batch = 0, 1, min(READ_FIRST, READ_TOGETHER)
@@ -209,17 +269,15 @@ class FindCoordinator:
                 end = first[waiting[done - 1]]
                 break
             keys = waiting[done : done + batch]
-            gets = [Get(asked.bucket + key, asked.quorum, 0) for key in keys]
-            outcomes = await self._coordinator.get_all(gets, deadline=deadline)
-            for get, fetched in zip(gets, outcomes, strict=True):
-                if isinstance(fetched, DynamoError):
-                    raise fetched
-                is_degraded |= fetched.degraded
-                if fetched.record:
-                    positions = await match.positions(get.key, fetched.record, now_ms)
-                    found += (_Result(each, get.key, fetched.record) for each in positions)
-                    largest_bytes = max(largest_bytes, len(fetched.record))
-            done += len(gets)
+            read = await self._read(asked, [key for key in keys if key not in agreed], deadline)
+            is_degraded |= any(fetched.degraded for fetched in read.values())
+            for key in keys:
+                if record := agreed.get(key) or read[key].record:
+                    routing_key = asked.bucket + key
+                    positions = await match.positions(routing_key, record, now_ms)
+                    found += [_Result(each, routing_key, record) for each in positions]
+                    largest_bytes = max(largest_bytes, len(record))
+            done += len(keys)
             wanted = min(READ_TOGETHER, max(READ_FIRST, asked.limit - len(found)))
             batch = max(1, min(wanted, PAGE_BYTES_MAX // largest_bytes))
         page = match.left.until(end)
@@ -235,6 +293,19 @@ class FindCoordinator:
             now_ms,
             is_degraded,
         )
+
+    async def _read(
+        self, asked: Find, keys: Sequence[bytes], deadline: float
+    ) -> dict[bytes, Fetched]:
+        """Get each key from a quorum of its replicas. Raises the error of the first failed get."""
+        gets = [Get(asked.bucket + key, asked.quorum, 0) for key in keys]
+        outcomes = await self._coordinator.get_all(gets, deadline=deadline) if gets else []
+        read = {}
+        for key, outcome in zip(keys, outcomes, strict=True):
+            if isinstance(outcome, DynamoError):
+                raise outcome
+            read[key] = outcome
+        return read
 
     async def _answers_after_build(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
@@ -257,7 +328,7 @@ class FindCoordinator:
     async def _answers(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
     ) -> _Answers:
-        """Ask each node for a page of entries, and wait for a quorum of every partition."""
+        """Ask the nodes for a page of entries, and wait for a quorum of every partition."""
         conditions = match.selection.conditions
         message = GetEntries(
             asked.bucket,
@@ -270,13 +341,23 @@ class FindCoordinator:
             view.placement.whole_digest,
             asked.each_term,
             conditions,
+            _records_per_node(view, asked),
         )
         required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
         answers = _Answers(view, message, required)
         wait_s = self._coordinator.left_s(deadline) / 2
-        answers.ask(self._peers, level=match.level, wait_s=wait_s)
-        with trio.move_on_after(wait_s):
+        until_s = trio.current_time() + wait_s
+        nodes = [n for n in view.nodes if view.is_up(n) and view.nodes[n].level >= match.level]
+        if spare := self._spare.among(view, nodes):
+            answers.ask(self._peers, [n for n in nodes if n not in spare], wait_s=wait_s)
+            with trio.move_on_after(min(HEDGE_S, wait_s / 2)):
+                await answers.decided.wait()
+            if not answers.without_quorum:
+                return answers
+        answers.ask(self._peers, spare or nodes, wait_s=wait_s)
+        with trio.move_on_at(until_s):
             await answers.decided.wait()
+        self._spare.record(() if answers.without_quorum else answers.silent)
         return answers
 
     async def _read_all(
@@ -346,6 +427,14 @@ class _Match:
             await trio.lowlevel.checkpoint()
             found = step
         return found
+
+
+def _records_per_node(view: ClusterView, asked: Find) -> int:
+    """Return how many records each node sends with its entries: its share of a full page."""
+    # A strong key may have a newer proposal, and gets reject sorted keys beside older members.
+    if is_strong(asked.bucket) or (is_sorted(asked.bucket) and older_members(view)):
+        return 0
+    return math.ceil(asked.limit * view.ring.replicas_in_force / len(view.nodes))
 
 
 def _fitting(found: Sequence[_Result]) -> int:

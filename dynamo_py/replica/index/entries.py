@@ -110,6 +110,11 @@ def split_entry(entry: bytes) -> tuple[bytes, bytes]:
     return term.replace(b"\0\xff", b"\0"), key
 
 
+def key_of_entry(entry: bytes) -> bytes:
+    """Return the key of an entry's record, without the bucket."""
+    return entry.partition(END)[2]
+
+
 def has_long_term(entries: Iterable[bytes | None]) -> bool:
     """Return whether release 0.3 may order any of the entries differently, by a truncated term."""
     return any(len(split_entry(each)[0]) >= TERM_BYTES_OF_0_3 for each in entries if each)

@@ -41,6 +41,7 @@ from dynamo_py.replica.index.entries import (
     PARSED_KINDS,
     entry_of,
     has_long_term,
+    key_of_entry,
     shaped_heads,
     split_entry,
 )
@@ -72,6 +73,8 @@ PAGE_ENTRIES_MAX = 128
 """Maximum number of entries in one page, even if another node asks for more."""
 PAGE_BYTES_MAX = 1024 * 1024
 """Total size of the entries at which a page ends."""
+ENTRY_RECORDS_BYTES_MAX = 128 * 1024
+"""Maximum total size of the records that a node sends with a page of entries."""
 EMPTY_SCANS_MAX = 128
 """Maximum number of extra scans for one page of entries, if the scans keep returning no entries."""
 
@@ -352,4 +355,4 @@ def _log_oversized(key: bytes) -> None:
 def key_of_row(row: bytes) -> bytes:
     """Return the routing key of the record that a row of the index belongs to."""
     bucket, _, entry = row.split(SEPARATOR, 2)
-    return bucket + SEPARATOR + split_entry(entry)[1]
+    return bucket + SEPARATOR + key_of_entry(entry)

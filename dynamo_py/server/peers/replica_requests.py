@@ -29,7 +29,8 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.index.index import Index, part_id_of
+from dynamo_py.replica.index.entries import key_of_entry
+from dynamo_py.replica.index.index import ENTRY_RECORDS_BYTES_MAX, Index, part_id_of
 from dynamo_py.replica.paging import count_keys, keys_of, read_page
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import InSyncReplicas
@@ -277,7 +278,28 @@ class ReplicaRequests:
             held = filter(is_counted, self._in_sync_replicas.held())
             voting = [(partition, view.placement.digest(partition)) for partition in held]
         shapes = [] if page.entries or asked.start else self._index.shapes(asked)
-        reply(Entries(page.entries, page.end, built, voting, parts.progress, shapes))
+        wanted = page.entries[: asked.records_max] if voting is None else ()
+        records = self._records_of_entries(view, asked.bucket, wanted)
+        reply(Entries(page.entries, page.end, built, voting, parts.progress, shapes, records))
+
+    def _records_of_entries(
+        self, view: ClusterView, bucket: bytes, entries: Sequence[bytes]
+    ) -> dict[bytes, bytes]:
+        """Return the first records of index entries that fit into `ENTRY_RECORDS_BYTES_MAX`."""
+        own = view.placement.partitions_of(view.me)
+        keys = [bucket + key_of_entry(entry) for entry in entries]
+        addresses = [(at, key) for key in keys if (at := view.partition_of(key)) in own]
+        # Estimate the sizes from the first record, so that few large records are read needlessly.
+        found = self._replica.read_ordinary(addresses[:1])
+        if first := next(iter(found.values()), None):
+            count = ENTRY_RECORDS_BYTES_MAX // len(first)
+            found = {**found, **self._replica.read_ordinary(addresses[1:count])}
+        records, size_bytes = {}, 0
+        for (_, key), record in found.items():
+            size_bytes += len(record or b"")
+            if record and size_bytes <= ENTRY_RECORDS_BYTES_MAX:
+                records[key[len(bucket) :]] = record
+        return records
 
     def _count(self, asked: CountKeys) -> Message:
         self._is_current(asked.partition, ANY_PLACEMENT)  # Raises if the partition is unknown.

@@ -30,6 +30,9 @@ class Entries(Message, frozen=True):
     shapes: list[str] = []
     """If the first page is empty, the combinations of types that occur in the index, with one
     letter for each field."""
+    records: dict[bytes, bytes] = {}
+    """The records of some of the first entries, by their key without the bucket. It is empty unless
+    ``voting`` is None, and covers only partitions that the node is a primary of."""
 
 
 @node_request(127, since=2, fields_before=(8, 8, 8))
@@ -58,3 +61,5 @@ class GetEntries(Request[Entries], frozen=True):
     conditions: list[Condition] = []
     """The conditions, as in `Find`. Only release 0.3 sends none. Its entries have shorter terms,
     so a page that involves a long term counts for no partition."""
+    records_max: Counter = 0
+    """The maximum number of records to return with the entries."""
