@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
+from itertools import groupby
 from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
@@ -219,15 +220,19 @@ class _Timers(_Proxy):
         return self._wrapped.schedule(steps)
 
 
-def _handle(handler: Callable[[Any, Frame], None], link: Any, frame: Frame) -> None:
-    """Pass a request to ``handler``, within the trace context that the request carries, if any."""
-    if frame.number != _TRACED:
-        handler(link, frame)
-        return
-    traced = decode_body(frame.number, frame.body)
-    assert isinstance(traced, Traced)
-    with _within(_w3c.extract({"traceparent": traced.traceparent})):
-        handler(link, replace(frame, number=traced.number, body=traced.body))
+def _handle(
+    handler: Callable[[Any, Sequence[Frame]], None], link: Any, frames: Sequence[Frame]
+) -> None:
+    """Pass requests to ``handler``. A traced request is passed alone, within its trace context."""
+    for is_traced, run in groupby(frames, key=lambda frame: frame.number == _TRACED):
+        if not is_traced:
+            handler(link, list(run))
+            continue
+        for frame in run:
+            traced = decode_body(frame.number, frame.body)
+            assert isinstance(traced, Traced)
+            with _within(_w3c.extract({"traceparent": traced.traceparent})):
+                handler(link, [replace(frame, number=traced.number, body=traced.body)])
 
 
 @contextmanager
@@ -249,9 +254,9 @@ class _Coordinator(_Proxy):
         super().__init__(observed, tracer)
         self._waiting: OrderedDict[bytes | int, tuple[Message, Context]] = OrderedDict()
 
-    def batch_partition(self, message: Message) -> int | None:
+    def can_batch(self, message: Message) -> bool:
         if not isinstance(message, _COORDINATED) or not _is_sampled():
-            return cast("int | None", self._wrapped.batch_partition(message))
+            return cast(bool, self._wrapped.can_batch(message))
         # Keep a reference to the message, so that no other object can reuse its `id`.
         self._waiting[_identity(message)] = (
             message,
@@ -259,7 +264,7 @@ class _Coordinator(_Proxy):
         )
         if len(self._waiting) > WAITING_MAX:
             self._waiting.popitem(last=False)
-        return None
+        return False
 
     def own_copy(self, asked: GetCopy, **options: Any) -> Copy:
         if not _is_sampled():

@@ -8,7 +8,7 @@ placement digest. If two nodes have the same digest for a partition, they agree 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
@@ -248,6 +248,11 @@ class ClusterView:
     def partition_of(self, routing_key: bytes) -> int:
         """Return the partition that a routing key belongs to."""
         return partition_of(position_of(routing_key), self.placement.partitions)
+
+    def partitions_of_keys(self, routing_keys: Iterable[bytes]) -> list[int]:
+        """Return the partition of each routing key."""
+        count = self.placement.partitions
+        return [partition_of(position_of(key), count) for key in routing_keys]
 
     def preference_list(self, partition: int) -> PreferenceList:
         """Return the primaries of ``partition``, and the tokens that determine them."""

@@ -11,9 +11,8 @@ This module does not interpret the requests. The modules `put` and `get` do that
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import repeat
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from dynamo_py.cluster.view import ClusterView
@@ -38,29 +37,36 @@ OnOutcome: TypeAlias = Callable[[Message | DynamoError], None]
 """A callback that receives a request's outcome, exactly once. If the outcome is a `retries.Retry`,
 the request has to be started again."""
 
+OnOutcomes: TypeAlias = Callable[[Sequence[int], Sequence[Message | DynamoError]], None]
+"""A callback that receives the numbers of some requests of a batch, and the outcome of each. The
+caller that starts the batch chooses the numbers, and each number is passed exactly once."""
+
 _Waiting = list[tuple[ReplicaGets | ReplicaPuts, OnReply]]
 
 
-class Outcomes(dict[int, Message | DynamoError]):
-    """Collects the outcomes of a batch of requests by index, so that a task can wait for all."""
+def only_outcome(on_outcome: OnOutcome) -> OnOutcomes:
+    """Return the callback for a batch of one request, which calls ``on_outcome``."""
+    return lambda numbers, outcomes: on_outcome(outcomes[0])
 
-    def __init__(self, awaited: int) -> None:
+
+class Outcomes(dict[int, Message | DynamoError]):
+    """Collects the outcomes of a batch of requests by number, so that a task can wait for all."""
+
+    def __init__(self) -> None:
         super().__init__()
-        self._awaited = awaited
+        self._awaited = 0
         self._are_complete = Latch()
 
-    def answers(self, numbers: Iterable[int]) -> list[OnOutcome]:
-        """Return one callback for each request index, which stores that request's outcome."""
-        return list(map(partial, repeat(self._take), numbers))
-
-    def _take(self, number: int, outcome: Message | DynamoError) -> None:
-        self[number] = outcome
+    def take(self, numbers: Sequence[int], outcomes: Sequence[Message | DynamoError]) -> None:
+        """Store some outcomes. Pass this method as the batch's `OnOutcomes` callback."""
+        self.update(zip(numbers, outcomes, strict=True))
         if len(self) == self._awaited:
             self._are_complete.set()
 
-    async def wait(self) -> None:
-        """Wait until all outcomes have arrived."""
-        if self._awaited:
+    async def wait(self, count: int) -> None:
+        """Wait until ``count`` outcomes have arrived."""
+        if len(self) < count:
+            self._awaited = count
             await self._are_complete.wait()
 
 
@@ -99,7 +105,6 @@ class Group(ABC):
         self._view = batch.view
         self.timeline = timeline
         self.keys: list[bytes] = []
-        self.answers: list[OnOutcome] = []
         self.is_decided = False
 
     def decide(self) -> None:
@@ -111,6 +116,10 @@ class Group(ABC):
     @abstractmethod
     def outcomes(self) -> Sequence[Message | DynamoError]:
         """Return the outcome of each request, in the order in which the requests were added."""
+
+    @abstractmethod
+    def deliver(self, outcomes: Sequence[Message | DynamoError]) -> None:
+        """Pass the outcomes to the callers that wait for them."""
 
 
 G = TypeVar("G", bound=Group)
@@ -205,8 +214,7 @@ class Batch:
         except Exception as error:
             outcomes = [refusal()] * len(group.keys)
             self._dependencies.on_unexpected(error)
-        for answer, outcome in zip(group.answers, outcomes, strict=True):
-            answer(outcome)
+        group.deliver(outcomes)
 
 
 def _portions(waiting: _Waiting) -> Iterator[_Waiting]:

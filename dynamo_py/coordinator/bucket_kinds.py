@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dynamo_py.causality.attempts import TIMESTAMP_BYTES
-from dynamo_py.causality.data_types import TYPE_FIELD
+from dynamo_py.causality.data_types import DATA_TYPES, END, EXPIRE, TYPE_FIELD
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.config import STRONG_VALUE_BYTES_MAX
+from dynamo_py.config import STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.replica.data_types import COUNTER, STATE_BYTES_MAX
 from dynamo_py.ring import is_sorted
@@ -14,9 +14,28 @@ from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.levels import (
     LEVEL_WITH_BOUNDS,
     LEVEL_WITH_EXPIRE,
+    LEVEL_WITH_FIELDS,
     LEVEL_WITH_SORTED,
     release_of,
 )
+
+
+def check_put(put: Put, view: ClusterView) -> None:
+    """Reject an oversized value, an invalid option, or fields that an older member cannot read."""
+    if is_sorted(put.key):
+        check_sorted(put.key, view, is_new=put.value is not None)
+    if put.value is not None and len(put.value) > VALUE_BYTES_MAX:
+        raise InvalidRequest(
+            f"a value has at most {VALUE_BYTES_MAX} bytes; this one has {len(put.value)}"
+        )
+    if put.data_type and (put.data_type not in (*DATA_TYPES, END, EXPIRE) or put.value is None):
+        raise InvalidRequest(f"{put.data_type!r} is no data type: {', '.join(DATA_TYPES)}")
+    if put.data_type == EXPIRE:
+        check_expire(put, view)
+    if put.fields or put.data_type:
+        view.check_level(LEVEL_WITH_FIELDS, "named fields")
+    if put.bounds is not None:
+        check_bounds(put, view)
 
 
 def check_strong(message: Get | Put, view: ClusterView) -> None:

@@ -4,8 +4,9 @@ Any node can coordinate gets and scans. A put is coordinated by a primary of its
 node forwards it, at most once. If no primary answers, that node coordinates the put itself, because
 the store must remain writable.
 
-There are two entry points. `Coordinator.begin` starts gets and most puts immediately, in batches.
-`Coordinator.carry_out` runs in a task, and handles the puts that have to wait for something first:
+There are two entry points. `Coordinator.begin` starts gets and most puts immediately, in batches
+that `planning` sorts. `Coordinator.carry_out` runs in a task, and handles the puts that have to
+wait for something first:
 
 - a put that is forwarded to another node;
 - a put that depends on the stored value;
@@ -18,45 +19,44 @@ Every request whose outcome is a `Retry` is also restarted by `Coordinator.carry
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple, TypeAlias, cast
+from functools import partial
+from typing import cast
 
 from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
-from dynamo_py.causality.attempts import LANE_KEPT_MS
-from dynamo_py.causality.data_types import DATA_TYPES, END, EXPIRE
-from dynamo_py.causality.write_ids import MARKER
+from dynamo_py.causality.data_types import EXPIRE
 from dynamo_py.cluster.maps.buckets import (
     apply_put_defaults,
-    apply_read_defaults,
     is_last_write_wins,
 )
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import (
-    VALUE_BYTES_MAX,
     CoordinatorConfig,
     NodeConfig,
 )
-from dynamo_py.coordinator.batch import CoordinatorDependencies, OnOutcome, Outcomes
+from dynamo_py.coordinator.batch import CoordinatorDependencies, OnOutcomes, Outcomes, only_outcome
 from dynamo_py.coordinator.bucket_kinds import (
-    check_bounds,
-    check_expire,
+    check_put,
     check_scan,
-    check_sorted,
-    check_strong,
 )
 from dynamo_py.coordinator.consensus import Consensus, StrongRequest
 from dynamo_py.coordinator.copies import own_copy
 from dynamo_py.coordinator.earlier_writes import EarlierWrites
 from dynamo_py.coordinator.forwarding import Forwarding
-from dynamo_py.coordinator.get import GetCoordinator, GetRequest, OwnCopies
-from dynamo_py.coordinator.put import PutCoordinator, PutRequest
+from dynamo_py.coordinator.get import GetCoordinator, OwnCopies
+from dynamo_py.coordinator.planning import (
+    BatchPlanner,
+    GetOrPut,
+    is_first_primary_up,
+    may_coordinate,
+)
+from dynamo_py.coordinator.put import PutCoordinator
 from dynamo_py.coordinator.retries import STARTS_MAX, OtherCoordinator, PlacementChanged, Retry
 from dynamo_py.coordinator.scan import ScanCoordinator
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
-    InvalidRequest,
     NodeUnavailable,
     WrongState,
     with_final_outcome,
@@ -65,7 +65,6 @@ from dynamo_py.errors import (
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.writes import Write
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.client.values import (
     Copy,
@@ -79,7 +78,6 @@ from dynamo_py.wire.client.values import (
     repeated,
 )
 from dynamo_py.wire.keys import split_routing_key
-from dynamo_py.wire.levels import LEVEL_WITH_FIELDS, LEVEL_WITH_LANES
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
@@ -87,17 +85,6 @@ UNBATCHED_MAX = 16
 """Maximum number of concurrent requests for the keys of a bulk operation that cannot be batched."""
 SETTLE_TIMEOUT_S = 5.0
 """Timeout for resolving a strong key's proposal that was left undecided."""
-
-GetOrPut: TypeAlias = Get | Put
-"""Defined here because `isinstance(x, Get | Put)` would build the union again for each request."""
-
-
-class KeyRequest(NamedTuple):
-    """A client's get or put, its key's partition, and the callback that receives its outcome."""
-
-    partition: int
-    message: Message
-    answer: OnOutcome
 
 
 class Coordinator:
@@ -129,7 +116,7 @@ class Coordinator:
         self._view = view
         self._monotonic = dependencies.clock.monotonic
         self.wall_ms = dependencies.clock.wall_ms
-        self._latest_ms = latest_ms
+        self.planner = BatchPlanner(strong, wall_ms=self.wall_ms, latest_ms=latest_ms)
         self.is_voting = is_voting
         is_durable = config.durability == "commit"
         self.gets = GetCoordinator(own_copies, dependencies, config.coordinator)
@@ -159,100 +146,37 @@ class Coordinator:
 
     # --- requests that start immediately ----------------------------------------------------------
 
-    def batch_partition(self, request: Message) -> int | None:
-        """Return the request's partition if `begin` can start it, or None if it needs a task."""
-        if not isinstance(request, GetOrPut):
-            return None
-        view = self._view()
-        partition = view.partition_of(request.key)
-        if request.is_decided:
-            is_ready = _is_first_primary_up(view, partition) and self._strong.can_begin(
-                view, partition
-            )
-            return partition if is_ready else None
-        if isinstance(request, Put) and (
-            request.attempt
-            or request.if_absent
-            or request.data_type
-            or not _may_coordinate(view, partition, request)
-        ):
-            return None
-        return partition
+    def can_batch(self, request: Message) -> bool:
+        """Return whether requests of this type can be passed to `begin`."""
+        return isinstance(request, GetOrPut)
 
-    def begin(self, requests: Sequence[KeyRequest], *, wait_s: float) -> None:
-        """Start a batch of gets and puts, each with the partition from `batch_partition`.
+    def begin(
+        self, requests: Sequence[GetOrPut], answer: OnOutcomes, *, wait_s: float
+    ) -> Sequence[int]:
+        """Start a batch of gets and puts. Return the indices of the requests that were not started.
 
-        Each request is answered within ``wait_s`` seconds, possibly before this method returns. If
-        its outcome is a `Retry`, the caller has to restart it with `carry_out`.
+        ``answer`` receives each other request's index and outcome within ``wait_s`` seconds,
+        possibly before this method returns. The caller has to pass a request to `carry_out` if it
+        was not started, or if its outcome is a `Retry`.
         """
         view = self._view()
-        gets: list[GetRequest] = []
-        puts: list[PutRequest] = []
-        strong: list[StrongRequest] = []
-        for partition, message, answer in requests:
-            assert isinstance(message, GetOrPut), "`batch_partition` knows no other"
-            try:
-                if message.is_decided:
-                    strong.append(self._strong_request(view, partition, message, answer))
-                elif isinstance(message, Put):
-                    _check(message, view)
-                    puts.append(self.put_request(view, partition, message, answer))
-                else:
-                    get = _get_request(view, partition, message, answer)
-                    if message.only is None:
-                        gets.append(get)
-                    else:
-                        only = view.member_named(message.only).node
-                        self.gets.begin_at(view, get, only, wait_s=wait_s)
-            except DynamoError as error:
-                answer(error)
-        if gets:
-            self.gets.begin(view, gets, wait_s=wait_s)
-        if puts:
-            self.puts.begin(view, puts, wait_s=wait_s)
-        if strong:
+        plan = self.planner.plan(view, requests)
+        if plan.errors:
+            answer(list(plan.errors), list(plan.errors.values()))
+        if plan.gets:
+            self.gets.begin(view, plan.gets, answer, wait_s=wait_s)
+        if plan.puts:
+            self.puts.begin(view, plan.puts, answer, wait_s=wait_s)
+        if plan.strong:
+            strong = [
+                StrongRequest(partition, key, write, partial(_answer_one, answer, number))
+                for number, partition, key, write in plan.strong
+            ]
             self._strong.begin(view, strong, wait_s=wait_s)
-
-    def _strong_request(
-        self, view: ClusterView, partition: int, message: GetOrPut, answer: OnOutcome
-    ) -> StrongRequest:
-        """Validate a get or put of a strong bucket, and apply the bucket's properties."""
-        check_strong(message, view)
-        if isinstance(message, Get):
-            split_routing_key(message.key)
-            return StrongRequest(partition, message.key, None, answer)
-        _check(message, view)
-        write = self.put_request(view, partition, message, answer).write
-        return StrongRequest(partition, message.key, write, answer)
-
-    def put_request(
-        self, view: ClusterView, partition: int, put: Put, answer: OnOutcome
-    ) -> PutRequest:
-        """Build the `PutRequest` for ``put``, with its bucket's defaults applied."""
-        bucket = view.buckets.properties_of_key(put.key)
-        put = apply_put_defaults(bucket, put)
-        expires_ms = put.expires_ms
-        if expires_ms is None:
-            expires_ms = self._latest_ms() + put.ttl_ms if put.ttl_ms else 0
-        write = Write(
-            put.context,
-            put.value,
-            put.write_id,
-            put.attempt > 0,
-            expires_ms,
-            self.wall_ms() - put.age_ms if put.attempt else 0,
-            # A strong bucket may have a resolver from a release in which the prefix `strong/` had
-            # no special meaning.
-            put.replaces_all or (is_last_write_wins(bucket) and not put.is_decided),
-            put.fields,
-            put.data_type,
-            put.if_unchanged,
-            (),
-            put.attempt > 0 and _is_in_lane(put, view),
-            put.bounds,
-            put.expiry_seen,
-        )
-        return PutRequest(partition, put.key, write, put.quorum, answer)
+        for get, node in plan.gets_at:
+            on_outcome = partial(_answer_one, answer, get.number)
+            self.gets.begin_at(view, get, node, on_outcome, wait_s=wait_s)
+        return plan.unbatched
 
     def own_copy(self, asked: GetCopy, *, is_busy: bool = False) -> Copy:
         """Return this node's record for a direct read. See `dynamo_py.coordinator.copies`."""
@@ -312,8 +236,7 @@ class Coordinator:
             case _:
                 assert isinstance(message, Get)
                 reply = AwaitedReply()
-                asked = KeyRequest(view.partition_of(message.key), message, reply)
-                self.begin([asked], wait_s=self.left_s(deadline))
+                self.begin([message], only_outcome(reply), wait_s=self.left_s(deadline))
                 return await reply.wait()
 
     async def get_all(self, gets: Sequence[Get], *, deadline: float) -> list[Fetched | DynamoError]:
@@ -321,13 +244,9 @@ class Coordinator:
 
         They run as one batch, except for the gets that need `carry_out`.
         """
-        partitions = [self.batch_partition(get) for get in gets]
-        together = {n: partition for n, partition in enumerate(partitions) if partition is not None}
-        found = Outcomes(len(together))
-        batch = zip(together.items(), found.answers(together), strict=True)
-        requests = [KeyRequest(partition, gets[n], answer) for (n, partition), answer in batch]
-        self.begin(requests, wait_s=self.left_s(deadline))
-        await found.wait()
+        found = Outcomes()
+        unbatched = self.begin(gets, found.take, wait_s=self.left_s(deadline))
+        await found.wait(len(gets) - len(unbatched))
 
         async def get_alone(number: int) -> None:
             try:
@@ -360,8 +279,8 @@ class Coordinator:
         """
         partition = view.partition_of(message.key)
         is_primary = view.me in view.route(partition).primaries
-        request = self._strong_request(view, partition, message, _ignore)
-        if (is_primary and is_forwarded) or _is_first_primary_up(view, partition):
+        request = self._strong_request(view, partition, message)
+        if (is_primary and is_forwarded) or is_first_primary_up(view, partition):
             return await self._strong.carry_out(request, deadline=deadline, unable=())
         asked = await self._forwarding.ask_primaries(view, partition, message, deadline)
         if asked.reply is not None:
@@ -372,21 +291,29 @@ class Coordinator:
             if not is_primary:
                 text = "no primary of this key has answered: ask again"
                 raise NodeUnavailable(text, outcome="not_applied")
-            request = self._strong_request(view, partition, asked.message, _ignore)
+            request = self._strong_request(view, partition, asked.message)
             return await self._strong.carry_out(request, deadline=deadline, unable=asked.unreached)
         except DynamoError as error:
             raise _final(error, asked.message) from None
+
+    def _strong_request(
+        self, view: ClusterView, partition: int, message: GetOrPut
+    ) -> StrongRequest:
+        split_routing_key(message.key)
+        write = self.planner.strong_write(view, partition, message)
+        return StrongRequest(partition, message.key, write, _ignore)
 
     # --- choosing the coordinator of a put --------------------------------------------------------
 
     async def _put(
         self, view: ClusterView, put: Put, deadline: float, is_forwarded: bool
     ) -> Stored:
-        _check(put, view)
+        split_routing_key(put.key)
+        check_put(put, view)
         put = apply_put_defaults(view.buckets.properties_of_key(put.key), put)
         partition = view.partition_of(put.key)
         is_primary = view.me in view.route(partition).primaries
-        if _may_coordinate(view, partition, put) or (is_primary and is_forwarded):
+        if may_coordinate(view, partition, put) or (is_primary and is_forwarded):
             return await self._coordinate(view, partition, put, deadline)
         if is_forwarded:
             raise NodeUnavailable(
@@ -445,12 +372,13 @@ class Coordinator:
         route = view.route(partition)
         target = None if view.me in route.primaries else _to_stand_in_for(view, route, unanswered)
         reply = AwaitedReply()
-        request = self.put_request(view, partition, put, reply)
+        bucket = view.buckets.properties_of_key(put.key)
+        request = self.planner.put_request(view, bucket, 0, partition, put)
         # On a single node, `found` came from the local replica, which may have been trimmed since.
         if found is not None and len(view.nodes) > 1:
             record = ReplicaPut(partition, put.key, route.placement_digest, found, target)
             self._replica.merge([record], _ignore)
-        self.puts.begin(view, [request], wait_s=wait_s, stands_in_for=target)
+        self.puts.begin(view, [request], only_outcome(reply), wait_s=wait_s, stands_in_for=target)
         stored = await reply.wait()
         assert isinstance(stored, Stored)
         return stored
@@ -499,12 +427,6 @@ class Coordinator:
         self.gets.hedging._check()
 
 
-def _is_in_lane(put: Put, view: ClusterView) -> bool:
-    """Return whether records still remember the lane of a retried put."""
-    is_recent = put.age_ms < LANE_KEPT_MS
-    return is_recent and put.write_id.startswith(MARKER) and view.level >= LEVEL_WITH_LANES
-
-
 def _final(error: DynamoError, message: Message) -> DynamoError:
     """Return ``error`` with an outcome that accounts for all attempts of ``message``."""
     is_retried = isinstance(message, Put) and message.attempt > 0
@@ -512,29 +434,8 @@ def _final(error: DynamoError, message: Message) -> DynamoError:
     return with_final_outcome(error, is_write=is_write, has_earlier_attempt=is_retried)
 
 
-def _get_request(view: ClusterView, partition: int, get: Get, answer: OnOutcome) -> GetRequest:
-    """Build the `GetRequest` for ``get``, with its bucket's defaults applied."""
-    split_routing_key(get.key)
-    check_sorted(get.key, view)
-    quorum = apply_read_defaults(view.buckets.properties_of_key(get.key), get.quorum)
-    return GetRequest(partition, get.key, quorum, answer)
-
-
-def _is_first_primary_up(view: ClusterView, partition: int) -> bool:
-    """Return whether this node is the partition's first primary that is up."""
-    return view.me == next(filter(view.is_up, view.route(partition).primaries), None)
-
-
-def _may_coordinate(view: ClusterView, partition: int, put: Put) -> bool:
-    """Return whether this node may coordinate ``put`` itself, which any primary usually may.
-
-    Puts with ``needs_arbiter`` must all go to the first primary that is up, so that one replica
-    determines their order.
-    """
-    primaries = view.route(partition).primaries
-    if put.needs_arbiter:
-        return _is_first_primary_up(view, partition)
-    return view.me in primaries
+def _answer_one(answer: OnOutcomes, number: int, outcome: Message | DynamoError) -> None:
+    answer([number], [outcome])
 
 
 def _to_stand_in_for(view: ClusterView, route: Route, unanswered: Collection[bytes]) -> bytes:
@@ -549,24 +450,6 @@ def _to_stand_in_for(view: ClusterView, route: Route, unanswered: Collection[byt
         "a primary of this key is up and must coordinate this write: ask again",
         outcome="not_applied",
     )
-
-
-def _check(put: Put, view: ClusterView) -> None:
-    """Reject a malformed key, an oversized value, or fields that an older member cannot read."""
-    split_routing_key(put.key)
-    check_sorted(put.key, view, is_new=put.value is not None)
-    if put.value is not None and len(put.value) > VALUE_BYTES_MAX:
-        raise InvalidRequest(
-            f"a value has at most {VALUE_BYTES_MAX} bytes; this one has {len(put.value)}"
-        )
-    if put.data_type and (put.data_type not in (*DATA_TYPES, END, EXPIRE) or put.value is None):
-        raise InvalidRequest(f"{put.data_type!r} is no data type: {', '.join(DATA_TYPES)}")
-    if put.data_type == EXPIRE:
-        check_expire(put, view)
-    if put.fields or put.data_type:
-        view.check_level(LEVEL_WITH_FIELDS, "named fields")
-    if put.bounds is not None:
-        check_bounds(put, view)
 
 
 def _ignore(error: object) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dynamo_py.causality import EMPTY, Record, decode_context, decode_outline, decode_record
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.batch import only_outcome
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
 from dynamo_py.coordinator.replicas.quorum import retry_read_quorum
 from dynamo_py.errors import Damaged, NodeUnavailable, QuorumNotMet
@@ -41,7 +42,8 @@ class EarlierWrites:
         quorum = retry_read_quorum(put.quorum, len(view.route(partition).primaries))
         wait_s = max(0.0, deadline - self._clock.monotonic()) * READ_SHARE
         reply = AwaitedReply()
-        self._gets.begin(view, [GetRequest(partition, put.key, quorum, reply)], wait_s=wait_s)
+        get = GetRequest(0, partition, put.key, quorum)
+        self._gets.begin(view, [get], only_outcome(reply), wait_s=wait_s)
         fetched = await reply.wait()
         assert isinstance(fetched, Fetched)
         return fetched.record

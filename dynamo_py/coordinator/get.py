@@ -18,12 +18,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from functools import partial
-from typing import NamedTuple
+
+import msgspec
 
 from dynamo_py.causality import decode_record, encode_record, merge_all
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies, Group, OnOutcome
+from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies, Group, OnOutcome, OnOutcomes
 from dynamo_py.coordinator.replicas.hedging import Hedging
 from dynamo_py.coordinator.replicas.quorum import (
     GetTally,
@@ -65,13 +66,14 @@ OwnCopies = Callable[[Sequence[ReplicaGet]], ReplicaRecords]
 replica."""
 
 
-class GetRequest(NamedTuple):
-    """A client's get of one key, and the callback that receives its outcome."""
+class GetRequest(msgspec.Struct, frozen=True, gc=False):
+    """A client's get of one key."""
 
+    number: int
+    """The number under which the get's outcome is reported."""
     partition: int
     key: bytes
     quorum: Quorum
-    answer: OnOutcome
 
 
 class GetCoordinator:
@@ -88,7 +90,9 @@ class GetCoordinator:
         self.config = config
         self.hedging = Hedging(config.hedge_s)
 
-    def begin(self, view: ClusterView, gets: Iterable[GetRequest], *, wait_s: float) -> None:
+    def begin(
+        self, view: ClusterView, gets: Iterable[GetRequest], answer: OnOutcomes, *, wait_s: float
+    ) -> None:
         """Start ``gets``. Each is answered within ``wait_s`` seconds, possibly during this call.
 
         The outcome is `Fetched`, `QuorumNotMet` or a `dynamo_py.coordinator.retries.Retry`.
@@ -98,16 +102,16 @@ class GetCoordinator:
         """The groups, by the replicas, fallbacks and quorum that their gets share."""
         for get in gets:
             route = view.route(get.partition)
-            common = (route.nearest_first, route.fallbacks_up, get.quorum)
+            common = (route.replicas, route.fallbacks_up, get.quorum)
             group = groups.get(common)
             if group is None:
                 try:
                     needs = needs_of_get(get.quorum, len(route.primaries))
                 except DynamoError as error:
-                    get.answer(error)
+                    answer([get.number], [error])
                     continue
                 clock = self._dependencies.clock
-                group = GetGroup(batch, clock, route, needs, self._own_copies, self.hedging)
+                group = GetGroup(batch, clock, route, needs, self._own_copies, self.hedging, answer)
                 groups[common] = group
             group.add(get, route.placement_digest)
         hedge_s = follow_s = 0.0
@@ -122,21 +126,23 @@ class GetCoordinator:
             (budget_s, GetGroup.ask_fallbacks),
         )
 
-    def begin_at(self, view: ClusterView, get: GetRequest, node: bytes, *, wait_s: float) -> None:
+    def begin_at(
+        self, view: ClusterView, get: GetRequest, node: bytes, answer: OnOutcome, *, wait_s: float
+    ) -> None:
         """Read the key from ``node`` alone, and answer with that node's record or its error."""
 
         def on_reply(reply: Message | DynamoError) -> None:
             name = view.name_of(node)
             match reply:
                 case ReplicaRecords(records=[None]):
-                    get.answer(Damaged(f"the copy of {name} is damaged"))
+                    answer(Damaged(f"the copy of {name} is damaged"))
                 case ReplicaRecords(records=[ReplicaRecord() as found]):
                     now_ms, is_degraded = self._dependencies.clock.wall_ms(), not found.complete
-                    get.answer(Fetched(found.record, now_ms, [name], is_degraded, 0))
+                    answer(Fetched(found.record, now_ms, [name], is_degraded, 0))
                 case DynamoError():
-                    get.answer(reply)
+                    answer(reply)
                 case _:
-                    get.answer(ProtocolError(f"a get was answered by a {type(reply).__name__}"))
+                    answer(ProtocolError(f"a get was answered by a {type(reply).__name__}"))
 
         message = ReplicaGets([ReplicaGet(get.partition, get.key, 0)])
         self._dependencies.peers.ask(view, node, message, wait_s=wait_s, on_reply=on_reply)
@@ -146,7 +152,8 @@ class GetGroup(Group):
     """Runs the gets of one batch whose keys have the same replicas.
 
     Each replica is asked for all keys in one message. Its reply counts towards R if it is in sync
-    for every one of these keys.
+    for every one of these keys. The first key's preference list decides which replicas are asked
+    first. That key is arbitrary, so the load is still spread evenly.
     """
 
     def __init__(
@@ -157,8 +164,11 @@ class GetGroup(Group):
         needs: Needs,
         own_copies: OwnCopies,
         hedging: Hedging,
+        answer: OnOutcomes,
     ) -> None:
         super().__init__(batch, Timeline("get", clock.monotonic))
+        self._answer = answer
+        self._numbers: list[int] = []
         self._own_copies = own_copies
         self._hedging = hedging
         self._monotonic = clock.monotonic
@@ -187,7 +197,7 @@ class GetGroup(Group):
         """Add a key to read. Call this before `start`."""
         self._gets.append(ReplicaGet(get.partition, get.key, placement_digest))
         self.keys.append(get.key)
-        self.answers.append(get.answer)
+        self._numbers.append(get.number)
 
     def start(self) -> None:
         """Ask just enough primaries to meet the quorum."""
@@ -247,11 +257,13 @@ class GetGroup(Group):
         if self._is_damaged or not tally.is_met or self._has_pending_hints(nodes):
             return [*(self._fetched_singly(at, now_ms) for at in answered), *unanswered]
         names = [self._view.name_of(node) for node in nodes]  # The usual case.
-        fetched = (
-            Fetched(self._merge_and_repair(at), now_ms, names, False, tally.primaries)
-            for at in answered
-        )
+        primaries = tally.primaries
+        fetched = [Fetched(record, now_ms, names, False, primaries) for record in self._merged()]
         return [*fetched, *unanswered]
+
+    def deliver(self, outcomes: Sequence[Message | DynamoError]) -> None:
+        """See `Group.deliver`."""
+        self._answer(self._numbers, outcomes)
 
     def _fetched_singly(self, at: int, now_ms: int) -> Fetched | QuorumNotMet:
         """Count the quorum for one key alone, because some node did not count for all keys."""
@@ -284,6 +296,27 @@ class GetGroup(Group):
 
     # --- read repair ------------------------------------------------------------------------------
 
+    def _merged(self) -> list[bytes | None]:
+        """Return the merged record of each answered get, if no record is damaged.
+
+        Only the keys on which the replicas disagree are merged and repaired individually.
+        """
+        count = self._answered_count
+        merged, *others = [
+            [found.record for found in records[:count] if found is not None]
+            for records in self._records.values()
+        ]
+        differing = {
+            at
+            for other in others
+            if other != merged
+            for at in range(count)
+            if other[at] != merged[at]
+        }
+        for at in sorted(differing):
+            merged[at] = self._merge_and_repair(at)
+        return merged
+
     def _merge_and_repair(self, at: int) -> bytes | None:
         """Return the merge of all answers, and send it to the primaries that are out of date."""
         answers = [
@@ -291,7 +324,7 @@ class GetGroup(Group):
             for records in self._records.values()
         ]
         if answers.count(answers[0]) == len(answers):
-            return answers[0]  # The usual case.
+            return answers[0]
         merged, *others = dict.fromkeys(record for record in answers if record is not None)
         if others:
             merged = encode_record(merge_all(map(decode_record, (merged, *others))))
@@ -350,8 +383,9 @@ class GetGroup(Group):
             records = reply.records
             self._records[node] = records
             self._answered_count = min(self._answered_count, len(records))
-            is_voting = all(record is not None and record.complete for record in records)
-            damaged = records.count(None)
+            are_in_sync = [record.complete for record in records if record is not None]
+            damaged = len(records) - len(are_in_sync)
+            is_voting = not damaged and all(are_in_sync)
             self._is_damaged |= damaged > 0
             if damaged and damaged == len(records):
                 self._tally.failed(node)

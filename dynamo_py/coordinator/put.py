@@ -22,14 +22,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
-from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from dynamo_py.causality import encode_context
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies, Group, OnOutcome
+from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies, Group, OnOutcomes
 from dynamo_py.coordinator.replicas.quorum import (
     Needs,
     PutTally,
@@ -57,14 +57,15 @@ REPLICA_BYTES_PER_S = 10 * 1024 * 1024
 """A replica gets one extra second for this many bytes of records, before a fallback replaces it."""
 
 
-class PutRequest(NamedTuple):
-    """A client's write to one key, and the callback that receives its outcome."""
+class PutRequest(msgspec.Struct, frozen=True, gc=False):
+    """A client's write to one key."""
 
+    number: int
+    """The number under which the put's outcome is reported."""
     partition: int
     key: bytes
     write: Write
     quorum: Quorum
-    answer: OnOutcome
 
 
 class PutCoordinator:
@@ -93,6 +94,7 @@ class PutCoordinator:
         self,
         view: ClusterView,
         puts: Iterable[PutRequest],
+        answer: OnOutcomes,
         *,
         wait_s: float,
         stands_in_for: bytes | None = None,
@@ -106,7 +108,7 @@ class PutCoordinator:
         A node that is not a primary of the keys passes the primary that it ``stands_in_for``, and
         stores its records as hints for that primary.
         """
-        accepted = self._accepted(view, puts, is_primary=stands_in_for is None)
+        accepted = self._accepted(view, puts, answer, is_primary=stands_in_for is None)
         if not accepted:
             return
         batch = Batch(self._dependencies, view, wait_s)
@@ -126,14 +128,14 @@ class PutCoordinator:
         open_: dict[Hashable, PutGroup] = {}
         for (put, route, needs), written in zip(accepted, outcomes, strict=True):
             if isinstance(written, DynamoError):
-                put.answer(written)
+                answer([put.number], [written])
                 continue
             common = (route.replicas, route.fallbacks_up, needs)
             group = open_.get(common)
             if group is None or group.size_bytes >= BATCH_BYTES_MAX:
                 timeline = Timeline("put", self._dependencies.clock.monotonic, began_s)
                 own_slot = route.replicas.index(stands_in_for or view.me)
-                group = PutGroup(batch, timeline, route, needs, own_slot, self._is_voting)
+                group = PutGroup(batch, timeline, route, needs, own_slot, self._is_voting, answer)
                 open_[common] = group
                 groups.append(group)
             group.add(put, route.placement_digest, written)
@@ -144,7 +146,7 @@ class PutCoordinator:
         batch.send((budget_s, PutGroup.replace_silent))
 
     def _accepted(
-        self, view: ClusterView, puts: Iterable[PutRequest], *, is_primary: bool
+        self, view: ClusterView, puts: Iterable[PutRequest], answer: OnOutcomes, *, is_primary: bool
     ) -> list[tuple[PutRequest, Route, Needs]]:
         """Return the puts that can start, and answer the others with an error.
 
@@ -156,12 +158,12 @@ class PutCoordinator:
             route = view.route(put.partition)
             primaries = route.primaries
             if is_primary and view.me not in primaries:
-                put.answer(PlacementChanged(outcome="not_applied"))
+                answer([put.number], [PlacementChanged(outcome="not_applied")])
                 continue
             try:
                 needs = needs_of_put(put.quorum, len(primaries), is_durable=self._is_durable)
             except DynamoError as error:
-                put.answer(error)
+                answer([put.number], [error])
             else:
                 accepted.append((put, route, needs))
         return accepted
@@ -182,6 +184,7 @@ class PutGroup(Group):
         needs: Needs,
         own_slot: int,
         is_voting: Callable[[int], bool],
+        answer: OnOutcomes,
     ) -> None:
         """``own_slot`` is the index of the primary that this node is, or stands in for."""
         super().__init__(batch, timeline)
@@ -189,6 +192,7 @@ class PutGroup(Group):
         self._fallbacks = [node for node in route.fallbacks_up if node != self._view.me]
         self._own_slot = own_slot
         self._is_voting = is_voting
+        self._answer = answer
         self._tally = PutTally(self._primaries, needs)
         self._primaries_asked = {self._view.me}
         self._placement_changed = False
@@ -197,6 +201,7 @@ class PutGroup(Group):
         """Whether this node's own commit is still running."""
         self._puts: list[ReplicaPut] = []
         self._written: list[Written] = []
+        self._numbers: list[int] = []
         self._are_retried: list[bool] = []
         self.size_bytes = 0
         """Total size of the records."""
@@ -207,15 +212,15 @@ class PutGroup(Group):
 
     def add(self, put: PutRequest, placement_digest: int, written: Written) -> None:
         """Add a put that this node has stored. Call this before `send`."""
-        partition, key, write, _, answer = put
+        key, record = put.key, written.encoded
         self._puts.append(
-            ReplicaPut(partition, key, placement_digest, written.encoded, base=written.base)
+            ReplicaPut(put.partition, key, placement_digest, record, None, written.base)
         )
-        self._are_retried.append(write.retried)
+        self._numbers.append(put.number)
+        self._are_retried.append(put.write.retried)
         self._written.append(written)
         self.keys.append(key)
-        self.answers.append(answer)
-        self.size_bytes += len(written.encoded)
+        self.size_bytes += len(record)
 
     def send(self) -> None:
         """Send the records to the other replicas."""
@@ -280,12 +285,13 @@ class PutGroup(Group):
         acked = [name_of(node) for node in tally.holders()]
         if tally.is_met:
             hinted = [Hinted(name_of(holder), name_of(target)) for holder, target in tally.hinted()]
+            non_voting, is_degraded = self._non_voting, tally.is_degraded()
             return [
                 Stored(
                     encode_context(written.context),
                     acked,
                     hinted,
-                    tally.is_degraded(self._non_voting.count(at)),
+                    tally.is_degraded(non_voting.count(at)) if non_voting else is_degraded,
                     written.record.writes(),
                     tally.primaries,
                     written.amount,
@@ -306,6 +312,10 @@ class PutGroup(Group):
             )
             for _ in self._puts
         ]
+
+    def deliver(self, outcomes: Sequence[Message | DynamoError]) -> None:
+        """See `Group.deliver`."""
+        self._answer(self._numbers, outcomes)
 
     # --- asking replicas --------------------------------------------------------------------------
 

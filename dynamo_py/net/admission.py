@@ -86,6 +86,10 @@ class Admission:
             return Cutoff(timeout_ms, MORE_THAN_SERVED)
         return None
 
+    def has_room(self, in_flight: int, is_running: bool) -> bool:
+        """Return whether `on_arrival` admits all requests until ``in_flight`` are in flight."""
+        return in_flight <= self.requests_max and not self.why_closed(is_running)
+
     def on_arrival(self, kind: RequestKind, in_flight: int, is_running: bool) -> DynamoError | None:
         """Return the error with which to reject a new request, or None to admit the request.
 

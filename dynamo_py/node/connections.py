@@ -17,7 +17,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.incoming_links import IncomingLinks
-from dynamo_py.net.links.link import Refusal
+from dynamo_py.net.links.link import Refusal, one_by_one
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import (
     CONNECTIONS_MAX,
@@ -25,7 +25,7 @@ from dynamo_py.net.links.listener import (
     HELD_BYTES_MAX_SHORT,
     Listener,
 )
-from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.links.trio_link import Handle, Link
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Environment, Listening
@@ -85,7 +85,7 @@ class Connections:
             self.environment,
             hello=self.handshakes.hello,
             timestamps=timestamps,
-            handle=_refuse_on_own_link,
+            handle=one_by_one(_refuse_on_own_link),
             on_made=self.handshakes.on_link_made,
             on_lost=self.handshakes.on_link_lost,
             on_refused=self.removal.on_refused,
@@ -127,12 +127,12 @@ class Connections:
         self,
         nursery: trio.Nursery,
         role: str,
-        handle: Callable[[Link, Frame], None],
+        handle: Handle,
         refusal: Callable[[int], Refusal | None] = lambda held_up_ms: None,
     ) -> None:
         """Accept connections on the port for ``role``, if that port is configured.
 
-        ``handle`` is called for each frame that is received.
+        ``handle`` is called with the requests that are received.
         """
         handle = recorder().handler(handle)
         listening = self.ports.listening.get(role)
@@ -159,7 +159,7 @@ class Connections:
             )
             nursery.start_soon(self._listeners[role].run)
 
-    async def serve(self, listening: Listening, handle: Callable[[Link, Frame], None]) -> None:
+    async def serve(self, listening: Listening, handle: Handle) -> None:
         """Accept clients at ``listening`` without any security checks, until cancelled."""
         listener = Listener(
             listening,

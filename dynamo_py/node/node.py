@@ -37,7 +37,7 @@ from dynamo_py.http.port import serve_http
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.supervise import Supervisor
-from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.link import OnReply, one_by_one
 from dynamo_py.node.client_service import ClientService
 from dynamo_py.node.connections import Connections
 from dynamo_py.node.coordinators import Coordinators
@@ -178,7 +178,7 @@ class Node:
         """Return the cluster state from the disk, from a seed, or by founding a cluster."""
         before = self._storage.cluster_id
         voter = Voter(self.committer, self._storage.node_id, self.config.name)
-        vote = partial(voter.handle, nursery)
+        vote = one_by_one(partial(voter.handle, nursery))
         peers = FoundingContext(
             self.links,
             voter,

@@ -15,6 +15,7 @@ from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.tombstones.barrier import Barriers
+from dynamo_py.net.links.link import one_by_one
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.node.connections import Connections
 from dynamo_py.observability.tracing import recorder
@@ -140,7 +141,7 @@ class PeerService:
         # no cluster either, and may have joined a different cluster since then.
         reason = NodeUnavailable("this node had no cluster when the link was made")
         self._connections.incoming_links.close_if(lambda node: True, reason)
-        self._connections.listen(nursery, PEER, self.requests.handle)
+        self._connections.listen(nursery, PEER, one_by_one(self.requests.handle))
 
     def _admit(self, link: Link, frame: Frame, join: Join) -> None:
         self._nursery.start_soon(self._admissions.answer, link, frame, join)

@@ -28,8 +28,7 @@ class Recorder:
         return timers
 
     def handler(self, handler: T) -> T:
-        """Make a handler, which takes a link and a frame, continue the trace sent with the
-        frame."""
+        """Make a handler, which takes a link and frames, continue the trace of each frame."""
         return handler
 
     def coordinator(self, coordinator: T) -> T:

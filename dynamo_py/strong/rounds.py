@@ -55,6 +55,7 @@ class VotingRound(Group):
         super().__init__(batch, timeline)
         self.route = route
         self.votes = votes
+        self.answers: list[OnOutcome] = []
         self._context = context
         self._proposers: dict[int, Proposer] = {}
         self._waiting: set[bytes] = set()
@@ -67,6 +68,11 @@ class VotingRound(Group):
         self._proposers[partition] = proposer
         self.keys.append(key)
         self.answers.append(answer)
+
+    def deliver(self, outcomes: Sequence[Message | DynamoError]) -> None:
+        """See `Group.deliver`."""
+        for answer, outcome in zip(self.answers, outcomes, strict=True):
+            answer(outcome)
 
     def _ask(self, nodes: Sequence[bytes], message: ReplicaGets | ReplicaPuts) -> None:
         self._waiting.update(nodes)

@@ -33,7 +33,7 @@ time is in milliseconds on the sender's monotonic clock, modulo 2^32.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from io import BytesIO
 from typing import NamedTuple, TypeVar
 
@@ -142,6 +142,19 @@ def encode_frame(
         return Segments(head + body.before, body.value, body.after + tail)
     # A single join copies the body only once, which matters if it is large.
     return b"".join((head, body, tail))
+
+
+def encode_replies(replies: Iterable[tuple[int, bytes, int, int]], timestamp: int) -> bytes:
+    """Encode one frame for each reply, and return the frames joined together.
+
+    Each reply consists of a message number, a body, flags and a request id. The bodies must be
+    small, because their size is not checked.
+    """
+    pieces: list[bytes] = []
+    for number, body, flags, request_id in replies:
+        length = _HEAD_AFTER_LENGTH + len(body)
+        pieces += HEAD.pack(length, number, flags | REPLY, request_id, 0, timestamp), body
+    return b"".join(pieces)
 
 
 class FrameDecoder:
@@ -271,7 +284,7 @@ class FrameDecoder:
             elif flags & _HAS_OTHER_IDS:
                 other_ids, end_of_body = _parse_other_ids(data, start + HEAD_BYTES, stop)
                 flags -= _HAS_OTHER_IDS
-            body = bytes(data[start + HEAD_BYTES : end_of_body])
+            body = data[start + HEAD_BYTES : end_of_body].tobytes()
             frames.append(
                 Frame(number, flags, request_id, wait_ms, timestamp, body, sent_ms, other_ids)
             )

@@ -5,8 +5,10 @@ Nodes hash the routing key to find its partition, and store the key's record und
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.errors import InvalidRequest, without_frames
 
 SEPARATOR = b"\0"
 
@@ -77,3 +79,25 @@ def split_routing_key(routing: bytes) -> tuple[str, bytes]:
     if len(bucket) > BUCKET_BYTES_MAX or len(key) > KEY_BYTES_MAX:
         raise InvalidRequest(f"a key has at most {KEY_BYTES_MAX} bytes")
     return name, key
+
+
+def group_by_bucket(
+    routing_keys: Iterable[bytes],
+) -> tuple[dict[bytes, list[int]], dict[int, InvalidRequest]]:
+    """Return the indices of the valid keys by bucket name, and the error of each invalid key.
+
+    A key is valid if `split_routing_key` accepts it, but each bucket name is checked only once.
+    """
+    buckets: dict[bytes, list[int]] = {}
+    errors: dict[int, InvalidRequest] = {}
+    for index, routing in enumerate(routing_keys):
+        bucket, _, key = routing.partition(SEPARATOR)
+        if bucket in buckets and 0 < len(key) <= KEY_BYTES_MAX:
+            buckets[bucket].append(index)
+            continue
+        try:
+            split_routing_key(routing)
+            buckets[bucket] = [index]
+        except InvalidRequest as error:
+            errors[index] = without_frames(error)
+    return buckets, errors

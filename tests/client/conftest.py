@@ -34,7 +34,7 @@ from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError
-from dynamo_py.net.links.link import NoTimestamps
+from dynamo_py.net.links.link import NoTimestamps, one_by_one
 from dynamo_py.net.links.listener import Listener
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.real_environment import TcpTransport
@@ -85,7 +85,7 @@ class FakeNode:
             identity=lambda: Identity(self.node, self.name, "dynamo", CLUSTER_ID),
             monotonic=trio.current_time,
             timestamps=NoTimestamps(),
-            handle=self._handle,
+            handle=one_by_one(self._handle),
         )
         self._scope = trio.CancelScope()
         nursery.start_soon(self._run, listener, self._scope)
@@ -120,7 +120,7 @@ class FakeNode:
         if reply is not None:
             known = getattr(message, "ring", self.cluster.ring.digest)
             flags = STALE_RING if known != self.cluster.ring.digest else 0
-            link.reply(frame, reply, flags=flags)
+            link.reply_all([(frame.request_id, reply, flags)])
 
 
 class FakeCluster:

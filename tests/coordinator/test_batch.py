@@ -11,9 +11,8 @@ import pytest
 import trio
 
 from builders import idle_phases
-from dynamo_py.config import VALUE_BYTES_MAX
+from dynamo_py.config import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.coordinator.batch import Batch
-from dynamo_py.coordinator.coordinator import KeyRequest
 from dynamo_py.coordinator.retries import PlacementChanged, RetryAlone
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError, QuorumNotMet
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
@@ -40,19 +39,13 @@ def begin(world, requests):
     """Begin them; what each is told comes into the list that is returned, by its place."""
     told: list = [None] * len(requests)
 
-    def answered(place):
-        def note(outcome) -> None:
-            assert told[place] is None, "told once"
-            told[place] = outcome
+    def answer(numbers, outcomes) -> None:
+        for number, outcome in zip(numbers, outcomes, strict=True):
+            assert told[number] is None, "told once"
+            told[number] = outcome
 
-        return note
-
-    asked = []
-    for place, request in enumerate(requests):
-        partition = world.coordinator.batch_partition(request)
-        assert partition is not None
-        asked.append(KeyRequest(partition, request, answered(place)))
-    world.coordinator.begin(asked, wait_s=WAIT_S)
+    for number in world.coordinator.begin(requests, answer, wait_s=WAIT_S):
+        told[number] = "unbatched"
     return told
 
 
@@ -178,10 +171,29 @@ async def test_a_batch_leaves_no_reference_cycles(world, key, request_of, autoju
 
 
 async def test_conditional_and_repeated_puts_go_with_no_batch(world, key, autojump_clock):
-    batch_partition = world.coordinator.batch_partition
-    assert batch_partition(put(key, 1)) == 0
-    assert batch_partition(Put(key, b"v", b"", bytes(16), 1, Quorum(), 0)) is None
-    assert batch_partition(Put(key, b"v", b"", bytes(16), 0, Quorum(), 0, if_absent=True)) is None
+    repeated = Put(key, b"v", b"", bytes(16), 1, Quorum(), 0)
+    conditional = Put(key, b"v", b"", bytes(16), 0, Quorum(), 0, if_absent=True)
+    told = begin(world, [repeated, put(key, 1), conditional])
+    await trio.sleep(0.1)
+    assert (told[0], type(told[1]), told[2]) == ("unbatched", Stored, "unbatched")
+
+
+async def test_an_invalid_key_affects_only_its_own_request(world, key, autojump_clock):
+    bucket = key.partition(b"\0")[0]
+    invalid = [bucket, bucket + b"\0", key + bytes(KEY_BYTES_MAX), b"\xff\0k", b"\0k"]
+    told = begin(world, [Get(each, Quorum(), 0) for each in (key, *invalid, key)])
+    await trio.sleep(0.1)
+    assert [type(outcome) for outcome in told] == [Fetched, *[InvalidRequest] * 5, Fetched]
+
+
+async def test_only_the_keys_on_which_replicas_differ_are_repaired(world, key, autojump_clock):
+    value, missing = ReplicaRecord(world.record(b"v", 1), True, []), ReplicaRecord(None, True, [])
+    world[0].answers = ReplicaRecords([value, missing, missing, value])
+    world[1].answers = ReplicaRecords([value, value, missing, missing])
+    told = begin(world, [Get(key, Quorum(), 0)] * 4)
+    await trio.sleep(0.1)
+    assert [each.record for each in told] == [value.record, value.record, None, value.record]
+    assert [asked.node for asked in world.peers.of(ReplicaPut)] == [0, 1]
 
 
 async def test_a_damaged_copy_affects_only_its_own_key(world, key, autojump_clock):

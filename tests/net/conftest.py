@@ -13,7 +13,7 @@ import trio
 from builders import idle_phases
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.links.handshake import Incoming
-from dynamo_py.net.links.link import LinkOwner, NoTimestamps, Timestamps
+from dynamo_py.net.links.link import LinkOwner, NoTimestamps, Timestamps, one_by_one
 from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.sockets import CONNECT_S
@@ -210,7 +210,7 @@ class Side:
         self.link = Link(
             connection,
             Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
-            LinkOwner(trio.current_time, timestamps, self._handle, **owner),
+            LinkOwner(trio.current_time, timestamps, one_by_one(self._handle), **owner),
         )
 
     def _handle(self, link: Link, frame: Frame) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Incoming
-from dynamo_py.net.links.link import LinkOwner
+from dynamo_py.net.links.link import LinkOwner, one_by_one
 from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, REPLY, Frame, FrameDecoder, encode_frame
@@ -53,7 +53,7 @@ class Run:
         return Link(
             connection,
             Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
-            LinkOwner(trio.current_time, handle=handle),
+            LinkOwner(trio.current_time, handle=one_by_one(handle)),
         )
 
     def request(self, wait_s: float, then: Callable[[], None] = lambda: None) -> None:

@@ -16,6 +16,7 @@ from dynamo_py.errors import (
     ProtocolError,
 )
 from dynamo_py.net.links import link as link_module
+from dynamo_py.net.links.link import one_by_one
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.codec import NUMBERS, encode_body
@@ -117,7 +118,7 @@ async def test_unread_batched_replies_close_the_link_too(linked, new_answers, mo
         await theirs.wait_requests(1000)
         monkeypatch.setattr(link_module, "OUTBOUND_BYTES_MAX", 10_000)
         for number, frame in enumerate(theirs.requests):  # Never two equal ones in a row.
-            theirs.link.reply_batched(frame, ReplicaAck(True, complete=number % 2 == 0))
+            theirs.link.reply_batched(frame.request_id, ReplicaAck(True, complete=number % 2 == 0))
         assert theirs.link.lost is not None
         assert "does not read" in theirs.link.lost.message
         await answers.wait(1000)
@@ -238,7 +239,7 @@ async def test_a_request_that_the_handler_cannot_decode_closes_the_link(linked, 
         raise error
 
     async with linked() as (ours, theirs):
-        theirs.link._handle = handle
+        theirs.link._handle = one_by_one(handle)
         ours.ask(answers, 1)
         await answers.wait(1)
         assert theirs.link.lost is not None

@@ -11,7 +11,7 @@ import trio.testing
 
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.handshake import Incoming
-from dynamo_py.net.links.link import FLUSH_BYTES, SEND_CHUNK_BYTES, LinkOwner
+from dynamo_py.net.links.link import FLUSH_BYTES, SEND_CHUNK_BYTES, LinkOwner, one_by_one
 from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.real_environment import TcpTransport
@@ -38,7 +38,7 @@ async def two_links():
                 Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
                 LinkOwner(
                     trio.current_time,
-                    handle=lambda link, frame: link.reply(frame, Gossip(frame.body)),
+                    handle=one_by_one(lambda link, frame: link.reply(frame, Gossip(frame.body))),
                 ),
             )
         )

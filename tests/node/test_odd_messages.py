@@ -20,7 +20,7 @@ import trio
 import dynamo_py
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.net.links.handshake import Incoming
-from dynamo_py.net.links.link import LinkOwner
+from dynamo_py.net.links.link import LinkOwner, one_by_one
 from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.client.values import Quorum
@@ -142,7 +142,7 @@ async def test_no_message_meets_an_unexpected_error(tmp_path, caplog):
         node = embedded.node
         node.unexpected_errors.are_fatal = True
         for _ in range(COUNT // (2 * len(SAMPLES)) + 1):
-            for handle in (node.requests.handle, node.peer_service.requests.handle):
+            for handle in (node.requests.handle, one_by_one(node.peer_service.requests.handle)):
                 for frame in odd_frames(draw):
                     link = Link(
                         Sink(),
@@ -152,7 +152,7 @@ async def test_no_message_meets_an_unexpected_error(tmp_path, caplog):
                         LinkOwner(trio.current_time, handle=handle),
                     )
                     with suppress(DynamoError):
-                        link._receive_frame(frame)
+                        link._receive_frames([frame])
                 await trio.lowlevel.checkpoint()
         await embedded.store.bucket("b").put("k", b"v")
         node._check()

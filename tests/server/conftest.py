@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import pytest
 import trio
 import trio.testing
 
 from builders import build_activity_meter
-from dynamo_py.coordinator.coordinator import KeyRequest
+from dynamo_py.coordinator.batch import OnOutcomes
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.lease_ages import LeaseAges
@@ -18,7 +18,7 @@ from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.clients.client_requests import ClientRequests
 from dynamo_py.server.clients.lock_requests import LockRequests
 from dynamo_py.server.peers.replica_requests import not_serving_yet
-from dynamo_py.wire.client.values import Copy, Fetched, Put, Scan, Stored
+from dynamo_py.wire.client.values import Copy, Fetched, Get, Put, Scan, Stored
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.failures import to_error
 from dynamo_py.wire.frames import Frame
@@ -36,6 +36,13 @@ def frame_of(kind: int, body: bytes, number: int, *, wait_ms: int = 1000, delay_
     return Frame(kind, 0, number, wait_ms, 0, body, delay_ms=delay_ms)
 
 
+class Begun(NamedTuple):
+    """A batch that the coordinator was asked to start."""
+
+    requests: list[Message]
+    answer: OnOutcomes
+
+
 class FakeCoordinator:
     """Answers once it is let."""
 
@@ -43,15 +50,17 @@ class FakeCoordinator:
         self.gate = trio.Event()
         self.calls: list[tuple[Message, float, Any]] = []
         self.error: Exception | None = None
-        self.partition: int | None = None
-        """What `batch_partition` answers."""
-        self.batches: list[list[KeyRequest]] = []
+        self.takes_batches = False
+        self.batches: list[Begun] = []
+        self.unbatched: list[int] = []
+        """The result of `begin`."""
 
-    def batch_partition(self, request):
-        return self.partition
+    def can_batch(self, request):
+        return self.takes_batches and isinstance(request, Get | Put)
 
-    def begin(self, requests, *, wait_s):
-        self.batches.append(list(requests))
+    def begin(self, requests, answer, *, wait_s):
+        self.batches.append(Begun(list(requests), answer))
+        return self.unbatched
 
     async def carry_out(
         self, message, *, deadline, is_forwarded=False, was_started=False, is_local=False
@@ -82,16 +91,16 @@ class FakeLink:
         self.replies: dict[int, tuple[Message, int]] = {}
         self.errors: dict[int, Exception] = {}
         self.lost = None
+        self.calls = 0
 
-    def reply(self, frame, message, *, flags=0):
-        assert frame.request_id not in self.replies, "answered once"
-        self.replies[frame.request_id] = (message, flags)
+    def reply_all(self, replies):
+        self.calls += 1
+        for request_id, message, flags in replies:
+            assert request_id not in self.replies, "answered once"
+            self.replies[request_id] = (message, flags)
 
-    def fail(self, frame, error):
-        self.errors[frame.request_id] = error
-
-    def reply_batched(self, frame, message):
-        self.fail(frame, to_error(message))
+    def reply_batched(self, request_id, message):
+        self.errors[request_id] = to_error(message)
 
 
 class Phases:
@@ -155,7 +164,13 @@ class Door:
         if is_forwarded:
             self.requests.handle_forwarded(link, frame, message)
         else:
-            self.requests.handle(link, frame)
+            self.requests.handle(link, [frame])
+        self.requests._check()
+
+    def send_together(self, messages):
+        """Send ``messages`` in one read, with their indices as request ids."""
+        frames = [frame_of(*encode_body(each), number) for number, each in enumerate(messages)]
+        self.requests.handle(cast(Any, self.link), frames)
         self.requests._check()
 
     def in_flight_and_shed(self) -> tuple[float, float]:

@@ -13,12 +13,15 @@ from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import (
     DeadlineExceeded,
     NodeUnavailable,
+    ProtocolError,
     QuorumNotMet,
 )
 from dynamo_py.net.admission import SHORT_WAIT_S, WAIT_SHARE
+from dynamo_py.server.clients.batches import BATCH_MAX
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
-from dynamo_py.wire.codec import NUMBERS
+from dynamo_py.wire.codec import NUMBERS, encode_body
+from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import Failure
 
 KEY = b"b\0k"
@@ -36,14 +39,14 @@ def put() -> Put:
 
 
 async def test_requests_of_one_pass_of_the_event_loop_form_a_batch(door, autojump_clock):
-    door.coordinator.partition = 3
+    door.coordinator.takes_batches = True
     for number in range(REQUESTS_MAX):
         door.send(put(), number)
     await trio.sleep(0.2)
-    ((first, second),) = door.coordinator.batches
-    assert (first.partition, first.message) == (3, put())
-    first.answer(STORED)
-    second.answer(QuorumNotMet("too few", required=2))
+    (batch,) = door.coordinator.batches
+    assert batch.requests == [put(), put()]
+    batch.answer([1, 0], [QuorumNotMet("too few", required=2), STORED])
+    assert door.link.calls == 1
     assert door.link.replies[0] == (STORED, 0)
     assert isinstance(door.link.replies[1][0], Failure)
     assert door.latencies == [pytest.approx(0.2)] * 2
@@ -52,42 +55,44 @@ async def test_requests_of_one_pass_of_the_event_loop_form_a_batch(door, autojum
 
 async def test_gets_and_puts_form_separate_batches(door):
     begins = door.phases.begins = []
-    door.coordinator.partition = 3
+    door.coordinator.takes_batches = True
     door.send(put(), 0)
     door.send(get(), 1)
     for begin in begins:
         begin()
-    assert [len(batch) for batch in door.coordinator.batches] == [1, 1]
+    assert [len(batch.requests) for batch in door.coordinator.batches] == [1, 1]
 
 
 async def test_a_request_that_begins_after_half_of_its_time_is_refused(door, autojump_clock):
     begins = door.phases.begins = []
-    door.coordinator.partition = 3
+    door.coordinator.takes_batches = True
     door.send(put(), 0, wait_ms=1000)
     door.send(put(), 1, wait_ms=2000)
     await trio.sleep(0.6)
     for begin in begins:
         begin()
-    assert [len(batch) for batch in door.coordinator.batches] == [1]
+    assert [len(batch.requests) for batch in door.coordinator.batches] == [1]
     assert [reply.kind for reply, _ in door.link.replies.values()] == ["Overloaded"]
     assert door.in_flight_and_shed() == (1, 1)
 
 
 async def test_local_callers_with_other_timeouts_form_other_batches(door, nursery, autojump_clock):
-    door.coordinator.partition = 3
+    door.coordinator.takes_batches = True
     for timeout_s in (0.5, 60):
         nursery.start_soon(partial(door.requests.ask, put(), timeout_s=timeout_s))
     await trio.sleep(0.1)
-    assert [len(batch) for batch in door.coordinator.batches] == [1, 1], "each ends by itself"
+    assert [len(batch.requests) for batch in door.coordinator.batches] == [1, 1], (
+        "each ends by itself"
+    )
 
 
 async def test_a_put_that_meets_another_placement_is_repeated_with_a_task(door, autojump_clock):
-    door.coordinator.partition = 3
+    door.coordinator.takes_batches = True
     door.send(put(), 0)
     await trio.sleep(0.25)
     door.coordinator.error = NodeUnavailable("gone", outcome="not_applied")
     door.coordinator.gate.set()
-    door.coordinator.batches[0][0].answer(PlacementChanged())
+    door.coordinator.batches[0].answer([0], [PlacementChanged()])
     await door.answered(1)
     ((repeated, _, (_, was_started)),) = door.coordinator.calls
     assert (was_started, repeated.age_ms) == (True, 250)
@@ -98,21 +103,20 @@ async def test_a_request_is_answered_once_where_an_unexpected_error_follows(
     door, autojump_clock, first
 ):
     """A batch may have decided some of its requests when one of them meets a bug."""
-    unexpected = door.requests._on_unexpected = Mock()
-    door.coordinator.partition = 3
+    unexpected = door.requests._batches._on_unexpected = Mock()
+    door.coordinator.takes_batches = True
 
-    def begin(requests, *, wait_s):
-        door.coordinator.batches.append(requests)
-        requests[0].answer(first)
+    def begin(requests, answer, *, wait_s):
+        door.coordinator.batches.append(answer)
+        answer([0], [first])
         raise ZeroDivisionError
 
     door.coordinator.begin = begin
     for number in range(2):
         door.send(put(), number)
     await door.answered(1)
-    for request in door.coordinator.batches[0]:  # Other nodes answer after all.
-        request.answer(PlacementChanged())
-        request.answer(STORED)
+    for late in (PlacementChanged(), STORED):  # Other nodes answer after all.
+        door.coordinator.batches[0]([0, 1], [late, late])
     door.coordinator.gate.set()
     await door.answered(2)
     await trio.sleep(1)
@@ -123,7 +127,7 @@ async def test_a_request_is_answered_once_where_an_unexpected_error_follows(
 
 
 async def test_a_local_caller_gets_an_error_when_its_time_is_up(door, autojump_clock):
-    door.coordinator.partition = 3
+    door.coordinator.takes_batches = True
     with pytest.raises(DeadlineExceeded):
         await door.requests.ask(put(), timeout_s=0)
     assert door.coordinator.batches == []
@@ -168,3 +172,52 @@ async def test_beyond_the_bound_requests_about_keys_are_refused_unread(door):
     assert "2 requests are in flight" in refusal.answer.message
     assert NUMBERS[Get] in refusal.skipped.numbers
     assert NUMBERS[GetStatus] not in refusal.skipped.numbers, "operators pass"
+
+
+async def test_the_requests_of_one_read_are_admitted_up_to_the_limit(door):
+    door.send_together([put(), get(), put(), GetStatus()])
+    assert list(door.link.errors) == [2], "operators pass"
+    assert door.in_flight_and_shed() == (3, 1)
+
+
+async def test_a_long_read_fills_several_batches_in_order(door, autojump_clock):
+    door.requests.set_requests_max(1000)
+    door.coordinator.takes_batches = True
+    gets = [Get(b"b\0%d" % number, Quorum(), DIGEST) for number in range(2 * BATCH_MAX + 1)]
+    begins = door.phases.begins = []
+    door.send_together(gets)
+    for begin in begins:
+        begin()
+    batches = [batch.requests for batch in door.coordinator.batches]
+    assert batches == [gets[:BATCH_MAX], gets[BATCH_MAX:-1], gets[-1:]]
+
+
+async def test_the_requests_before_a_malformed_frame_are_executed(door, autojump_clock):
+    kind, body = encode_body(put())
+    frames = [Frame(kind, 0, 1, 1000, 0, body), Frame(kind, 0, 2, 1000, 0, b"garbage")]
+    with pytest.raises(ProtocolError):
+        door.requests.handle(door.link, frames)
+    door.coordinator.gate.set()
+    await door.answered(1)
+    assert door.link.replies == {1: (STORED, 0)}
+    assert door.in_flight_and_shed()[0] == 0
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+async def test_a_barrier_waits_for_a_put_that_has_left_its_batch(door, autojump_clock, is_retried):
+    """Otherwise a tombstone could be collected while an older write is still on its way."""
+    door.coordinator.takes_batches = True
+    door.coordinator.unbatched = [] if is_retried else [1]
+    door.send_together([put(), put()])
+    passed = Mock()
+    door.in_flight.when_finished(0, passed)
+    await trio.sleep(0.1)
+    (batch,) = door.coordinator.batches
+    if is_retried:
+        batch.answer([1], [PlacementChanged()])
+    batch.answer([0], [STORED])
+    await trio.sleep(0.1)
+    passed.assert_not_called()
+    door.coordinator.gate.set()
+    await door.answered(2)
+    passed.assert_called_once()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from threading import get_ident
 
 import trio
@@ -75,7 +75,7 @@ class TrioRequests(RemoteRequests):
             hello=self._hello,
             on_welcome=self._on_welcome,
             timestamps=NoTimestamps(),
-            handle=_ignore_request,
+            handle=_ignore_requests,
             on_lost=self._on_lost,
             on_refused=self._on_refused,
             on_stale_ring=self._on_stale_ring,
@@ -173,5 +173,5 @@ def repeat_in(nursery: trio.Nursery, step: Step, delay_s: float) -> Callable[[],
     return scope.cancel
 
 
-def _ignore_request(link: Link, frame: Frame) -> None:
-    """Ignore a request from a node, because nodes send no requests to clients."""
+def _ignore_requests(link: Link, frames: Sequence[Frame]) -> None:
+    """Ignore requests from a node, because nodes send no requests to clients."""

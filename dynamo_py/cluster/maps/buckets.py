@@ -186,16 +186,16 @@ NO_BUCKETS = BucketMap()
 
 def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:
     """Return ``put`` with the bucket's defaults for the quorums and TTL that it does not set."""
-    if properties is NO_PROPERTIES:
-        return put
     quorum = apply_write_defaults(properties, put.quorum)
     ttl_ms = put.ttl_ms if put.value is None else put.ttl_ms or properties.ttl_ms
+    if quorum is put.quorum and ttl_ms == put.ttl_ms:
+        return put
     return msgspec.structs.replace(put, quorum=quorum, ttl_ms=ttl_ms)
 
 
 def apply_write_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
     """Return a write's quorum, with the bucket's defaults for the values that are not set."""
-    if properties is NO_PROPERTIES:
+    if not (properties.w or properties.dw or properties.pw):
         return asked
     return Quorum(
         asked.answers or properties.w,
@@ -206,7 +206,7 @@ def apply_write_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
 
 def apply_read_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
     """Return a read's quorum, with the bucket's defaults for the values that are not set."""
-    if properties is NO_PROPERTIES:
+    if not (properties.r or properties.pr):
         return asked
     return Quorum(asked.answers or properties.r, asked.durable, asked.primaries or properties.pr)
 

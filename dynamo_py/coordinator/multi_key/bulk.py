@@ -19,7 +19,7 @@ from dynamo_py.causality import NOTHING_SEEN, Context, decode_record, encode_con
 from dynamo_py.cluster.maps.buckets import apply_read_defaults
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import VALUE_BYTES_MAX
-from dynamo_py.coordinator.batch import OnOutcome, Outcomes
+from dynamo_py.coordinator.batch import Outcomes
 from dynamo_py.coordinator.bucket_kinds import check_sorted
 from dynamo_py.coordinator.coordinator import UNBATCHED_MAX, Coordinator
 from dynamo_py.coordinator.put import PutRequest
@@ -139,16 +139,14 @@ class BulkWriter:
         # Use new write ids, so that deleting the same page again does not look like a retry.
         salt = struct.pack(">QQ", self._coordinator.boot, self._deletes)
         keys = page.keys
-        written = Outcomes(len(keys))
         deletes = self._requests(
             scan.partition,
             Put(keys[0], None, b"", b"", 0, scan.quorum, scan.ring),
             [(key, None, blake2b(key, digest_size=16, salt=salt).digest()) for key in keys],
             page.contexts,
-            written.answers(range(len(keys))),
+            range(len(keys)),
         )
-        self._begin(deletes, deadline)
-        await written.wait()
+        written = await self._put_all(deletes, deadline)
         left = [n for n in range(len(keys)) if not isinstance(written[n], Stored)]
         # Subtract the expired keys here if possible, because clients of release 0.3 do not.
         deleted = len(keys) - len(left) - page.expired
@@ -167,34 +165,37 @@ class BulkWriter:
         put: Put,
         values: Iterable[tuple[bytes, bytes | None, bytes]],
         contexts: Iterable[Context | bytes | None],
-        answers: Sequence[OnOutcome],
+        numbers: Iterable[int],
     ) -> list[PutRequest]:
         """Build one request per value, using ``put`` as the template for all other fields.
 
         Each item of ``values`` is (key, value, write id). A value of None deletes the key.
         """
-        coordinator = self._coordinator
-        _, _, template, quorum, _ = coordinator.put_request(
-            coordinator.view, partition, put, answers[0]
-        )
+        view = self._coordinator.view
+        bucket = view.buckets.properties_of_key(put.key)
+        first = self._coordinator.planner.put_request(view, bucket, 0, partition, put)
+        template, quorum = first.write, first.quorum
         retried, expires_ms = template.retried, template.expires_ms
         first_attempt_ms, is_last = template.first_attempt_ms, template.is_last_alone
         return [
             PutRequest(
+                number,
                 partition,
                 key,
                 Write(context, data, write_id, retried, expires_ms, first_attempt_ms, is_last),
                 quorum,
-                answer,
             )
-            for (key, data, write_id), context, answer in zip(
-                values, contexts, answers, strict=True
+            for (key, data, write_id), context, number in zip(
+                values, contexts, numbers, strict=True
             )
         ]
 
-    def _begin(self, puts: Sequence[PutRequest], deadline: float) -> None:
-        coordinator = self._coordinator
-        coordinator.puts.begin(coordinator.view, puts, wait_s=coordinator.left_s(deadline))
+    async def _put_all(self, puts: Sequence[PutRequest], deadline: float) -> Outcomes:
+        coordinator, written = self._coordinator, Outcomes()
+        wait_s = coordinator.left_s(deadline)
+        coordinator.puts.begin(coordinator.view, puts, written.take, wait_s=wait_s)
+        await written.wait(len(puts))
+        return written
 
     def _is_local_read_enough(self, portion: _Portion) -> bool:
         """Return whether a get of these keys would read only this node's replica."""
@@ -228,17 +229,13 @@ class BulkWriter:
         Values that cannot be batched are not written, and are missing from the result.
         """
         failed = {n: each for n, each in found.items() if isinstance(each, DynamoError)}
-        written = Outcomes(sum(len(portion.numbers) for portion in portions) - len(failed))
         puts: list[PutRequest] = []
         for partition, put, numbers in portions:
             if to_write := [n for n in numbers if n not in failed] if failed else numbers:
                 values = [message.values[n] for n in to_write]
                 contexts = [_seen(found.get(n)) for n in to_write]
-                answers = written.answers(to_write)
-                puts += self._requests(partition, put, values, contexts, answers)
-        self._begin(puts, deadline)
-        await written.wait()
-        return failed | written
+                puts += self._requests(partition, put, values, contexts, to_write)
+        return failed | await self._put_all(puts, deadline)
 
     async def _overwrite_alone(self, put: Put, deadline: float) -> Outcome:
         try:

@@ -129,20 +129,22 @@ class Restorer:
         self, writes: dict[int, tuple[bytes, Write]], deadline: float
     ) -> Outcomes:
         """Apply ``writes`` as one batch of puts."""
-        view, written = self._coordinator.view, Outcomes(len(writes))
+        view, written = self._coordinator.view, Outcomes()
         properties_of = view.buckets.properties_of_key
         puts = [
             PutRequest(
+                number,
                 view.partition_of(key),
                 key,
                 write,
                 apply_write_defaults(properties_of(key), Quorum()),
-                answer,
             )
-            for (key, write), answer in zip(writes.values(), written.answers(writes), strict=True)
+            for number, (key, write) in writes.items()
         ]
-        self._coordinator.puts.begin(view, puts, wait_s=self._coordinator.left_s(deadline))
-        await written.wait()
+        self._coordinator.puts.begin(
+            view, puts, written.take, wait_s=self._coordinator.left_s(deadline)
+        )
+        await written.wait(len(puts))
         return written
 
     async def _write_strong(self, key: bytes, write: Write, ring: int, deadline: float) -> Outcome:

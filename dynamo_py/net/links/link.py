@@ -7,10 +7,11 @@ A request goes through these steps:
    queued. A request that is alone on its link is sent immediately.
 3. On the other side, the event loop passes the received bytes to `receive`, which splits them into
    frames.
-4. `_receive_frame` passes each request to the owner's ``handle`` callback, which must not block.
-5. The handler calls `reply`, immediately or later, which queues a frame with the request's id.
-   Replies can be sent in any order.
-6. Back on the requesting side, `_receive_frame` looks up the callback by the id, and calls it.
+4. `_receive_frames` passes the requests that have arrived together to the owner's ``handle``
+   callback, which must not block.
+5. The handler calls `reply` or `reply_all`, immediately or later, which queues a frame with the
+   request's id. Replies can be sent in any order.
+6. Back on the requesting side, `_receive_reply` looks up the callback by the id, and calls it.
 
 No task waits for a reply, and no task is woken to send a reply. The `_write` task sends only the
 bytes that the connection does not accept immediately. Only the side that opened the connection
@@ -42,9 +43,9 @@ request cannot be sent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -72,6 +73,7 @@ from dynamo_py.wire.frames import (
     Frame,
     Skipped,
     encode_frame,
+    encode_replies,
 )
 from dynamo_py.wire.messages import Done, Failure, Message
 
@@ -109,6 +111,21 @@ log = get_logger(__name__)
 
 OnReply = Callable[[Message | DynamoError], None]
 """A callback that is called once, with the reply to a request or with the request's error."""
+
+Reply = tuple[int, Message, int]
+"""A request's id, the message that answers the request, and additional flags for its frame."""
+
+L = TypeVar("L", bound="LinkCore")
+
+
+def one_by_one(handle: Callable[[L, Frame], None]) -> Callable[[L, Sequence[Frame]], None]:
+    """Turn a handler of single requests into a `LinkOwner.handle` callback."""
+
+    def handle_each(link: L, frames: Sequence[Frame]) -> None:
+        for frame in frames:
+            handle(link, frame)
+
+    return handle_each
 
 
 class Refusal(NamedTuple):
@@ -184,8 +201,8 @@ class LinkOwner(NamedTuple):
 
     monotonic: Callable[[], float]
     timestamps: Timestamps = NoTimestamps()
-    handle: Callable[[Any, Frame], None] = _ignore_event
-    """Called with the link and the frame of each incoming request. It must not block."""
+    handle: Callable[[Any, Sequence[Frame]], None] = _ignore_event
+    """Called with the link and the requests that have arrived together. It must not block."""
     refusal: Callable[[int], Refusal | None] = _ignore_event
     """Called before each chunk of received bytes is decoded. It returns which requests in the chunk
     to reject, or None. The argument is how many milliseconds the chunk has waited, or 0 if unknown.
@@ -313,41 +330,59 @@ class LinkCore:
                 number, body = encode_body(message, self.level)
                 self._send(encode_frame(number, body, timestamp=self._timestamps.own()))
 
-    def reply(self, asked: Frame, message: Message, *, flags: int = 0) -> None:
-        """Send ``message`` as the reply to the request ``asked``. Do nothing if the link is
-        lost."""
-        if self._lost is not None or asked.request_id == 0:
+    def reply(self, asked: Frame, message: Message) -> None:
+        """Send ``message`` as the reply to the request ``asked``."""
+        self.reply_all(((asked.request_id, message, 0),))
+
+    def reply_all(self, replies: Iterable[Reply]) -> None:
+        """Send each of ``replies`` in its own frame. Do nothing if the link is lost."""
+        if self._lost is not None:
             return
+        level, small = self.level, []
+        for request_id, message, flags in replies:
+            if not request_id:
+                continue
+            try:
+                number, body = encode_body(message, level)
+            except (ProtocolError, WrongState) as error:  # The other side is too old for it.
+                number, body = encode_body(to_message(error))
+            except MemoryError as error:
+                number, body = encode_body(to_message(_reply_out_of_memory(error)))
+            if len(body) <= FLUSH_BYTES:
+                small.append((number, body, flags, request_id))
+            else:
+                self._reply_large(number, body, flags, request_id)
+        if small:
+            self._send_reply(encode_replies(small, self._timestamps.now()))
+
+    def _reply_large(self, number: int, body: bytes, flags: int, request_id: int) -> None:
+        """Queue a large reply, or an error if the reply exceeds a limit."""
+        error: DynamoError
         try:
-            number, body = encode_body(message, self.level)
-        except (ProtocolError, WrongState) as error:  # The other side is too old for this reply.
-            number, body = encode_body(to_message(error))
-        except MemoryError as error:
-            number, body = encode_body(to_message(_reply_out_of_memory(error)))
-        if len(body) > FLUSH_BYTES and self._outbound_bytes > OUTBOUND_BYTES_MAX // 2:
-            number, body = encode_body(to_message(_too_much_unread()))
-        try:
+            if self._outbound_bytes > OUTBOUND_BYTES_MAX // 2:
+                raise _too_much_unread()
             frame = encode_frame(
                 number,
                 body,
                 flags=flags | REPLY,
-                request_id=asked.request_id,
+                request_id=request_id,
                 timestamp=self._timestamps.now(),
             )
-        except ProtocolError as error:
-            self.reply(asked, to_message(error))
+        except (ProtocolError, Overloaded) as refused:
+            error = without_frames(refused)
+        except MemoryError as failed:
+            error = _reply_out_of_memory(failed)
+        else:
+            self._send_reply(frame)
             return
-        except MemoryError as error:
-            self.reply(asked, to_message(_reply_out_of_memory(error)))
-            return
-        self._send_reply(frame)
+        self.reply_all(((request_id, to_message(error), flags),))
 
-    def reply_batched(self, asked: Frame, message: Message) -> None:
+    def reply_batched(self, request_id: int, message: Message) -> None:
         """Like `reply`, but combine consecutive equal replies into one frame.
 
         This is meant for acknowledgements, because one commit acknowledges many requests.
         """
-        if self._lost is not None or asked.request_id == 0:
+        if self._lost is not None or request_id == 0:
             return
         if self._batched_ids and (
             (message is not self._batched_reply and message != self._batched_reply)
@@ -355,7 +390,7 @@ class LinkCore:
         ):
             self._queue_batched()
         self._batched_reply = message
-        self._batched_ids.append(asked.request_id)
+        self._batched_ids.append(request_id)
         self._schedule()
 
     def _queue_batched(self) -> None:
@@ -498,8 +533,7 @@ class LinkCore:
                 if refusal.skipped.ids:
                     self._refuse_skipped(refusal)
             self._was_alone = len(frames) == 1
-            for frame in frames:
-                self._receive_frame(frame)
+            self._receive_frames(frames)
 
     def _refuse_skipped(self, refusal: Refusal) -> None:
         ids = refusal.skipped.ids
@@ -507,25 +541,40 @@ class LinkCore:
             self._reply_to_all(ids[start : start + OTHER_IDS_MAX], refusal.answer)
         refusal.on_rejected(len(ids))
 
-    def _receive_frame(self, frame: Frame) -> None:
-        if frame.timestamp:
-            self._timestamps.observe(frame.timestamp)
-        if not frame.flags & REPLY:
-            delay_ms = self._delay_ms(frame)
-            if delay_ms >= SHORT_MS:
-                self._last_delay_ms = delay_ms
-                if delay_ms >= frame.wait_ms:
-                    self.reply_batched(frame, _TOO_LATE)
-                    return
-                if self._owner.sheds_load and self._shed_if_held_up(frame, delay_ms):
-                    return
-                # The handler's requests to other nodes must time out when the caller's request
-                # does.
-                frame = replace(frame, wait_ms=frame.wait_ms - delay_ms, delay_ms=delay_ms)
-            elif delay_ms:
-                frame = replace(frame, delay_ms=delay_ms)
-            self._handle(self, frame)
-            return
+    def _receive_frames(self, frames: Iterable[Frame]) -> None:
+        """Deliver each reply, and then pass all requests that are still in time to the owner."""
+        requests = []
+        sent_ms = delay_ms = 0
+        for frame in frames:
+            if frame.timestamp:
+                self._timestamps.observe(frame.timestamp)
+            if frame.flags & REPLY:
+                self._receive_reply(frame)
+                continue
+            if frame.sent_ms != sent_ms:  # Requests that were sent together share their delay.
+                sent_ms = frame.sent_ms
+                delay_ms = sent_ms and int(self._transit_delay.delay_ms(sent_ms, self._monotonic()))
+            if not delay_ms or not frame.wait_ms:
+                requests.append(frame)
+            elif delayed := self._with_delay(frame, delay_ms):
+                requests.append(delayed)
+        if requests:
+            self._handle(self, requests)
+
+    def _with_delay(self, frame: Frame, delay_ms: int) -> Frame | None:
+        """Return a request with its transit delay filled in, or reject it and return None."""
+        if delay_ms < SHORT_MS:
+            return replace(frame, delay_ms=delay_ms)
+        self._last_delay_ms = delay_ms
+        if delay_ms >= frame.wait_ms:
+            self.reply_batched(frame.request_id, _TOO_LATE)
+            return None
+        if self._owner.sheds_load and self._shed_if_held_up(frame, delay_ms):
+            return None
+        # The handler's requests to other nodes must time out when the caller's request does.
+        return replace(frame, wait_ms=frame.wait_ms - delay_ms, delay_ms=delay_ms)
+
+    def _receive_reply(self, frame: Frame) -> None:
         if frame.flags != REPLY:
             self._owner.on_stale_ring()
         if not frame.other_ids and frame.request_id not in self._pending:
@@ -549,7 +598,7 @@ class LinkCore:
         )
         if rejection is not None:
             self.shed += 1
-            self.reply_batched(frame, _HELD_UP)
+            self.reply_batched(frame.request_id, _HELD_UP)
         return rejection is not None
 
     def _is_wrongly_late(self, frame: Frame, error: DeadlineExceeded) -> bool:
@@ -572,12 +621,6 @@ class LinkCore:
         waiting = self._pending.pop(request_id, None)
         if waiting is not None:
             waiting[1](answer)
-
-    def _delay_ms(self, frame: Frame) -> int:
-        """Return how long a request was delayed in transit, in whole milliseconds."""
-        if not frame.sent_ms or not frame.wait_ms:
-            return 0
-        return int(self._transit_delay.delay_ms(frame.sent_ms, self._monotonic()))
 
     def _take_outbound(self) -> bytes | memoryview:
         """Remove and return the next bytes to send: the whole queue, or one chunk of a long

@@ -21,10 +21,9 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.handshake import Handshake, shake_hands
 from dynamo_py.net.links.link import LinkOwner, Timestamps
 from dynamo_py.net.links.outgoing_links import Cancel, Event, OutgoingLinks
-from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.links.trio_link import Handle, Link
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.runtime.environment import Connection, Environment
-from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import Hello, Message, Welcome
 
 REPLACED_S = 1.0
@@ -42,7 +41,7 @@ class Links(OutgoingLinks[Link]):
         *,
         hello: Callable[[str], Hello],
         timestamps: Timestamps,
-        handle: Callable[[Link, Frame], None],
+        handle: Handle,
         on_made: Callable[[str], None],
         on_lost: Callable[[str], None],
         on_refused: Callable[[str, DynamoError], None],

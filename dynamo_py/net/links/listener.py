@@ -24,13 +24,13 @@ from dynamo_py.net.links.handshake import (
 )
 from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.net.links.link import LinkOwner, Refusal, Timestamps
-from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.links.trio_link import Handle, Link
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Connection, Listening
 from dynamo_py.runtime.loop.event_loop import event_loop
-from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX, Frame
+from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
 from dynamo_py.wire.handshake import CLIENT, Caller, Identity, Login, removed_error
 from dynamo_py.wire.messages import Hello
 
@@ -58,7 +58,7 @@ class Listener:
         identity: Callable[[], Identity],
         monotonic: Callable[[], float],
         timestamps: Timestamps,
-        handle: Callable[[Link, Frame], None],
+        handle: Handle,
         incoming_links: IncomingLinks | None = None,
         is_removed: Callable[[bytes], bool],
         on_hello: Callable[[Hello], None],
@@ -70,7 +70,7 @@ class Listener:
     ) -> None:
         """Create the listener, without accepting connections yet.
 
-        - ``handle`` is called with each incoming request, and must not block.
+        - ``handle`` is called with the incoming requests, and must not block.
         - ``identity`` is called for each handshake, because a node may learn its cluster's id after
           it has started to listen.
         - ``incoming_links`` records the links that other nodes open.
@@ -108,7 +108,7 @@ class Listener:
         """The number of connections that failed to become a link for a reason other than a
         limit."""
 
-    def handle_new_links(self, handle: Callable[[Link, Frame], None]) -> None:
+    def handle_new_links(self, handle: Handle) -> None:
         """Use ``handle`` as the request handler of all links that are accepted from now on."""
         self._owner = self._owner._replace(handle=handle)
 

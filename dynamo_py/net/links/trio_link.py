@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
@@ -10,6 +12,7 @@ from dynamo_py.net.links.link import SEND_CHUNK_BYTES, LinkCore, LinkOwner, out_
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import Login
 
 READ_BYTES = 256 * 1024
@@ -89,3 +92,7 @@ class Link(LinkCore):
             trio.lowlevel.current_trio_token().run_sync_soon(self._wake.set)
         else:
             self._wake.set()
+
+
+Handle = Callable[[Link, Sequence[Frame]], None]
+"""A handler for the requests that have arrived together on a link. See `LinkOwner.handle`."""

@@ -11,11 +11,12 @@ known users and rights for ``trust_s``, and then rejects everyone except the hol
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from random import Random
+from typing import Any
 
 from dynamo_py.cluster.maps.access import NOBODY, PASSWORD, AccessMap, first_admin
 from dynamo_py.cluster.view import ClusterView
@@ -156,6 +157,18 @@ class AccessControl:
 
     # --- requests -----------------------------------------------------------------------------
 
+    def needing_check(self, user: str | None, messages: Sequence[Any]) -> Sequence[int]:
+        """Return the indices of the requests that must be passed to `admit`.
+
+        All ``messages`` must have the same type. An earlier check has already shown that the user
+        may send the remaining requests, and that they need no auditing.
+        """
+        kind = type(messages[0])
+        if kind not in OF_ONE_KEY:
+            return range(len(messages))
+        allowed = self._allowed.get((user, kind), ())
+        return [at for at, message in enumerate(messages) if not message.key.startswith(allowed)]
+
     def admit(
         self,
         user: str | None,
@@ -170,9 +183,7 @@ class AccessControl:
         reply if necessary. ``user`` is None for a client without a credential. ``login`` is the
         connection's login, if it has one.
         """
-        asked = user, type(message)
-        allowed = self._allowed.get(asked, ())
-        if isinstance(message, OF_ONE_KEY) and message.key.startswith(allowed):
+        if not self.needing_check(user, (message,)):
             return on_reply
         try:
             allowed = self.check(user, message, login)
@@ -180,7 +191,7 @@ class AccessControl:
             self._record(user, remote, message, type(error).__name__)
             raise
         if self._isolated_since_s is None:
-            self._allowed[asked] = allowed
+            self._allowed[user, type(message)] = allowed
         if isinstance(message, _NOT_AUDITED) or (isinstance(message, Scan) and not message.deletes):
             return on_reply
         return partial(self._answer, user, remote, message, on_reply)

@@ -100,6 +100,8 @@ class ActivityMeter:
         self._watched_until_s = 0.0
         self._window = self._previous = _Window(0.0)
         self._value_sizes: dict[bytes, int] = {}
+        self._smallest_size_bytes = -1
+        """The size that a value must exceed to be added to `_value_sizes`."""
         self._answered = (0, 0)
         self._steps = 0
         self._past: deque[tuple[int, int]] = deque(maxlen=PAST_STEPS_MAX)
@@ -151,9 +153,14 @@ class ActivityMeter:
 
     def record_size(self, key: bytes, size_bytes: int) -> None:
         """Record the size of a key's value. Only the `SHOWN_MAX` largest values are remembered."""
-        self._value_sizes[key] = size_bytes
-        if len(self._value_sizes) > SHOWN_MAX:
-            del self._value_sizes[min(self._value_sizes, key=self._value_sizes.__getitem__)]
+        sizes = self._value_sizes
+        if size_bytes <= self._smallest_size_bytes and key not in sizes:
+            return
+        sizes[key] = size_bytes
+        if len(sizes) > SHOWN_MAX:
+            del sizes[min(sizes, key=sizes.__getitem__)]
+        if len(sizes) == SHOWN_MAX:
+            self._smallest_size_bytes = min(sizes.values())
 
     def report(self, node: str, in_flight: int) -> Activity:
         """Return the statistics of this node, whose name is ``node``.

@@ -1,9 +1,7 @@
-"""Admits, decodes, executes and answers the requests of clients.
+"""Admits, decodes and authorizes the requests of clients, and passes them on for execution.
 
-The gets and puts that arrive in one iteration of the event loop form a batch, which the coordinator
-executes with callbacks instead of tasks (`dynamo_py.coordinator.batch`). Every other request runs
-in a task. A get or put also runs in a task if it has to wait for something first (see
-`Coordinator.batch_partition`), or if the coordinator has to retry it.
+Each step handles all requests that have arrived together on a link. Gets and puts are then executed
+in `batches`, and all other requests in `tasks`. Both answer through `replies`.
 
 `dynamo_py.net.admission` decides which requests are rejected under overload. A request whose
 deadline passes before it starts is dropped, because its client no longer waits for the reply.
@@ -11,70 +9,38 @@ deadline passes before it starts is dropped, because its client no longer waits 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-import msgspec
 import trio
 
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
-from dynamo_py.coordinator.multi_key.bulk import BulkWriter
+from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
-from dynamo_py.coordinator.multi_key.restoring import Restorer
 from dynamo_py.coordinator.replicas.in_flight import InFlight
-from dynamo_py.coordinator.retries import Retry
-from dynamo_py.errors import (
-    DeadlineExceeded,
-    DynamoError,
-    InvalidRequest,
-    NodeUnavailable,
-    Overloaded,
-    WriteExpired,
-    with_final_outcome,
-    without_frames,
-)
-from dynamo_py.net.admission import Admission, RequestKind, after_queue_wait
+from dynamo_py.errors import DynamoError, InvalidRequest, without_frames
+from dynamo_py.net.admission import OPERATORS_SHARE, Admission, RequestKind
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import OnReply, Refusal
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.observability.histogram import Histogram
-from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
+from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Phases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.access.access_control import REMOTE, AccessControl
 from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.batches import ClientBatches
+from dynamo_py.server.clients.jobs import ClientJob, OpenJobs
 from dynamo_py.server.clients.lock_requests import LockRequests
-from dynamo_py.server.clients.refusals import is_conflict
+from dynamo_py.server.clients.replies import ClientReplies
+from dynamo_py.server.clients.tasks import Administer, ClientTasks
 from dynamo_py.server.clients.upload_quota import UploadQuota
-from dynamo_py.server.clients.workers import Workers
 from dynamo_py.server.dispatch import TRACED, without_trace
-from dynamo_py.wire.client.backups import RestoreMany
-from dynamo_py.wire.client.finding import Find
-from dynamo_py.wire.client.values import (
-    AskRoom,
-    Copy,
-    Get,
-    GetCopy,
-    OverwriteMany,
-    Put,
-    Quorum,
-    Scan,
-    ScanPage,
-    repeated,
-)
+from dynamo_py.wire.client.values import AskRoom, Copy, Get, GetCopy, Put, Quorum
 from dynamo_py.wire.codec import NUMBERS, decode_body
 from dynamo_py.wire.failures import to_message
-from dynamo_py.wire.frames import STALE_RING, Frame, Skipped
-from dynamo_py.wire.key_requests import (
-    ABOUT_KEYS,
-    AGED,
-    COORDINATED,
-    ROUTED,
-    UPLOAD_PERMITS,
-    WRITES,
-)
+from dynamo_py.wire.frames import Frame, Skipped
+from dynamo_py.wire.key_requests import ABOUT_KEYS, UPLOAD_PERMITS, WRITES
 from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 
@@ -83,16 +49,6 @@ DEFAULT_WAIT_S = 5.0
 
 CLOSE_S = 3.0
 """Maximum time that a node waits for its requests in flight when it is drained."""
-
-BATCH_MAX = 64
-"""Maximum number of requests in one batch. Starting a full batch occupies the event loop for a few
-milliseconds."""
-
-SCAN_PAUSE_MAX_S = 0.05
-"""Maximum time for which a scan page is delayed to leave CPU time for gets and puts."""
-
-# A tuple, because writing `Get | Put` inside a function would build a new union on every call.
-_MEASURED = (Get, Put)
 
 _ABOUT_KEYS = frozenset(NUMBERS[kind] for kind in ABOUT_KEYS)
 
@@ -103,48 +59,12 @@ upload quota are exempt, because they wait in their own queue."""
 _WITH_VALUES = frozenset(NUMBERS[kind] for kind in WRITES)
 """The numbers of the messages that carry values, and may therefore be large."""
 
-Administer = Callable[[Message, float, str | None], Awaitable[Message]]
-
-
-class _Job(msgspec.Struct, gc=False):
-    """One request in flight."""
-
-    reply: Callable[[Message | DynamoError], None]
-    message: Message
-    wait_s: float
-    """The request's timeout."""
-    is_local: bool = False
-    """Whether the caller is in this process. Such a caller must always get a reply."""
-    is_forwarded: bool = False
-    delay_ms: int = 0
-    """How much longer than usual the request took to reach this node."""
-    quota_bytes: int = 0
-    """The share of the upload quota that the request holds."""
-    user: str | None = None
-    """The user who sent the request, or None for an anonymous client or for this process."""
-
-    # These fields are set when the request starts.
-    started_s: float = 0.0
-    deadline: float = 0.0
-    ticket: int = 0
-    """The ticket under which the request is registered in `InFlight`."""
-    partition: int | None = None
-    """The partition of the request's key while it is part of a batch, and None otherwise."""
-    was_started: bool = False
-    """Whether this put may already have been stored by a batch that ended with a `Retry`."""
-
-
-_BatchKind = tuple[type[Message], float | None]
-"""The properties that all requests of a batch share: the message type and, for callers in this
-process, the timeout.
-
-A batch runs until the latest deadline of its requests, so a local caller could wait too long if
-timeouts were mixed. A remote client enforces its own timeout.
-"""
+_DEFAULT_QUORUM = Quorum()
+_TOO_LONG = InvalidRequest(f"a request without values has at most {LARGE_VALUE_BYTES} bytes")
 
 
 class ClientRequests:
-    """Executes clients' requests, including requests that peers forward, while `run` is running."""
+    """Accepts clients' requests, including requests that peers forward, while `run` is running."""
 
     def __init__(
         self,
@@ -177,31 +97,46 @@ class ClientRequests:
         self._not_serving = not_serving
         self._phases = phases
         self._coordinator = coordinator
-        self._bulk_writer = BulkWriter(coordinator)
-        self._finder = finder
         self._locks = locks
         self._monotonic = monotonic
-        self._ring_digest = ring_digest
-        self._administration = administration
+        self._activity = activity
         self._admission = Admission(requests_max)
         self._excess = 0
         """The number of requests in flight above the limit, when the limit was last changed."""
-        self._on_latency = on_latency
-        self._on_unexpected = on_unexpected
-        self._in_flight = in_flight
-        self._count = 0  # The number of requests in flight.
-        self._activity = activity
         self.upload_quota = UploadQuota(monotonic, timers)
         """Limits the total size of the large values that clients send concurrently."""
-        self._idle = trio.Event()
-        self._workers = Workers(self._serve_all)
-        self._batches: dict[_BatchKind, list[_Job]] = {}
-        """The batches that have not started yet and can still take more requests."""
+        self._open_jobs = OpenJobs(in_flight, self.upload_quota, activity)
+        self._replies = ClientReplies(
+            activity,
+            monotonic=monotonic,
+            ring_digest=ring_digest,
+            is_serving=is_serving,
+            on_latency=on_latency,
+        )
+        self.latencies = self._replies.latencies
+        self._tasks = ClientTasks(
+            coordinator,
+            self._open_jobs,
+            self._replies,
+            finder=finder,
+            administration=administration,
+            monotonic=monotonic,
+            is_serving=is_serving,
+            not_serving=not_serving,
+            on_unexpected=on_unexpected,
+        )
+        self._workers = self._tasks.workers
+        self._batches = ClientBatches(
+            coordinator,
+            self._open_jobs,
+            self._replies,
+            self._tasks,
+            monotonic=monotonic,
+            phases=phases,
+            on_unexpected=on_unexpected,
+        )
         self._direct_read_iteration = 0
         """The iteration of the event loop in which the most recent `GetCopy` arrived."""
-        self.shed = self._conflicts = self._redirects = 0
-        self.latencies = {Get: Histogram(), Put: Histogram()}
-        """Latency histograms of all gets and puts that were answered since the node started."""
 
     @property
     def run(self) -> Callable[..., Awaitable[None]]:
@@ -211,14 +146,12 @@ class ClientRequests:
     async def finish(self) -> None:
         """Reject all new requests, and wait until the requests in flight have been answered."""
         self._admission.stopping = "this node is stopping: ask another one"
-        while self._count:
-            self._idle = trio.Event()
-            await self._idle.wait()
+        await self._open_jobs.wait_idle()
 
     def set_requests_max(self, requests_max: int) -> None:
         """Change the limit on requests in flight. Requests that were already admitted continue."""
         self._admission.requests_max = requests_max
-        self._excess = max(0, self._count - requests_max)
+        self._excess = max(0, self._open_jobs.count - requests_max)
 
     async def close_to_clients(self, reason: str) -> None:
         """Start to reject clients' gets, puts and scans. Requests from this process still run.
@@ -228,7 +161,7 @@ class ClientRequests:
         """
         self._admission.drained = reason
         with trio.move_on_after(CLOSE_S):
-            while self._count > 1:  # noqa: ASYNC110  Once in the life of a node.
+            while self._open_jobs.count > 1:  # noqa: ASYNC110  Once in the life of a node.
                 await trio.sleep(0.01)
 
     def set_memory_shortage(self, reason: str) -> None:
@@ -242,7 +175,12 @@ class ClientRequests:
     @property
     def in_flight(self) -> int:
         """The number of requests in flight."""
-        return self._count
+        return self._open_jobs.count
+
+    @property
+    def shed(self) -> int:
+        """The number of requests that were rejected because of overload."""
+        return self._replies.shed
 
     @property
     def why_closed(self) -> str:
@@ -250,68 +188,89 @@ class ClientRequests:
         accepted."""
         return self._admission.why_closed(self._workers.is_running)
 
-    # --- admission --------------------------------------------------------------------------------
+    # --- requests that arrive on a link -----------------------------------------------------------
 
-    def handle(self, link: Link, frame: Frame, *, is_owners: bool = False) -> None:
-        """Handle a request frame from a client. Raises `ProtocolError` if the frame is malformed.
+    def handle(self, link: Link, frames: Sequence[Frame], *, is_owners: bool = False) -> None:
+        """Handle a client's request frames. Raises `ProtocolError` at a malformed frame.
 
         On a node with security, a request is rejected if the link's user lacks permission for it.
         That check is skipped if ``is_owners`` is True, which means that the link comes from an
         embedded store in this process.
         """
-        if frame.number == TRACED:
-            frame = without_trace(frame)
-        if self._is_refused(link, frame):
-            return
-        message = decode_body(frame.number, frame.body)
-        on_reply: OnReply = partial(self._reply, link, frame, message)
-        if isinstance(message, AskRoom):
-            deadline = self._monotonic() + (frame.wait_ms / 1000 or DEFAULT_WAIT_S)
-            self.upload_quota.ask(link, message.size_bytes, deadline, on_reply)
-            return
-        user = None
-        if self.access_control is not None and not is_owners:
-            user = None if link.login is None else link.login.user
-            try:
-                remote = link.connection.remote
-                on_reply = self.access_control.admit(user, remote, message, on_reply, link.login)
-            except DynamoError as error:
-                self._activity.record_error(error)
-                self._refuse(link, frame, error)
-                return
-        if isinstance(message, GetCopy):
-            self._direct_read(message, frame.delay_ms, on_reply)
-        else:
-            self._take(link, frame, message, on_reply, user=user)
+        now_s, in_flight = self._monotonic(), self._open_jobs.count
+        has_room = self._admission.has_room(in_flight + len(frames), self._workers.is_running)
+        jobs_by_type: dict[int, list[ClientJob]] = {}
+        try:
+            for received in frames:
+                frame = without_trace(received) if received.number == TRACED else received
+                is_large = len(frame.body) >= LARGE_VALUE_BYTES
+                if (is_large or not has_room) and self._is_refused(link, frame, in_flight):
+                    continue
+                in_flight += 1
+                message = decode_body(frame.number, frame.body)
+                deadline = now_s + (frame.wait_ms / 1000 or DEFAULT_WAIT_S)
+                job = ClientJob(message, link, now_s, deadline, frame.request_id, frame.delay_ms)
+                if is_large:
+                    job.quota_bytes = self.upload_quota.take(link)
+                jobs_by_type.setdefault(frame.number, []).append(job)
+        finally:  # The requests before a malformed frame are valid, and may hold upload quota.
+            for jobs in jobs_by_type.values():
+                self._dispatch(link, jobs, None if is_owners else self.access_control)
 
     def handle_forwarded(self, link: Link, frame: Frame, message: Message) -> None:
         """Handle a client's request that another node has forwarded to this node."""
-        if not self._is_refused(link, frame):
-            on_reply = partial(self._reply, link, frame, message, is_forwarded=True)
-            self._take(link, frame, message, on_reply, is_forwarded=True)
+        if not self._is_refused(link, frame, self._open_jobs.count):
+            now_s = self._monotonic()
+            deadline = now_s + (frame.wait_ms / 1000 or DEFAULT_WAIT_S)
+            job = ClientJob(message, link, now_s, deadline, frame.request_id, frame.delay_ms)
+            job.is_forwarded = True
+            self._start([job])
 
-    def _take(
-        self,
-        link: Link,
-        frame: Frame,
-        message: Message,
-        on_reply: OnReply,
-        *,
-        is_forwarded: bool = False,
-        user: str | None = None,
-    ) -> None:
-        quota_bytes = self.upload_quota.take(link) if len(frame.body) >= LARGE_VALUE_BYTES else 0
-        wait_s, delay_ms = frame.wait_ms / 1000 or DEFAULT_WAIT_S, frame.delay_ms
-        self._start(
-            _Job(on_reply, message, wait_s, False, is_forwarded, delay_ms, quota_bytes, user)
-        )
+    def _dispatch(self, link: Link, jobs: list[ClientJob], control: AccessControl | None) -> None:
+        """Authorize and start jobs of one type."""
+        kind = type(jobs[0].message)
+        if kind is AskRoom:
+            for job in jobs:
+                assert isinstance(job.message, AskRoom)
+                on_reply = self._replies.callback(job)
+                self.upload_quota.ask(link, job.message.size_bytes, job.deadline, on_reply)
+            return
+        if control is not None:
+            jobs = self._authorized(link, jobs, control)
+        if kind is GetCopy:
+            for job in jobs:
+                self._direct_read(job)
+        elif jobs:
+            self._start(jobs)
 
-    def _direct_read(self, asked: GetCopy, delay_ms: int, on_reply: OnReply) -> None:
+    def _authorized(
+        self, link: Link, jobs: list[ClientJob], control: AccessControl
+    ) -> list[ClientJob]:
+        """Return the jobs that the link's user may run, and reject the others."""
+        user = None if link.login is None else link.login.user
+        for job in jobs:
+            job.user = user
+        denied = set()
+        for at in control.needing_check(user, [job.message for job in jobs]):
+            job, remote = jobs[at], link.connection.remote
+            on_reply = self._replies.callback(job)
+            try:
+                job.reply_to = control.admit(user, remote, job.message, on_reply, link.login)
+            except DynamoError as error:
+                denied.add(at)
+                self._activity.record_error(error)
+                link.reply_batched(job.request_id, to_message(error))
+                if job.quota_bytes:
+                    self.upload_quota.free(job.quota_bytes)
+        return [job for at, job in enumerate(jobs) if at not in denied] if denied else jobs
+
+    def _direct_read(self, job: ClientJob) -> None:
         """Answer a direct read immediately from this node's replica, without asking other nodes.
 
         A client reads from two replicas. Only the read that returns the record is counted as a get.
         """
-        started_s = self._monotonic()
+        asked = job.message
+        assert isinstance(asked, GetCopy)
         reply: Message | DynamoError
         try:
             if self._is_serving():
@@ -320,29 +279,34 @@ class ClientRequests:
                 reply = self._not_serving()
         except (DynamoError, MemoryError) as error:
             reply = refusal_of(without_frames(error))
-        on_reply(reply)
+        self._replies.send((job,), (reply,))
         if asked.with_record and isinstance(reply, Copy) and reply.placement_digest:
-            self._measure(Get(asked.key, Quorum(), asked.ring), reply, started_s, delay_ms)
+            job.message = Get(asked.key, _DEFAULT_QUORUM, asked.ring)
+            self._replies.measure((job,), (reply,))
 
     def _has_other_requests(self) -> bool:
         """Return whether a batch is waiting, or this iteration has already seen a direct read."""
         earlier, self._direct_read_iteration = self._direct_read_iteration, self._phases().iteration
-        return bool(self._batches) or (bool(earlier) and earlier == self._direct_read_iteration)
+        return self._batches.is_collecting or (
+            bool(earlier) and earlier == self._direct_read_iteration
+        )
+
+    # --- requests from this process and over HTTP -------------------------------------------------
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """Execute a request from this process, without permission checks, and return the reply.
 
         If the request fails, its error is raised.
         """
-        refusal = self._admission.on_arrival("own", self._count, self._workers.is_running)
+        refusal = self._admission.on_arrival("own", self._open_jobs.count, self._workers.is_running)
         if refusal is not None:
             raise refusal
         reply = AwaitedReply()
-        self._start(_Job(reply, message, timeout_s, is_local=True))
+        self._start_local(message, reply, timeout_s, None)
         try:
             return await reply.wait()
         except DynamoError as error:
-            self._count_error(message, error)
+            self._replies.count_error(message, error)
             raise
 
     def take_request(
@@ -355,9 +319,9 @@ class ClientRequests:
         """
         on_reply = partial(self._reply_without_link, message, on_reply)
         kind: RequestKind = "keys" if NUMBERS[type(message)] in _ABOUT_KEYS else "admin"
-        refusal = self._admission.on_arrival(kind, self._count, self._workers.is_running)
+        refusal = self._admission.on_arrival(kind, self._open_jobs.count, self._workers.is_running)
         if refusal is not None:
-            self.shed += 1
+            self._replies.shed += 1
             on_reply(refusal)
             return
         if self.access_control is not None:
@@ -366,7 +330,56 @@ class ClientRequests:
             except DynamoError as error:
                 on_reply(error)
                 return
-        self._start(_Job(on_reply, message, timeout_s, is_local=True, user=user))
+        self._start_local(message, on_reply, timeout_s, user)
+
+    def _start_local(
+        self, message: Message, on_reply: OnReply, timeout_s: float, user: str | None
+    ) -> None:
+        now_s = self._monotonic()
+        job = ClientJob(message, on_reply, now_s, now_s + timeout_s, user=user, is_local=True)
+        self._start([job], timeout_s)
+
+    def _reply_without_link(
+        self, asked: Message, on_reply: OnReply, reply: Message | DynamoError
+    ) -> None:
+        if isinstance(reply, DynamoError):
+            self._replies.count_error(asked, reply)
+        on_reply(reply)
+
+    def record_conflict(self) -> None:
+        """Count a conditional write that the HTTP interface rejected because its condition
+        failed."""
+        self._replies.conflicts += 1
+
+    # --- starting ---------------------------------------------------------------------------------
+
+    def _start(self, jobs: list[ClientJob], local_timeout_s: float | None = None) -> None:
+        """Execute admitted jobs of one type, in batches if possible."""
+        if isinstance(jobs[0].message, Put):
+            jobs = self._without_held_back(jobs, local_timeout_s)
+            if not jobs:
+                return
+        if self._is_serving() and self._coordinator.can_batch(jobs[0].message):
+            self._batches.collect(jobs, local_timeout_s)
+        else:
+            for job in jobs:
+                self._tasks.start(job)
+
+    def _without_held_back(
+        self, jobs: list[ClientJob], local_timeout_s: float | None
+    ) -> list[ClientJob]:
+        """Apply the locks' queues. Start each put that becomes a get, and return the other puts."""
+        puts = []
+        for job in jobs:
+            assert isinstance(job.message, Put)
+            if job.message.key.startswith(LOCK_PREFIX):
+                on_reply = self._replies.callback(job)
+                job.message, job.reply_to = self._locks.admit(job.message, on_reply)
+                if isinstance(job.message, Get):
+                    self._start([job], local_timeout_s)
+                    continue
+            puts.append(job)
+        return puts
 
     # --- rejections -------------------------------------------------------------------------------
 
@@ -376,7 +389,7 @@ class ClientRequests:
         ``held_up_ms`` is how long the bytes that have just arrived waited to be read.
         """
         cutoff = self._admission.before_decoding(
-            self._count, self._workers.is_running, self._phases().begin_wait_s, held_up_ms
+            self._open_jobs.count, self._workers.is_running, self._phases().begin_wait_s, held_up_ms
         )
         if cutoff is None:
             return None
@@ -384,276 +397,46 @@ class ClientRequests:
         return Refusal(skipped, to_message(cutoff.error), partial(self._record_shed, cutoff.error))
 
     def _record_shed(self, error: DynamoError, count: int) -> None:
-        self.shed += count
+        self._replies.shed += count
         self._activity.record_error(error, count)
 
-    def _is_refused(self, link: Link, frame: Frame) -> bool:
+    def _is_refused(self, link: Link, frame: Frame, in_flight: int) -> bool:
         kind: RequestKind = "keys" if frame.number in _ABOUT_KEYS else "admin"
-        refusal = self._admission.on_arrival(kind, self._count, self._workers.is_running)
+        refusal = self._admission.on_arrival(kind, in_flight, self._workers.is_running)
         if len(frame.body) > LARGE_VALUE_BYTES and frame.number not in _WITH_VALUES:
             refusal = _TOO_LONG
         if refusal is None:
             return False
         if refusal.message in (self._admission.stopping, self._admission.drained):
-            self._redirects += 1  # This is planned, and the client tries another node by itself.
+            self._replies.redirects += (
+                1  # This is planned, and the client tries another node by itself.
+            )
         else:
-            self.shed += 1
+            self._replies.shed += 1
             self._activity.record_error(refusal)
-        self._refuse(link, frame, refusal)
-        return True
-
-    def _refuse(self, link: Link, frame: Frame, error: DynamoError) -> None:
-        link.reply_batched(frame, to_message(error))  # Equal rejections can share one frame.
+        # Equal rejections can share one frame.
+        link.reply_batched(frame.request_id, to_message(refusal))
         if len(frame.body) >= LARGE_VALUE_BYTES:
             self.upload_quota.free(self.upload_quota.take(link))
+        return True
 
-    # --- batches ----------------------------------------------------------------------------------
-
-    def _start(self, job: _Job) -> None:
-        """Add ``job`` to a batch if it can be batched. Otherwise run it in a task."""
-        if isinstance(job.message, Put) and job.message.key.startswith(LOCK_PREFIX):
-            job.message, job.reply = self._locks.admit(job.message, job.reply)
-        self._count += 1
-        job.ticket = self._in_flight.register(None)
-        job.started_s = self._monotonic()
-        job.deadline = job.started_s + job.wait_s
-        if self._is_serving():
-            job.partition = self._coordinator.batch_partition(job.message)
-        if job.partition is None:
-            self._workers.start([job])
-            return
-        kind = type(job.message), job.wait_s if job.is_local else None
-        batch = self._batches.get(kind)
-        if batch is None:
-            batch = self._batches[kind] = []
-            if not self._phases().begin_later(partial(self._begin, batch)):
-                self._workers.start(batch)
-        batch.append(job)
-        if len(batch) >= BATCH_MAX:
-            del self._batches[kind]
-
-    async def _serve_all(self, jobs: list[_Job]) -> None:
-        if jobs[0].partition is None:
-            await self._serve(jobs[0])
-        else:
-            self._begin(jobs)
-
-    def _begin(self, jobs: list[_Job]) -> None:
-        """Hand a batch to the coordinator."""
-        self._batches = {kind: each for kind, each in self._batches.items() if each is not jobs}
-        now_s = self._monotonic()
-        requests = []
-        wait_s = 0.0
-        for job in jobs:
-            left_s = job.deadline - now_s
-            if left_s <= 0:
-                self._drop(job, _too_late())
-            elif rejection := after_queue_wait(now_s - job.started_s, left_s, job.is_local):
-                self._shed(job, rejection)
-            elif job.partition is not None:
-                requests.append(KeyRequest(job.partition, job.message, partial(self._answer, job)))
-                wait_s = max(wait_s, left_s)
-        if requests:
-            try:
-                self._coordinator.begin(requests, wait_s=wait_s)
-            except Exception as error:
-                for request in requests:
-                    request.answer(refusal())
-                self._on_unexpected(error)
-
-    def _shed(self, job: _Job, error: Overloaded) -> None:
-        """Reject a request that was already counted as in flight."""
-        self.shed += 1
-        job.reply(error)
-        self._finished(job)
-
-    def _answer(self, job: _Job, outcome: Message | DynamoError) -> None:
-        """Answer a request from a batch, or restart it in a task if the outcome is a `Retry`.
-
-        Only the first outcome counts. A second outcome can arrive after an unexpected error.
-        """
-        if job.partition is None:
-            return
-        job.partition = None
-        if not isinstance(outcome, Retry):
-            self._end(job, outcome)
-        elif not self._workers.is_running:
-            self._end(job, NodeUnavailable("this node is stopping: ask another one"))
-        else:
-            job.was_started = outcome.outcome == "unknown" and isinstance(job.message, Put)
-            self._workers.start([job])
-
-    # --- requests that run in a task --------------------------------------------------------------
-
-    async def _serve(self, job: _Job) -> None:
-        if self._monotonic() >= job.deadline:
-            self._drop(job, _too_late())
-            return
-        outcome: Message | DynamoError
-        try:
-            outcome = await self._carry_out(self._with_current_age(job), job)
-        except DynamoError as error:
-            outcome = without_frames(error)
-        except Exception as error:
-            self._end(job, refusal())
-            self._on_unexpected(error)
-            return
-        except BaseException:
-            self._drop(job, NodeUnavailable("this node has stopped"))
-            raise
-        self._end(job, outcome)
-
-    def _with_current_age(self, job: _Job) -> Message:
-        """Return the job's message, with an updated age if it is a retried write.
-
-        The new age includes the transit delay and the time that the write has waited on this node.
-        """
-        message = job.message
-        if isinstance(message, AGED) and (message.attempt or job.was_started):
-            return repeated(message, 0, job.delay_ms / 1000 + self._monotonic() - job.started_s)
-        return message
-
-    async def _carry_out(self, message: Message, job: _Job) -> Message:
-        deadline = job.deadline
-        if isinstance(message, COORDINATED) and not self._is_serving():
-            raise self._not_serving()
-        match message:
-            case Get() | Put():
-                return await self._coordinator.carry_out(
-                    message,
-                    deadline=deadline,
-                    is_forwarded=job.is_forwarded,
-                    was_started=job.was_started,
-                    is_local=job.is_local,
-                )
-            case OverwriteMany():
-                return await self._bulk_writer.overwrite(message, deadline=deadline)
-            case RestoreMany():
-                return await Restorer(self._coordinator).restore(message, deadline=deadline)
-            case Scan():
-                return await self._scan(message, deadline)
-            case Find():
-                return await self._finder.find(message, deadline=deadline)
-            case _:  # The admin handler also rejects messages that are not client requests.
-                return await self._administration(message, deadline, job.user)
-
-    @property
-    def _answered(self) -> int:
-        return sum(each.total for each in self.latencies.values())
-
-    async def _scan(self, scan: Scan, deadline: float) -> Message:
-        """Return one page of a scan, and leave half of the time to any concurrent gets and puts.
-
-        If gets or puts finished while the page was read, the reply is delayed by as long as the
-        read took, up to `SCAN_PAUSE_MAX_S`. A scanning client requests its next page immediately,
-        so otherwise scans would occupy every core, and each get would wait behind a page.
-        """
-        started_s, answered = self._monotonic(), self._answered
-        page = await self._coordinator.carry_out(scan, deadline=deadline)
-        if scan.deletes and isinstance(page, ScanPage) and page.contexts:
-            page = await self._bulk_writer.delete(scan, page, deadline=deadline)
-        if self._answered != answered:
-            now_s = self._monotonic()
-            pause_s = min(now_s - started_s, SCAN_PAUSE_MAX_S)
-            if now_s + 2 * pause_s < deadline:  # Leave time for the reply to travel.
-                await trio.sleep(pause_s)
-        return page
-
-    # --- replies ----------------------------------------------------------------------------------
-
-    def _end(self, job: _Job, outcome: Message | DynamoError) -> None:
-        self._finished(job)  # Do this first, so an error below cannot leave the job in flight.
-        job.reply(outcome)
-        if isinstance(job.message, _MEASURED):
-            self._measure(job.message, outcome, job.started_s, job.delay_ms)
-
-    def _measure(
-        self, message: Get | Put, outcome: Message | DynamoError, started_s: float, delay_ms: int
-    ) -> None:
-        latency_s = self._monotonic() - started_s
-        self.latencies[type(message)].count(latency_s)
-        # Include the delay, because background work makes a request wait before it is read.
-        self._on_latency(latency_s + delay_ms / 1000)
-        if self._activity.is_watched:
-            self._activity.record(message, outcome, latency_s)
-
-    def _drop(self, job: _Job, why: DynamoError) -> None:
-        """Abandon a request. A remote client gets no reply, and a local caller gets the error."""
-        if job.is_local:
-            job.reply(with_final_outcome(why, has_earlier_attempt=job.was_started))
-        self._finished(job)
-
-    def _finished(self, job: _Job) -> None:
-        self._in_flight.end(job.ticket)
-        if job.quota_bytes:
-            self.upload_quota.free(job.quota_bytes)
-            if isinstance(job.message, Put):
-                self._activity.record_size(job.message.key, len(job.message.value or b""))
-        self._count -= 1
-        if not self._count:
-            self._idle.set()
-
-    def _reply_without_link(
-        self, asked: Message, on_reply: OnReply, reply: Message | DynamoError
-    ) -> None:
-        if isinstance(reply, DynamoError):
-            self._count_error(asked, reply)
-        on_reply(reply)
-
-    def record_conflict(self) -> None:
-        """Count a conditional write that the HTTP interface rejected because its condition
-        failed."""
-        self._conflicts += 1
-
-    def _count_error(self, asked: Message, error: DynamoError) -> None:
-        if is_conflict(asked, error):
-            self._conflicts += 1
-        elif isinstance(error, WriteExpired) and error.outcome == "not_applied":
-            self._redirects += 1  # The client resends the write with a new write id.
-        else:
-            self._activity.record_error(error)
-
-    def _reply(
-        self,
-        link: Link,
-        frame: Frame,
-        asked: Message,
-        reply: Message | DynamoError,
-        *,
-        is_forwarded: bool = False,
-    ) -> None:
-        if isinstance(reply, DynamoError):
-            is_starting = isinstance(reply, NodeUnavailable) and not self._is_serving()
-            if is_starting or isinstance(asked, GetCopy):
-                self._redirects += 1  # The client will ask another node or a coordinator.
-            elif not is_forwarded:  # The forwarding node counts the final outcome.
-                self._count_error(asked, reply)
-            reply = to_message(reply)
-        # The flag makes a client that used an outdated ring fetch the current ring.
-        is_stale = isinstance(asked, ROUTED) and asked.ring != self._ring_digest()
-        link.reply(frame, reply, flags=STALE_RING if is_stale else 0)
+    # --- metrics ----------------------------------------------------------------------------------
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics of client requests and of the coordinator, by name."""
         return {
-            "requests_in_flight": self._count,
-            "requests_shed_total": self.shed + self.upload_quota.refused,
-            "requests_answered_total": self._answered,
+            "requests_in_flight": self._open_jobs.count,
+            "requests_shed_total": self._replies.shed + self.upload_quota.refused,
+            "requests_answered_total": self._replies.answered,
             "requests_failed_total": self._activity.errors,
-            "requests_conflicted_total": self._conflicts,
-            "requests_redirected_total": self._redirects,
+            "requests_conflicted_total": self._replies.conflicts,
+            "requests_redirected_total": self._replies.redirects,
             **self._coordinator.metrics(),
         }
 
     def _check(self) -> None:
-        assert 0 <= self._count <= self._admission.requests_max + self._excess
+        count_max = OPERATORS_SHARE * self._admission.requests_max + self._excess
+        assert 0 <= self._open_jobs.count <= count_max
         self._coordinator._check()
         self._activity._check()
         self.upload_quota._check()
-
-
-_TOO_LONG = InvalidRequest(f"a request without values has at most {LARGE_VALUE_BYTES} bytes")
-
-
-def _too_late() -> DeadlineExceeded:
-    return DeadlineExceeded("the time was up before this was begun", outcome="not_applied")

@@ -24,7 +24,7 @@ from dynamo_py.testing.workloads.registers import Registers
 SLOWDOWN = 60.0
 """Factor for the nodes' CPU costs, so that a few hundred requests per second overload them."""
 BOUNDS: dict[str, dict[str, float]] = {
-    "server.clients.client_requests": {"BATCH_MAX": 2},
+    "server.clients.batches": {"BATCH_MAX": 2},
     "net.links.link": {"PART_BYTES": 256},
     "net.admission": {"BACKLOG_BYTES": 1024},
     "runtime.loop.phases": {"PHASE_S": 0.0005},

@@ -58,7 +58,7 @@ def _idle_link(connection) -> Link:
     return Link(
         connection,
         Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
-        LinkOwner(lambda: 0.0, handle=lambda link, frame: None),
+        LinkOwner(lambda: 0.0, handle=lambda link, frames: None),
     )
 
 
@@ -101,7 +101,7 @@ async def test_a_request_that_arrives_on_a_closed_link_is_not_handled():
     connection.link = Link(
         connection,
         Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
-        LinkOwner(trio.current_time, handle=lambda link, frame: handled.append(frame)),
+        LinkOwner(trio.current_time, handle=lambda link, frames: handled.extend(frames)),
     )
     await connection.link.run()
     assert handled == []
@@ -123,7 +123,7 @@ async def test_a_node_that_is_removed_during_its_handshake_is_refused(
         identity=lambda: Identity(B, "n1", "dynamo", None),
         monotonic=trio.current_time,
         timestamps=NoTimestamps(),
-        handle=lambda link, frame: pytest.fail("a request of a removed node was handled"),
+        handle=lambda link, frames: pytest.fail("a request of a removed node was handled"),
         incoming_links=incoming_links,
         is_removed=is_removed,
     )
@@ -133,7 +133,7 @@ async def test_a_node_that_is_removed_during_its_handshake_is_refused(
         environment,
         hello=lambda address: hello,
         timestamps=NoTimestamps(),
-        handle=lambda link, frame: None,
+        handle=lambda link, frames: None,
         on_refused=lambda address, error: refused.append(f"{address} {type(error).__name__}"),
     )
     with caplog.at_level(logging.INFO):
@@ -153,10 +153,10 @@ async def test_a_listener_adds_links_in_the_order_of_their_handshakes(
 ):
     incoming_links, handled = IncomingLinks(), []
 
-    def handle(link, frame):
+    def handle(link, frames):
         handled.append(link)
         incoming_links.close_older(link)
-        link.reply(frame, Done())
+        link.reply(frames[0], Done())
 
     listener = build_listener(
         await network.listen("n1:1"),
@@ -174,7 +174,7 @@ async def test_a_listener_adds_links_in_the_order_of_their_handshakes(
             environment,
             hello=lambda address: hello,
             timestamps=NoTimestamps(),
-            handle=lambda link, frame: None,
+            handle=lambda link, frames: None,
         )
 
     async with trio.open_nursery() as nursery:

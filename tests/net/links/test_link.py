@@ -105,10 +105,12 @@ async def test_equal_replies_in_a_row_are_sent_as_one_frame(linked, new_answers)
             ours.ask(answers, name)
         await theirs.wait_requests(100)
         for frame in theirs.requests[:60]:
-            theirs.link.reply_batched(frame, ReplicaAck(True))
+            theirs.link.reply_batched(frame.request_id, ReplicaAck(True))
         theirs.link.reply(theirs.requests[60], Done())
         for frame in theirs.requests[61:]:
-            theirs.link.reply_batched(frame, ReplicaAck(durable=frame.request_id % 2 == 0))
+            theirs.link.reply_batched(
+                frame.request_id, ReplicaAck(durable=frame.request_id % 2 == 0)
+            )
         await answers.wait(100)
         frames = FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX).feed(
             b"".join(theirs.connection.sends)
@@ -129,7 +131,7 @@ async def test_one_of_several_requests_answered_together_may_have_timed_out(link
         await theirs.wait_requests(2)
         ours.link.sweep(trio.current_time() + 10)
         for frame in theirs.requests:
-            theirs.link.reply_batched(frame, ReplicaAck(True))
+            theirs.link.reply_batched(frame.request_id, ReplicaAck(True))
         await answers.wait(2)
         assert ours.link.lost is None
     assert isinstance(answers.given["impatient"], DeadlineExceeded)
@@ -143,7 +145,7 @@ async def test_a_batched_reply_skips_messages_that_want_none(linked, new_answers
         ours.ask(answers, "asked")
         await theirs.wait_requests(2)
         for frame in theirs.requests:
-            theirs.link.reply_batched(frame, ReplicaAck(True))
+            theirs.link.reply_batched(frame.request_id, ReplicaAck(True))
         await answers.wait(1)
         frames = FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX).feed(
             b"".join(theirs.connection.sends)
@@ -211,7 +213,7 @@ async def test_a_reply_with_the_stale_ring_flag_calls_on_stale_ring(linked, new_
         ours.ask(answers, 2)
         await theirs.wait_requests(2)
         theirs.link.reply(theirs.requests[0], Done())
-        theirs.link.reply(theirs.requests[1], Done(), flags=STALE_RING)
+        theirs.link.reply_all([(theirs.requests[1].request_id, Done(), STALE_RING)])
         await answers.wait(2)
     assert stale == ["stale"]
 

@@ -15,7 +15,7 @@ from builders import build_links, build_listener
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.net.links import outgoing_links
 from dynamo_py.net.links.dialing import BACKOFF_FIRST_S, BACKOFF_MAX_S, NEXT_ENDPOINT_S
-from dynamo_py.net.links.link import SILENT_S, SUSPECT_AFTER_S, NoTimestamps, OnReply
+from dynamo_py.net.links.link import SILENT_S, SUSPECT_AFTER_S, NoTimestamps, OnReply, one_by_one
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import Listener
 from dynamo_py.net.links.outgoing_links import PROBE_GRACE_S, SWEEP_S
@@ -52,7 +52,7 @@ class Server:
             identity=lambda: self._identity,
             monotonic=trio.current_time,
             timestamps=NoTimestamps(),
-            handle=self._handle,
+            handle=one_by_one(self._handle),
         )
         self._nursery.start_soon(self._run, listener, self._scope)
 
@@ -68,7 +68,7 @@ class Server:
         self.requests.append(frame)
         is_probe = frame.number == NUMBERS[GetRing]
         if self.answers_probes if is_probe else not self.is_silent:
-            link.reply(frame, Done(), flags=self.flags)
+            link.reply_all([(frame.request_id, Done(), self.flags)])
 
 
 class World:
@@ -94,7 +94,7 @@ def new_world(network, environment, identity):
             environment,
             hello=lambda address: hello_from_client(cluster, "shop"),
             timestamps=NoTimestamps(),
-            handle=lambda link, frame: None,
+            handle=lambda link, frames: None,
             on_lost=lambda address: world.lost.append(address),
             on_stale_ring=on_stale,
             probe=probe,

@@ -14,7 +14,7 @@ from builders import build_links, build_listener
 from dynamo_py.net.links import link as link_module
 from dynamo_py.net.links import listener as listener_module
 from dynamo_py.net.links.handshake import FirstMessage
-from dynamo_py.net.links.link import NoTimestamps
+from dynamo_py.net.links.link import NoTimestamps, one_by_one
 from dynamo_py.net.links.listener import Listener
 from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.net.tcp.sockets import HandshakeRefused
@@ -65,7 +65,7 @@ async def new_listener(transport, identity, address: str) -> Listener:
         identity=lambda: identity,
         monotonic=trio.current_time,
         timestamps=NoTimestamps(),
-        handle=lambda link, frame: link.reply(frame, Done()),
+        handle=one_by_one(lambda link, frame: link.reply(frame, Done())),
     )
 
 
@@ -76,7 +76,7 @@ async def client_of(environment):
         environment,
         hello=lambda address: HELLO,
         timestamps=NoTimestamps(),
-        handle=lambda link, frame: None,
+        handle=lambda link, frames: None,
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(links.run)

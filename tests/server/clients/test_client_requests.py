@@ -117,7 +117,7 @@ async def test_past_its_bound_a_node_sheds_load_before_it_decodes(door, autojump
         door.send(get(), number)
     kind, _ = encode_body(get())
     garbage = frame_of(kind, b"garbage", 99)
-    door.requests.handle(cast(Any, door.link), garbage)
+    door.requests.handle(cast(Any, door.link), [garbage])
     door.send(put(), 100, is_forwarded=True)
     assert isinstance(door.link.errors[99], Overloaded)
     assert isinstance(door.link.errors[100], Overloaded)
@@ -189,7 +189,7 @@ async def test_a_local_request_is_in_flight_too(door, autojump_clock):
 async def test_a_malformed_body_ends_the_link(door, autojump_clock):
     kind, _ = encode_body(get())
     with pytest.raises(ProtocolError):
-        door.requests.handle(cast(Any, door.link), frame_of(kind, b"garbage", 1))
+        door.requests.handle(cast(Any, door.link), [frame_of(kind, b"garbage", 1)])
     assert door.in_flight_and_shed()[0] == 0
 
 
@@ -204,10 +204,8 @@ async def test_an_error_of_the_store_is_an_answer(door, autojump_clock):
 
 
 async def test_a_request_past_its_deadline_is_dropped(door, autojump_clock):
-    now = trio.current_time()
-    times = iter((now, now + 2))
-    door.requests._monotonic = lambda: next(times)
     door.send(get(), 1, wait_ms=1000)
+    autojump_clock.jump(2)
     await trio.sleep(1)
     assert door.coordinator.calls == []
     assert door.link.replies == {}

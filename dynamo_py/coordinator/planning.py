@@ -1,0 +1,188 @@
+"""Sorts a batch of gets and puts by the way in which each request has to be executed. Does no I/O.
+
+The requests are first grouped by bucket, so that a bucket's name, kind and properties are examined
+once per batch. Unusual requests are split off here, and the later steps never see them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
+
+import msgspec
+
+from dynamo_py.causality.attempts import LANE_KEPT_MS
+from dynamo_py.causality.write_ids import MARKER
+from dynamo_py.cluster.maps.buckets import (
+    apply_put_defaults,
+    apply_read_defaults,
+    is_last_write_wins,
+)
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.bucket_kinds import check_put, check_sorted, check_strong
+from dynamo_py.coordinator.consensus import Consensus
+from dynamo_py.coordinator.get import GetRequest
+from dynamo_py.coordinator.put import PutRequest
+from dynamo_py.errors import DynamoError, without_frames
+from dynamo_py.replica.writes import Write
+from dynamo_py.ring import is_sorted
+from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties, is_strong
+from dynamo_py.wire.client.values import Get, Put
+from dynamo_py.wire.keys import group_by_bucket
+from dynamo_py.wire.levels import LEVEL_WITH_LANES
+
+GetOrPut: TypeAlias = Get | Put
+"""Defined here because `isinstance(x, Get | Put)` would build the union again for each request."""
+
+
+class BatchPlan(msgspec.Struct, gc=False):
+    """The requests of one batch, sorted. Each request's number is its index in the batch."""
+
+    errors: dict[int, DynamoError]
+    """The requests that are rejected."""
+    gets: list[GetRequest] = []
+    """The gets that read a quorum."""
+    puts: list[PutRequest] = []
+    """The puts that this node can coordinate immediately."""
+    strong: list[tuple[int, int, bytes, Write | None]] = []
+    """The number, partition, key and write of each request that needs consensus."""
+    gets_at: list[tuple[GetRequest, bytes]] = []
+    """The gets that read a single replica, each with that replica's node."""
+    unbatched: list[int] = []
+    """The requests that have to wait for something first, and therefore need a task."""
+
+
+class BatchPlanner:
+    """Validates gets and puts, applies their buckets' properties, and sorts them into a plan."""
+
+    def __init__(
+        self, strong: Consensus, *, wall_ms: Callable[[], int], latest_ms: Callable[[], int]
+    ) -> None:
+        """The expiry time of a value with a ``ttl`` is counted from ``latest_ms()``."""
+        self._strong = strong
+        self._wall_ms = wall_ms
+        self._latest_ms = latest_ms
+
+    def plan(self, view: ClusterView, requests: Sequence[GetOrPut]) -> BatchPlan:
+        """Return a plan that lists each of ``requests`` exactly once."""
+        keys = [request.key for request in requests]
+        buckets, invalid = group_by_bucket(keys)
+        plan, partitions = BatchPlan(dict(invalid)), view.partitions_of_keys(keys)
+        for numbers in buckets.values():
+            self._plan_bucket(plan, view, requests, partitions, numbers)
+        return plan
+
+    def _plan_bucket(
+        self,
+        plan: BatchPlan,
+        view: ClusterView,
+        requests: Sequence[GetOrPut],
+        partitions: Sequence[int],
+        numbers: Sequence[int],
+    ) -> None:
+        """Add the requests with these ``numbers``, which all belong to one bucket."""
+        first_key = requests[numbers[0]].key
+        bucket = view.buckets.properties_of_key(first_key)
+        has_properties = bucket is not NO_PROPERTIES
+        is_strong_bucket, is_sorted_bucket = is_strong(first_key), is_sorted(first_key)
+        for number in numbers:
+            request, partition = requests[number], partitions[number]
+            try:
+                if is_strong_bucket and request.is_decided:
+                    self._plan_strong(plan, view, number, partition, request)
+                elif isinstance(request, Get):
+                    if is_sorted_bucket:
+                        check_sorted(request.key, view)
+                    quorum = request.quorum
+                    if has_properties:
+                        quorum = apply_read_defaults(bucket, quorum)
+                    get = GetRequest(number, partition, request.key, quorum)
+                    if request.only is None:
+                        plan.gets.append(get)
+                    else:
+                        plan.gets_at.append((get, view.member_named(request.only).node))
+                elif _has_to_wait(view, partition, request):
+                    plan.unbatched.append(number)
+                else:
+                    check_put(request, view)
+                    plan.puts.append(self.put_request(view, bucket, number, partition, request))
+            except DynamoError as error:
+                plan.errors[number] = without_frames(error)
+
+    def _plan_strong(
+        self, plan: BatchPlan, view: ClusterView, number: int, partition: int, request: GetOrPut
+    ) -> None:
+        if is_first_primary_up(view, partition) and self._strong.can_begin(view, partition):
+            write = self.strong_write(view, partition, request)
+            plan.strong.append((number, partition, request.key, write))
+        else:
+            plan.unbatched.append(number)
+
+    def strong_write(self, view: ClusterView, partition: int, request: GetOrPut) -> Write | None:
+        """Validate a request for a strong bucket. Return its write, or None if it is a get."""
+        check_strong(request, view)
+        if isinstance(request, Get):
+            return None
+        check_put(request, view)
+        bucket = view.buckets.properties_of_key(request.key)
+        return self.put_request(view, bucket, 0, partition, request).write
+
+    def put_request(
+        self, view: ClusterView, bucket: BucketProperties, number: int, partition: int, put: Put
+    ) -> PutRequest:
+        """Build the `PutRequest` for ``put``, with the defaults of its ``bucket`` applied."""
+        replaces_all = put.replaces_all
+        if bucket is not NO_PROPERTIES:
+            put = apply_put_defaults(bucket, put)
+            # A strong bucket may have a resolver from a release in which the prefix `strong/` had
+            # no special meaning.
+            replaces_all |= is_last_write_wins(bucket) and not put.is_decided
+        expires_ms = put.expires_ms
+        if expires_ms is None:
+            expires_ms = self._latest_ms() + put.ttl_ms if put.ttl_ms else 0
+        write = Write(
+            put.context,
+            put.value,
+            put.write_id,
+            put.attempt > 0,
+            expires_ms,
+            self._wall_ms() - put.age_ms if put.attempt else 0,
+            replaces_all,
+            put.fields,
+            put.data_type,
+            put.if_unchanged,
+            (),
+            put.attempt > 0 and _is_in_lane(put, view),
+            put.bounds,
+            put.expiry_seen,
+        )
+        return PutRequest(number, partition, put.key, write, put.quorum)
+
+
+def is_first_primary_up(view: ClusterView, partition: int) -> bool:
+    """Return whether this node is the partition's first primary that is up."""
+    return view.me == next(filter(view.is_up, view.route(partition).primaries), None)
+
+
+def may_coordinate(view: ClusterView, partition: int, put: Put) -> bool:
+    """Return whether this node may coordinate ``put`` itself, which any primary usually may.
+
+    Puts with ``needs_arbiter`` must all go to the first primary that is up, so that one replica
+    determines their order.
+    """
+    if put.needs_arbiter:
+        return is_first_primary_up(view, partition)
+    return view.me in view.route(partition).primaries
+
+
+def _has_to_wait(view: ClusterView, partition: int, put: Put) -> bool:
+    """Return whether ``put`` has to read other replicas first, or has to be forwarded."""
+    if put.attempt or put.if_absent or put.data_type:
+        return True
+    return not may_coordinate(view, partition, put)
+
+
+def _is_in_lane(put: Put, view: ClusterView) -> bool:
+    """Return whether records still remember the lane of a retried put."""
+    is_recent = put.age_ms < LANE_KEPT_MS
+    return is_recent and put.write_id.startswith(MARKER) and view.level >= LEVEL_WITH_LANES

@@ -1,0 +1,166 @@
+"""Collects clients' gets and puts into batches, starts each batch, and answers its requests.
+
+    collect   add the requests to the open batch of their kind, until the event loop's begin phase
+    begin     drop the requests that have waited too long, and pass the others to the coordinator
+    answer    reply to each group of requests that the coordinator has finished
+
+A request leaves its batch and continues in a task if it has to wait for something first (see
+`dynamo_py.coordinator.planning`), or if the coordinator has to retry it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.retries import Retry
+from dynamo_py.errors import DynamoError
+from dynamo_py.net.admission import after_queue_wait
+from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
+from dynamo_py.runtime.environment import Phases
+from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, SharedTicket
+from dynamo_py.server.clients.replies import ClientReplies
+from dynamo_py.server.clients.tasks import ClientTasks, too_late
+from dynamo_py.wire.client.values import Put
+from dynamo_py.wire.messages import Message
+
+BATCH_MAX = 64
+"""Maximum number of requests in one batch. Starting a full batch occupies the event loop for a few
+milliseconds."""
+
+_BatchKind = tuple[type[Message], float | None]
+"""The properties that all requests of a batch share: the message type and, for callers in this
+process, the timeout.
+
+A batch runs until the latest deadline of its requests, so a local caller could wait too long if
+timeouts were mixed. A remote client enforces its own timeout.
+"""
+
+
+class _WaitingBatch(msgspec.Struct, gc=False):
+    """A batch that has not started yet."""
+
+    kind: _BatchKind
+    ticket: SharedTicket
+    jobs: list[ClientJob]
+    """The batch's jobs, oldest first."""
+
+
+class ClientBatches:
+    """Executes gets and puts in batches, with callbacks instead of tasks."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        open_jobs: OpenJobs,
+        replies: ClientReplies,
+        tasks: ClientTasks,
+        *,
+        monotonic: Callable[[], float],
+        phases: Callable[[], Phases],
+        on_unexpected: OnUnexpected,
+    ) -> None:
+        self._coordinator = coordinator
+        self._open_jobs = open_jobs
+        self._replies = replies
+        self._tasks = tasks
+        self._monotonic = monotonic
+        self._phases = phases
+        self._on_unexpected = on_unexpected
+        self._collecting: dict[_BatchKind, _WaitingBatch] = {}
+        """The batches that have not started yet and can still take more requests."""
+
+    @property
+    def is_collecting(self) -> bool:
+        """Whether a batch is waiting for more requests."""
+        return bool(self._collecting)
+
+    def collect(self, jobs: list[ClientJob], local_timeout_s: float | None) -> None:
+        """Add ``jobs``, which are either all gets or all puts, to batches.
+
+        ``local_timeout_s`` is their timeout if the caller is in this process, and otherwise None.
+        """
+        kind = type(jobs[0].message), local_timeout_s
+        while jobs:
+            batch = self._collecting.get(kind)
+            if batch is None:
+                batch = _WaitingBatch(kind, self._open_jobs.new_ticket(), [])
+                self._collecting[kind] = batch
+                begin = partial(self._begin, batch)
+                if not self._phases().begin_later(begin):
+                    self._tasks.call_soon(begin)
+            room = BATCH_MAX - len(batch.jobs)
+            added, jobs = jobs[:room], jobs[room:]
+            batch.jobs += added
+            self._open_jobs.add(batch.ticket, len(added))
+            if len(added) == room:
+                del self._collecting[kind]
+
+    def _begin(self, batch: _WaitingBatch) -> None:
+        """Hand a batch to the coordinator."""
+        if self._collecting.get(batch.kind) is batch:
+            del self._collecting[batch.kind]
+        jobs, ticket, now_s = batch.jobs, batch.ticket, self._monotonic()
+        deadlines = [job.deadline for job in jobs]
+        left_s = min(deadlines) - now_s
+        if left_s <= 0 or after_queue_wait(now_s - jobs[0].started_s, left_s, is_local=False):
+            jobs = [job for job in jobs if not self._reject_if_late(job, ticket, now_s)]
+            if not jobs:
+                return
+            deadlines = [job.deadline for job in jobs]
+        unanswered = dict(enumerate(jobs))
+        answer = partial(self._answer, unanswered, ticket)
+        requests: list[Any] = [job.message for job in jobs]
+        try:
+            unbatched = self._coordinator.begin(requests, answer, wait_s=max(deadlines) - now_s)
+        except Exception as error:
+            answer(list(unanswered), [refusal() for _ in unanswered])
+            self._on_unexpected(error)
+            return
+        for number in unbatched:
+            self._tasks.resume(unanswered.pop(number), ticket)
+
+    def _reject_if_late(self, job: ClientJob, ticket: SharedTicket, now_s: float) -> bool:
+        """Drop or reject ``job`` if it has waited too long for its batch. Return whether it has."""
+        left_s = job.deadline - now_s
+        if left_s <= 0:
+            self._tasks.drop(job, ticket, too_late())
+            return True
+        rejection = after_queue_wait(now_s - job.started_s, left_s, job.is_local)
+        if rejection is not None:
+            self._replies.shed += 1
+            self._open_jobs.finish(ticket, (job,))
+            self._replies.send((job,), (rejection,))
+        return rejection is not None
+
+    def _answer(
+        self,
+        unanswered: dict[int, ClientJob],
+        ticket: SharedTicket,
+        numbers: Sequence[int],
+        outcomes: Sequence[Message | DynamoError],
+    ) -> None:
+        """Answer some requests of a batch. Restart a request in a task if its outcome is a `Retry`.
+
+        Only a request's first outcome counts. A second one can arrive after an unexpected error.
+        """
+        jobs, replies = [], []
+        for number, outcome in zip(numbers, outcomes, strict=True):
+            job = unanswered.pop(number, None)
+            if job is None:
+                continue
+            if isinstance(outcome, Retry):
+                job.was_started = outcome.outcome == "unknown" and isinstance(job.message, Put)
+                self._tasks.resume(job, ticket)
+            else:
+                jobs.append(job)
+                replies.append(outcome)
+        if jobs:
+            # Finish first, so that an error while replying cannot leave the jobs in flight.
+            self._open_jobs.finish(ticket, jobs)
+            self._replies.send(jobs, replies)
+            self._replies.measure(jobs, replies)

@@ -1,0 +1,90 @@
+"""The state that a node keeps for each client request while the request is in flight."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+import trio
+
+from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.upload_quota import UploadQuota
+from dynamo_py.wire.client.values import Put
+from dynamo_py.wire.messages import Message
+
+
+class ClientJob(msgspec.Struct, gc=False):
+    """One request in flight."""
+
+    message: Message
+    reply_to: Link | OnReply
+    """The link on which to send the reply, or a callback that takes the outcome."""
+    started_s: float
+    deadline: float
+    request_id: int = 0
+    """The request's id on its link."""
+    delay_ms: int = 0
+    """How much longer than usual the request took to reach this node."""
+    user: str | None = None
+    """The user who sent the request, or None for an anonymous client or for this process."""
+    quota_bytes: int = 0
+    """The share of the upload quota that the request holds."""
+    is_local: bool = False
+    """Whether the caller is in this process. Such a caller must always get a reply."""
+    is_forwarded: bool = False
+    was_started: bool = False
+    """Whether this put may already have been stored by a batch that ended with a `Retry`."""
+
+
+class SharedTicket(msgspec.Struct, gc=False):
+    """An `InFlight` ticket that several jobs hold, until the last of them has finished."""
+
+    number: int
+    holders: int = 0
+
+
+class OpenJobs:
+    """Counts the jobs in flight, and releases their tickets and upload quota when they finish."""
+
+    def __init__(
+        self, in_flight: InFlight, upload_quota: UploadQuota, activity: ActivityMeter
+    ) -> None:
+        self._in_flight = in_flight
+        self._upload_quota = upload_quota
+        self._activity = activity
+        self.count = 0
+        """The number of jobs in flight."""
+        self._idle: trio.Event | None = None
+
+    def new_ticket(self) -> SharedTicket:
+        """Return a ticket without holders. The caller must `add` at least one job to it."""
+        return SharedTicket(self._in_flight.register(None))
+
+    def add(self, ticket: SharedTicket, count: int) -> None:
+        """Record that ``count`` more jobs are in flight, and hold ``ticket``."""
+        ticket.holders += count
+        self.count += count
+
+    def finish(self, ticket: SharedTicket, jobs: Sequence[ClientJob]) -> None:
+        """Record that ``jobs``, which all hold ``ticket``, are no longer in flight."""
+        ticket.holders -= len(jobs)
+        self.count -= len(jobs)
+        if not ticket.holders:
+            self._in_flight.end(ticket.number)
+        for job in jobs:
+            if job.quota_bytes:
+                self._upload_quota.free(job.quota_bytes)
+                if isinstance(job.message, Put):
+                    self._activity.record_size(job.message.key, len(job.message.value or b""))
+        if self._idle is not None and not self.count:
+            self._idle.set()
+            self._idle = None
+
+    async def wait_idle(self) -> None:
+        """Wait until no job is in flight."""
+        while self.count:
+            self._idle = self._idle or trio.Event()
+            await self._idle.wait()

@@ -1,0 +1,113 @@
+"""Sends the outcomes of clients' requests, and keeps the statistics about them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from dynamo_py.errors import DynamoError, NodeUnavailable, WriteExpired
+from dynamo_py.net.links.link import OnReply, Reply
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.observability.histogram import Histogram
+from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.jobs import ClientJob
+from dynamo_py.server.clients.refusals import is_conflict
+from dynamo_py.wire.client.values import Get, GetCopy, Put
+from dynamo_py.wire.failures import to_message
+from dynamo_py.wire.frames import STALE_RING
+from dynamo_py.wire.key_requests import ROUTED
+from dynamo_py.wire.messages import Message
+
+_ROUTED = frozenset(ROUTED)
+
+
+class ClientReplies:
+    """Answers jobs, with one call for each link, and counts their latencies and errors."""
+
+    def __init__(
+        self,
+        activity: ActivityMeter,
+        *,
+        monotonic: Callable[[], float],
+        ring_digest: Callable[[], int],
+        is_serving: Callable[[], bool],
+        on_latency: Callable[[float], object],
+    ) -> None:
+        """``on_latency`` is called with the duration of each get and put, in seconds."""
+        self._activity = activity
+        self._monotonic = monotonic
+        self._ring_digest = ring_digest
+        self._is_serving = is_serving
+        self._on_latency = on_latency
+        self.latencies: dict[type[Message], Histogram] = {Get: Histogram(), Put: Histogram()}
+        """Latency histograms of all gets and puts that were answered since the node started."""
+        self.shed = 0
+        """The number of requests that were rejected because of overload."""
+        self.conflicts = 0
+        """The number of writes that were rejected because their condition failed."""
+        self.redirects = 0
+        """The number of requests that were rejected as planned, and that their client repeats."""
+
+    def send(self, jobs: Sequence[ClientJob], outcomes: Sequence[Message | DynamoError]) -> None:
+        """Pass each job's outcome to its caller."""
+        digest = self._ring_digest()
+        by_link: dict[Link, list[Reply]] = {}
+        for job, outcome in zip(jobs, outcomes, strict=True):
+            reply_to = job.reply_to
+            if callable(reply_to):
+                reply_to(outcome)
+                continue
+            reply = self._failure(job, outcome) if isinstance(outcome, DynamoError) else outcome
+            asked: Any = job.message
+            # The flag makes a client that used an outdated ring fetch the current ring.
+            flags = STALE_RING if type(asked) in _ROUTED and asked.ring != digest else 0
+            by_link.setdefault(reply_to, []).append((job.request_id, reply, flags))
+        for link, replies in by_link.items():
+            link.reply_all(replies)
+
+    def callback(self, job: ClientJob) -> OnReply:
+        """Return a callback that answers ``job`` as it is now, even if the job changes later."""
+        return partial(self._send_one, replace(job))
+
+    def _send_one(self, job: ClientJob, outcome: Message | DynamoError) -> None:
+        self.send((job,), (outcome,))
+
+    def _failure(self, job: ClientJob, error: DynamoError) -> Message:
+        is_starting = isinstance(error, NodeUnavailable) and not self._is_serving()
+        if is_starting or isinstance(job.message, GetCopy):
+            self.redirects += 1  # The client will ask another node or a coordinator.
+        elif not job.is_forwarded:  # The forwarding node counts the final outcome.
+            self.count_error(job.message, error)
+        return to_message(error)
+
+    def count_error(self, asked: Message, error: DynamoError) -> None:
+        """Count a request that has ended with ``error`` as a conflict, a redirect or a failure."""
+        if is_conflict(asked, error):
+            self.conflicts += 1
+        elif isinstance(error, WriteExpired) and error.outcome == "not_applied":
+            self.redirects += 1  # The client resends the write with a new write id.
+        else:
+            self._activity.record_error(error)
+
+    def measure(self, jobs: Sequence[ClientJob], outcomes: Sequence[Message | DynamoError]) -> None:
+        """Record the latencies of answered jobs, which are either all gets or all puts."""
+        now_s, on_latency = self._monotonic(), self._on_latency
+        latencies_s = []
+        for job in jobs:
+            latency_s = now_s - job.started_s
+            latencies_s.append(latency_s)
+            # Include the delay, because background work makes a request wait before it is read.
+            on_latency(latency_s + job.delay_ms / 1000)
+        self.latencies[type(jobs[0].message)].count_all(latencies_s)
+        if self._activity.is_watched:
+            for job, outcome, latency_s in zip(jobs, outcomes, latencies_s, strict=True):
+                assert isinstance(job.message, (Get, Put))
+                self._activity.record(job.message, outcome, latency_s)
+
+    @property
+    def answered(self) -> int:
+        """The number of gets and puts that were answered since the node started."""
+        return sum(each.total for each in self.latencies.values())

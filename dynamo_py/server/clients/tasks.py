@@ -1,0 +1,175 @@
+"""Executes the clients' requests that cannot run in a batch, each in its own task."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.multi_key.bulk import BulkWriter
+from dynamo_py.coordinator.multi_key.find import FindCoordinator
+from dynamo_py.coordinator.multi_key.restoring import Restorer
+from dynamo_py.coordinator.planning import GetOrPut
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    NodeUnavailable,
+    with_final_outcome,
+    without_frames,
+)
+from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
+from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, SharedTicket
+from dynamo_py.server.clients.replies import ClientReplies
+from dynamo_py.server.clients.workers import Workers
+from dynamo_py.wire.client.backups import RestoreMany
+from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Scan, ScanPage, repeated
+from dynamo_py.wire.key_requests import AGED, COORDINATED
+from dynamo_py.wire.messages import Message
+
+SCAN_PAUSE_MAX_S = 0.05
+"""Maximum time for which a scan page is delayed to leave CPU time for gets and puts."""
+
+Administer = Callable[[Message, float, str | None], Awaitable[Message]]
+"""Answers a request that is not about stored values, given its deadline and its user."""
+
+
+class ClientTasks:
+    """Runs jobs in a pool of tasks, while `workers` is running."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        open_jobs: OpenJobs,
+        replies: ClientReplies,
+        *,
+        finder: FindCoordinator,
+        administration: Administer,
+        monotonic: Callable[[], float],
+        is_serving: Callable[[], bool],
+        not_serving: Callable[[], DynamoError],
+        on_unexpected: OnUnexpected,
+    ) -> None:
+        self._coordinator = coordinator
+        self._open_jobs = open_jobs
+        self._replies = replies
+        self._bulk_writer = BulkWriter(coordinator)
+        self._finder = finder
+        self._administration = administration
+        self._monotonic = monotonic
+        self._is_serving = is_serving
+        self._not_serving = not_serving
+        self._on_unexpected = on_unexpected
+        self.workers: Workers[Callable[[], Awaitable[None]]] = Workers(lambda work: work())
+
+    def start(self, job: ClientJob) -> None:
+        """Run a job that has just been admitted."""
+        ticket = self._open_jobs.new_ticket()
+        self._open_jobs.add(ticket, 1)
+        self.resume(job, ticket)
+
+    def resume(self, job: ClientJob, ticket: SharedTicket) -> None:
+        """Run a job that is already in flight, and holds ``ticket``."""
+        if self.workers.is_running:
+            self.workers.start(partial(self._serve, job, ticket))
+        else:
+            self._end(job, ticket, NodeUnavailable("this node is stopping: ask another one"))
+
+    def call_soon(self, call: Callable[[], None]) -> None:
+        """Run ``call`` in a task, after the tasks that are ready now have had their turn."""
+
+        async def work() -> None:
+            call()
+
+        self.workers.start(work)
+
+    def drop(self, job: ClientJob, ticket: SharedTicket, why: DynamoError) -> None:
+        """Abandon a request. A remote client gets no reply, and a local caller gets the error."""
+        self._open_jobs.finish(ticket, (job,))
+        if job.is_local:
+            error = with_final_outcome(why, has_earlier_attempt=job.was_started)
+            self._replies.send((job,), (error,))
+
+    async def _serve(self, job: ClientJob, ticket: SharedTicket) -> None:
+        if self._monotonic() >= job.deadline:
+            self.drop(job, ticket, too_late())
+            return
+        outcome: Message | DynamoError
+        try:
+            outcome = await self._carry_out(self._with_current_age(job), job)
+        except DynamoError as error:
+            outcome = without_frames(error)
+        except Exception as error:
+            self._end(job, ticket, refusal())
+            self._on_unexpected(error)
+            return
+        except BaseException:
+            self.drop(job, ticket, NodeUnavailable("this node has stopped"))
+            raise
+        self._end(job, ticket, outcome)
+
+    def _end(self, job: ClientJob, ticket: SharedTicket, outcome: Message | DynamoError) -> None:
+        # Finish first, so that an error while replying cannot leave the job in flight.
+        self._open_jobs.finish(ticket, (job,))
+        self._replies.send((job,), (outcome,))
+        if isinstance(job.message, GetOrPut):
+            self._replies.measure((job,), (outcome,))
+
+    def _with_current_age(self, job: ClientJob) -> Message:
+        """Return the job's message, with an updated age if it is a retried write.
+
+        The new age includes the transit delay and the time that the write has waited on this node.
+        """
+        message = job.message
+        if isinstance(message, AGED) and (message.attempt or job.was_started):
+            return repeated(message, 0, job.delay_ms / 1000 + self._monotonic() - job.started_s)
+        return message
+
+    async def _carry_out(self, message: Message, job: ClientJob) -> Message:
+        deadline = job.deadline
+        if isinstance(message, COORDINATED) and not self._is_serving():
+            raise self._not_serving()
+        match message:
+            case Get() | Put():
+                return await self._coordinator.carry_out(
+                    message,
+                    deadline=deadline,
+                    is_forwarded=job.is_forwarded,
+                    was_started=job.was_started,
+                    is_local=job.is_local,
+                )
+            case OverwriteMany():
+                return await self._bulk_writer.overwrite(message, deadline=deadline)
+            case RestoreMany():
+                return await Restorer(self._coordinator).restore(message, deadline=deadline)
+            case Scan():
+                return await self._scan(message, deadline)
+            case Find():
+                return await self._finder.find(message, deadline=deadline)
+            case _:  # The admin handler also rejects messages that are not client requests.
+                return await self._administration(message, deadline, job.user)
+
+    async def _scan(self, scan: Scan, deadline: float) -> Message:
+        """Return one page of a scan, and leave half of the time to any concurrent gets and puts.
+
+        If gets or puts finished while the page was read, the reply is delayed by as long as the
+        read took, up to `SCAN_PAUSE_MAX_S`. A scanning client requests its next page immediately,
+        so otherwise scans would occupy every core, and each get would wait behind a page.
+        """
+        started_s, answered = self._monotonic(), self._replies.answered
+        page = await self._coordinator.carry_out(scan, deadline=deadline)
+        if scan.deletes and isinstance(page, ScanPage) and page.contexts:
+            page = await self._bulk_writer.delete(scan, page, deadline=deadline)
+        if self._replies.answered != answered:
+            now_s = self._monotonic()
+            pause_s = min(now_s - started_s, SCAN_PAUSE_MAX_S)
+            if now_s + 2 * pause_s < deadline:  # Leave time for the reply to travel.
+                await trio.sleep(pause_s)
+        return page
+
+
+def too_late() -> DeadlineExceeded:
+    """Return the error for a request whose deadline has passed before it could start."""
+    return DeadlineExceeded("the time was up before this was begun", outcome="not_applied")
