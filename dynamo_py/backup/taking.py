@@ -45,8 +45,11 @@ FILE_BYTES = 64 * 1024 * 1024
 """Uncompressed size at which a records file is closed and the next file is started. For comparison,
 a single value can be up to 16 MiB."""
 FILE_S = 0.5
-"""Age at which a records file is closed after its next page, so that an interruption loses little
-work."""
+"""Age at which the first records file is closed after its next page, so that an interruption loses
+little work."""
+FILE_S_MAX = 4.0
+"""Each further file stays open twice as long, up to this age. Closing a file syncs it, which delays
+the commits of a node that uses the same disk."""
 LEVEL = 1
 """The zstd compression level. At higher levels, compressing takes longer than the nodes need to
 deliver the data."""
@@ -181,15 +184,16 @@ class Backup:
         self, pages: trio.MemoryReceiveChannel[_Page], backup: UnfinishedBackup
     ) -> None:
         current: _RecordFile | None = None
+        file_s = FILE_S
         try:
             async for page in pages:
                 if current is None:
                     current = _RecordFile(backup.new_file(), self._requests.monotonic())
                 await trio.to_thread.run_sync(current.add, page, self._scope)
-                is_old = self._requests.monotonic() >= current.started_s + FILE_S
+                is_old = self._requests.monotonic() >= current.started_s + file_s
                 if current.size_bytes >= FILE_BYTES or (is_old and current.size_bytes):
                     await trio.to_thread.run_sync(self._complete, current, backup)
-                    current = None
+                    current, file_s = None, min(2 * file_s, FILE_S_MAX)
             if current is not None and (current.size_bytes or not backup.files):
                 await trio.to_thread.run_sync(self._complete, current, backup)
         finally:

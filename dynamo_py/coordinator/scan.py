@@ -11,6 +11,7 @@ has a proposal that is newer than all its records, the coordinator reads that ke
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, reduce
 from itertools import chain
@@ -46,12 +47,19 @@ from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
 
 LIMIT_MAX = 200
 """Maximum number of keys in a page. A node reads and merges that many in about two milliseconds."""
-BACKGROUND_ROWS_MIN = 32
+BACKGROUND_ROWS_MIN, BACKGROUND_ROWS_MAX = 32, 64
 ROWS_BY_RATE = 0.5
-"""A page that is read as background work is limited to this factor times `Pace.rate` records.
+"""While a node has other clients, a page that is read as background work is limited to this factor
+times `Pace.rate` records, between `BACKGROUND_ROWS_MIN` and `BACKGROUND_ROWS_MAX`.
 
 Gets and puts wait behind such a page on two nodes. If that slows them down, pages have to become
 shorter as well as less frequent.
+"""
+BACKGROUND_PAGES_PER_S_MAX = 60
+"""Maximum rate of such pages while a node has other clients.
+
+The throttle alone tolerates a p99 latency that is milliseconds higher, which doubles the p99 of a
+fast cluster. That is acceptable for repairs, but a backup is less urgent and runs every day.
 """
 EMPTY_PAGES_MAX = 32
 """Maximum number of additional pages read for one reply, as long as no key has a value."""
@@ -174,6 +182,8 @@ class ScanCoordinator:
         """
         self._get_all = get_all
         self._pace = pace
+        self._background_due_s = -math.inf
+        """The earliest time for the next page of background work, while there are other clients."""
         self._phases = phases
         self._peers = peers
         self.hedging = Hedging(hedge_s)
@@ -205,8 +215,7 @@ class ScanCoordinator:
         bucket = view.buckets.properties_of_key(scan.prefix)
         required = needs_of_get(apply_read_defaults(bucket, scan.quorum), len(primaries)).answers
         if scan.patient and self._pace is not None:
-            await self._pace.permit()
-            rows = int(min(rows, max(BACKGROUND_ROWS_MIN, self._pace.rate * ROWS_BY_RATE)))
+            rows = await self._wait_for_background_page(self._pace, rows)
         answers = await self._pages(view, scan, rows, required, deadline)
         pages = list(answers.by_node.values())
         is_degraded = answers.votes < required
@@ -226,6 +235,18 @@ class ScanCoordinator:
         return self._build_page(
             scan, found, _end_of(pages, scan.reverse), has_one_winner, is_degraded
         )
+
+    async def _wait_for_background_page(self, pace: Pace, rows: int) -> int:
+        """Wait until a page of background work may be read, and return its number of records."""
+        await pace.permit()
+        rate = pace.rate
+        if rate == math.inf:
+            return rows
+        # Reserve the time slot before waiting, so that two scans never get the same slot.
+        due_s = max(trio.current_time(), self._background_due_s)
+        self._background_due_s = due_s + 1 / BACKGROUND_PAGES_PER_S_MAX
+        await trio.sleep_until(due_s)
+        return min(rows, BACKGROUND_ROWS_MAX, max(BACKGROUND_ROWS_MIN, int(rate * ROWS_BY_RATE)))
 
     def _build_page(
         self,

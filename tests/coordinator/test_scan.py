@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import gc
+import math
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -18,6 +19,9 @@ from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of, 
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.scan import (
+    BACKGROUND_PAGES_PER_S_MAX,
+    BACKGROUND_ROWS_MAX,
+    BACKGROUND_ROWS_MIN,
     EMPTY_PAGES_MAX,
     LIMIT_MAX,
     READ_AHEAD_ROWS,
@@ -252,3 +256,38 @@ def test_however_pages_are_cut_every_live_key_of_any_replica_comes_once(held, li
         return found
 
     assert trio.run(main) == sorted((held[0] | held[1]) - dead)
+
+
+@pytest.mark.parametrize(
+    ("rate", "rows", "pause_s"),
+    [
+        (math.inf, LIMIT_MAX, 0),
+        (1000, BACKGROUND_ROWS_MAX, 1 / BACKGROUND_PAGES_PER_S_MAX),
+        (25, BACKGROUND_ROWS_MIN, 1 / BACKGROUND_PAGES_PER_S_MAX),
+    ],
+)
+async def test_background_pages_are_short_and_spaced_only_while_there_are_clients(
+    rate, rows, pause_s, autojump_clock
+):
+    asked = []
+
+    class Recording(TwoReplicas):
+        def ask(self, view, node, message, *, wait_s, on_reply):
+            asked.append((trio.current_time(), message.limit))
+            super().ask(view, node, message, wait_s=wait_s, on_reply=on_reply)
+
+    replicas = cast(Any, Recording([{b"a"}, {b"a"}], [1, 1], set()))
+    clock = cast(Any, SimpleNamespace(monotonic=trio.current_time, wall_ms=lambda: 0))
+    pace = SimpleNamespace(permit=trio.lowlevel.checkpoint, rate=rate)
+    scanner = ScanCoordinator(
+        replicas, clock, hedge_s=0.05, get_all=None, pace=pace, phases=idle_phases
+    )
+
+    async def read_page() -> None:
+        message = Scan(0, b"b\0", b"", LIMIT_MAX, Quorum(1), 0, patient=True)
+        await scanner.scan(replicas, message, deadline=1.0)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(read_page)
+    assert asked == [(pytest.approx(number * pause_s), rows) for number in range(3)]
