@@ -5,7 +5,7 @@ benchmark has these steps:
 
 1. Write one large group to a cluster of three nodes.
 2. Freeze a node, change some of the group's records, and resume the node. No hints are kept for it,
-   so it must find the missed writes itself.
+   so it must find the missed writes itself. ``--changed 0`` skips this step.
 3. With ``--join``, add nodes until a new node holds the group.
 4. Read the group's newest records, before and after writing many more.
 5. Kill a node, delete the first records of another group, and read the records that follow them.
@@ -149,27 +149,11 @@ async def study_large(
         await measured("without the group", rest, others, cluster)
         await measured(f"{records} records put", lambda: fill(store, records), others, cluster)
         await measured("at rest", rest, others, cluster)
-        await measured("at rest", rest, others, cluster)
         bucket = store.bucket(GROUP)
-        keys = [key_of(each) for each in random.Random(1).sample(range(records), changed)]
-        await cluster.pause(FROZEN)
-        await wait_down(cluster, store)
-        for key in keys:
-            await bucket.overwrite(key, b"new", timeout=30)
-        await cluster.resume(FROZEN)
-
-        async def is_repaired() -> bool:
-            name = cluster.node(FROZEN).name
-            for key in list(keys):
-                if (await bucket.get(key, node=name)).values != (b"new",):
-                    return False
-                keys.remove(key)
-            return True
-
-        async def repair() -> None:
-            await wait_until(is_repaired, "records still differ", within_s=REPAIRED_S)
-
-        await measured(f"{changed} records repaired", repair, others, cluster)
+        if changed:
+            await measured("at rest", rest, others, cluster)
+            keys = [key_of(each) for each in random.Random(1).sample(range(records), changed)]
+            await study_repair(cluster, store, keys, others)
         await measured("at rest", rest, others, cluster)
         if joins:
 
@@ -186,6 +170,29 @@ async def study_large(
     await read_newest(bucket, records, f"among {records} records")
     await fill(store, written, first=records)
     await read_newest(bucket, records + written, f"with {written} of them just written")
+
+
+async def study_repair(cluster: DevCluster, store: Store, keys: list[str], others: Others) -> None:
+    """Change ``keys`` while a node is frozen, and print how long their repair takes."""
+    bucket, count = store.bucket(GROUP), len(keys)
+    await cluster.pause(FROZEN)
+    await wait_down(cluster, store)
+    for key in keys:
+        await bucket.overwrite(key, b"new", timeout=30)
+    await cluster.resume(FROZEN)
+
+    async def is_repaired() -> bool:
+        name = cluster.node(FROZEN).name
+        for key in list(keys):
+            if (await bucket.get(key, node=name)).values != (b"new",):
+                return False
+            keys.remove(key)
+        return True
+
+    async def repair() -> None:
+        await wait_until(is_repaired, "records still differ", within_s=REPAIRED_S)
+
+    await measured(f"{count} records repaired", repair, others, cluster)
 
 
 async def holders(store: Store) -> list[str]:
