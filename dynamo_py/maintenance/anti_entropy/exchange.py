@@ -107,10 +107,10 @@ PUSHES_MAX = 32
 """Maximum number of records being pushed to the peer concurrently."""
 PAGE_ROWS = 500
 """Number of rows requested in one `GetPage`, which takes the peer half a millisecond."""
-MERGES_MAX = 125
+MERGES_MAX = 250
 MERGED_BYTES_MAX = 1024 * 1024
 """Approximate limit on the bytes merged per throttle permit. `MERGES_MAX` limits the number of
-records. Together they keep one step to a millisecond or two."""
+records. Together they keep one step to about two milliseconds."""
 
 SMALL_RECORDS = 256
 """A replica with at most this many records sends all its record digests (2 KiB) instead of
@@ -549,8 +549,8 @@ class _Exchange:
             for key, encoded in chunk:
                 if key in held:
                     self._report_reused_dots(key, encoded)
-                self._check_overdue(encoded)
-            self._replica.merge([self._put(*row) for row in chunk], commits.add())
+            self._check_overdue(encoded for _, encoded in chunk)
+            self._replica.merge(self._puts(chunk), commits.add())
             self.outcome.fetched += len(chunk)
 
     def _report_reused_dots(self, key: bytes, theirs: bytes) -> None:
@@ -564,11 +564,13 @@ class _Exchange:
                     "one dot has two values", partition=self._partition, key=key.hex(), dots=dots
                 )
 
-    def _check_overdue(self, encoded: bytes) -> None:
-        if not self.outcome.is_overdue:
-            age_ms = self._anti_entropy.clock.wall_ms() - newest_ms(decode_record(encoded))
-            # If a wrong clock has dated a record in the future, its real age is unknown.
-            self.outcome.is_overdue = not -AHEAD_MS_MAX <= age_ms <= SETTLED_MS
+    def _check_overdue(self, records: Iterable[bytes]) -> None:
+        now_ms = self._anti_entropy.clock.wall_ms()
+        ages_ms = (now_ms - newest_ms(decode_record(encoded)) for encoded in records)
+        # If a wrong clock has dated a record in the future, its real age is unknown.
+        self.outcome.is_overdue = self.outcome.is_overdue or not all(
+            -AHEAD_MS_MAX <= age_ms <= SETTLED_MS for age_ms in ages_ms
+        )
 
     async def _push(self, keys: Sequence[bytes]) -> None:
         """Send this node's records to the peer, and wait until it commits or rejects each."""
@@ -578,8 +580,8 @@ class _Exchange:
             encoded = self._readable_record(key)
             if encoded is None:
                 continue
-            self._check_overdue(encoded)
-            replies.append(self._send(ReplicaPuts([self._put(key, encoded)]), ANSWER_S))
+            self._check_overdue([encoded])
+            replies.append(self._send(ReplicaPuts(self._puts([(key, encoded)])), ANSWER_S))
         for reply in replies:
             try:
                 await self._receive(reply, ReplicaAcks)
@@ -588,8 +590,9 @@ class _Exchange:
                 # The peer's disk may be full. The records fetched from it are still committed here.
                 self.outcome.failed += 1
 
-    def _put(self, key: bytes, encoded: bytes) -> ReplicaPut:
-        return ReplicaPut(self._partition, key, self._placement_digest, encoded, is_repair=True)
+    def _puts(self, rows: Iterable[tuple[bytes, bytes]]) -> list[ReplicaPut]:
+        partition, digest = self._partition, self._placement_digest
+        return [ReplicaPut(partition, key, digest, record, is_repair=True) for key, record in rows]
 
     # --- messages -------------------------------------------------------------------------------
 
