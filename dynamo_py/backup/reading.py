@@ -126,9 +126,12 @@ def _checked(place: BackupPlace, file: BackupFile) -> Iterator[IO[bytes]]:
 
 
 def rows_of(
-    place: BackupPlace, file: BackupFile, scope: Scope | None = None
+    place: BackupPlace, file: BackupFile, scope: Scope | None = None, *, is_checked: bool = False
 ) -> Iterator[BackupRow]:
     """Yield the rows of a records file. If ``scope`` is given, a key outside it counts as damage.
+
+    Set ``is_checked`` if an earlier call has read the whole file. The checksum then shows that the
+    rows are still valid.
 
     Raises `DamagedBackupFile` if the file is damaged. This can happen after some rows have been
     yielded, because a file written by another program may have a correct checksum but invalid
@@ -141,7 +144,8 @@ def rows_of(
         try:
             while line := lines.readline(LINE_BYTES_MAX):
                 row = row_from(line)
-                _check_row(row, scope)
+                if not is_checked:
+                    _check_row(row, scope)
                 counts[row.bucket] += 1
                 yield row
                 number += 1

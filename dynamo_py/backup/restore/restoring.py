@@ -195,11 +195,11 @@ class Restoration:
                 FileFault(file.name, f"{UNREADABLE_FILE}: {error.strerror}", file.keys)
             )
 
-    def _keys(self, file: BackupFile) -> Iterator[SavedKey]:
+    def _keys(self, file: BackupFile, *, is_checked: bool = False) -> Iterator[SavedKey]:
         """Yield the selected keys of a file, with the names and values to restore but no
         write IDs."""
         is_all, rename_to = self.scope == self._manifest.scope, self._wanted.rename_to
-        for row in rows_of(self._place, file, self._manifest.scope):
+        for row in rows_of(self._place, file, self._manifest.scope, is_checked=is_checked):
             key = row.routing_key
             if is_all or self.scope.has(key):
                 key = routing_key(rename_to, bytes_of(row.key)) if rename_to else key
@@ -346,9 +346,10 @@ class Restoration:
             found = self._statuses[numbers.start : numbers.stop]
             if statuses.isdisjoint(found):
                 continue
-            for status, saved in zip(found, self._keys(file), strict=True):
+            keys = self._keys(file, is_checked=True)
+            for status, (key, timestamp, _, values) in zip(found, keys, strict=True):
                 if status in statuses:
-                    yield saved._replace(write_id=self._requests.write_id())
+                    yield SavedKey(key, timestamp, self._requests.write_id(), values)
 
     async def _delete_extra(self) -> None:
         requests, extra = self._requests, self._expected.extra()

@@ -97,8 +97,11 @@ class Restorer:
         self, saved: dict[int, SavedKey], message: RestoreMany, deadline: float
     ) -> dict[int, int | DynamoError]:
         """Make one attempt: read these keys, and write the keys that need to change."""
-        gets = [Get(each.key, Quorum(), message.ring) for each in saved.values()]
+        quorum = Quorum()
+        gets = [Get(each.key, quorum, message.ring) for each in saved.values()]
         found = await self._coordinator.get_all(gets, deadline=deadline)
+        now_ms = self._wall_ms()
+        now = timestamp_at(now_ms)
         outcomes: dict[int, int | DynamoError] = {}
         writes: dict[int, tuple[bytes, Write]] = {}
         for (number, each), fetched in zip(saved.items(), found, strict=True):
@@ -106,10 +109,9 @@ class Restorer:
                 outcomes[number] = fetched
                 continue
             record = EMPTY if fetched.record is None else decode_record(fetched.record)
-            wanted = _unexpired(each.values, self._wall_ms())
-            kept = self._status_if_kept(each, wanted, record, message)
+            wanted = _unexpired(each.values, now_ms)
+            kept = self._status_if_kept(each, wanted, record, message, now_ms)
             if kept is None:
-                now = timestamp_at(self._wall_ms())
                 writes[number] = each.key, _write(each, wanted, record, message, now)
             else:
                 outcomes[number] = kept
@@ -174,13 +176,19 @@ class Restorer:
             return without_frames(error)
 
     def _status_if_kept(
-        self, saved: SavedKey, wanted: list[SavedValue], held: Record, message: RestoreMany
+        self,
+        saved: SavedKey,
+        wanted: list[SavedValue],
+        held: Record,
+        message: RestoreMany,
+        now_ms: int,
     ) -> int | None:
         """Return the status for a key that is left unchanged, or None to write ``wanted`` to it."""
         if not wanted:
             return EXPIRED
-        now_ms, since = self._wall_ms(), message.since
-        values = held.values(now_ms)
+        if held is EMPTY:
+            return ABSENT if message.is_trial else None
+        since, values = message.since, held.values(now_ms)
         bucket = self._coordinator.view.buckets.properties_of_key(saved.key)
         if is_last_write_wins(bucket) and held.winner(now_ms) is None:
             values = ()  # A later delete hides these values from readers.
@@ -216,10 +224,10 @@ def _write(
     # since been deleted.
     while True:
         write_ids = [_write_id(seed, saved.timestamp, number) for number in range(len(wanted))]
-        if not any(map(held.has_write, write_ids)):
+        if held is EMPTY or not any(map(held.has_write, write_ids)):
             break
         seed = blake2b(seed, digest_size=16, person=b"again").digest()
-    first, *others = (
+    writes = [
         Write(
             seen,
             value.value,
@@ -230,8 +238,8 @@ def _write(
             if_unchanged=True,
         )
         for write_id, value in zip(write_ids, wanted, strict=True)
-    )
-    return replace(first, siblings=tuple(others)) if others else first
+    ]
+    return writes[0] if len(writes) == 1 else replace(writes[0], siblings=tuple(writes[1:]))
 
 
 def _replacing_context(held: Record, since: int) -> Context:
