@@ -9,7 +9,8 @@ A batch is written with a single call into the sqlite3 module. It is one stateme
 do all the work, including the update of the totals. The reason is that the writer thread shares the
 global interpreter lock (GIL) with the event loop. Each call releases the GIL, and may wait for a
 whole switch interval to get it back if the loop is busy. Six calls per batch take four times as
-long as one.
+long as one. Only a large batch of small records uses several calls, because the triggers would cost
+too much CPU time.
 
 To compare a row's key, SQLite reads the entire row, unless the row fits in one page. So a value of
 more than `INLINE_BYTES_MAX` bytes is stored in a separate table, and its row refers to it.
@@ -66,9 +67,9 @@ from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
 CHANGES_PER_STATEMENT_MAX = 4096
 """Maximum number of changes per statement. Each needs 5 of the 32,766 variables SQLite allows."""
 INSERTED_MIN = 64
-"""Minimum number of new records for a bulk insert, which does not look up existing rows."""
+"""Minimum number of records for a bulk insert, which does not use the triggers."""
 RANGES_MAX = 64
-"""Maximum number of partitions that the records of a bulk insert may span."""
+"""Maximum number of partitions for which a bulk insert checks if its key ranges are empty."""
 LARGE_BYTES = 16 * 1024
 """Size above which a value is written with its own SQL statement, and not in a batch. Each batch
 size has a cached statement that holds on to its last parameters, so large values in batches would
@@ -433,7 +434,7 @@ class SqliteTables:
             with self._transaction():
                 for change in changes:
                     self._store((change,))
-        elif self._are_new(changes, longest):
+        elif self._suits_bulk_insert(changes, longest):
             with self._transaction():
                 self._insert(changes)
         else:
@@ -441,46 +442,65 @@ class SqliteTables:
                 self._store(changes)
         self._invalidate()
 
-    def _are_new(self, changes: Sequence[RowChange], longest: int) -> bool:
-        """Return whether the changes are all new records, so that a bulk insert can store them.
-
-        This requires that the table has no rows in the key ranges of the changes, which is typical
-        of a bulk load. A bulk insert takes half the time, because it has nothing to look up or
-        replace. The extra queries pay off only for many rows.
-        """
+    def _suits_bulk_insert(self, changes: Sequence[RowChange], longest: int) -> bool:
+        """Return whether the changes store many records inline, and are in table order."""
         if len(changes) < INSERTED_MIN or (longest > INLINE_BYTES_MAX and self._has_large_table):
-            return False
-        rows = [(change.partition, change.key) for change in changes]
-        if not all(map(lt, rows, rows[1:])):
             return False
         if any(change.value is None or change.space is not Space.RECORDS for change in changes):
             return False
-        ranges = []
-        for partition, its_rows in groupby(rows, itemgetter(0)):
-            keys = [key for _, key in its_rows]
-            ranges += [partition, keys[0], keys[-1]]
-        if len(ranges) > 3 * RANGES_MAX:
-            return False
-        query = " UNION ALL ".join([_ANY_BETWEEN[Space.RECORDS]] * (len(ranges) // 3)) + " LIMIT 1"
-        with self._translating():
-            return self._writer.execute(query, ranges).fetchone() is None
+        rows = [(change.partition, change.key) for change in changes]
+        return all(map(lt, rows, rows[1:]))
 
     def _insert(self, changes: Sequence[RowChange]) -> None:
-        """Bulk-insert new records, which must be in table order."""
+        """Store records that `_suits_bulk_insert` accepts. Needs a transaction.
+
+        This updates the totals once, whereas the triggers do that for each row.
+        """
+        old_rows, old_bytes, has_large = self._replaced_by(changes)
+        if has_large:  # Only the triggers remove large values.
+            self._store(changes)
+            return
         parameters: list[object] = []
-        size_bytes = 0
+        space, size_bytes = Space.RECORDS, 0
         for change in changes:
             partition, key, value = change.partition, change.key, change.value
             assert value is not None, "asked before"
-            parameters += (partition, key, value, checksum(Space.RECORDS, partition, key, value))
+            parameters += (partition, key, value, checksum(space, partition, key, value))
             size_bytes += len(key) + len(value)
         rows = ",".join(["(?,?,?,?)"] * len(changes))
-        into = f"{TABLES[Space.RECORDS]} (partition, key, value, checksum)"
-        self._writer.execute(f"INSERT INTO {into} VALUES {rows}", parameters)
+        self._writer.execute(
+            f"INSERT INTO {TABLES[space]} (partition, key, value, checksum) VALUES {rows}"
+            " ON CONFLICT (partition, key)"
+            " DO UPDATE SET value = excluded.value, checksum = excluded.checksum",
+            parameters,
+        )
         self._writer.execute(
             "UPDATE totals SET rows = rows + ?, bytes = bytes + ? WHERE space = ?",
-            (len(changes), size_bytes, Space.RECORDS),
+            (len(changes) - old_rows, size_bytes - old_bytes, space),
         )
+
+    def _replaced_by(self, changes: Sequence[RowChange]) -> tuple[int, int, bool]:
+        """Return the number and size of the records that sorted ``changes`` will replace.
+
+        The third result is whether any of them has a large value. The size is then incomplete.
+        """
+        addresses = [(change.partition, change.key) for change in changes]
+        ranges: list[object] = []
+        for partition, its_addresses in groupby(addresses, itemgetter(0)):
+            keys = [key for _, key in its_addresses]
+            ranges += [partition, keys[0], keys[-1]]
+        if len(ranges) <= 3 * RANGES_MAX:  # A bulk load writes into empty key ranges.
+            query = " UNION ALL ".join([_ANY_BETWEEN[Space.RECORDS]] * (len(ranges) // 3))
+            if self._writer.execute(query + " LIMIT 1", ranges).fetchone() is None:
+                return 0, 0, False
+        pairs = ",".join(["(?,?)"] * len(addresses))
+        count, size_bytes, has_large = self._writer.execute(
+            "SELECT count(*), coalesce(sum(length(key) + length(value)), 0),"
+            f" max(typeof(value) = 'integer') FROM (VALUES {pairs})"
+            f" CROSS JOIN {TABLES[Space.RECORDS]} ON partition = column1 AND key = column2",
+            [*chain(*addresses)],
+        ).fetchone()
+        return count, size_bytes, bool(has_large)
 
     def _store(self, changes: Sequence[RowChange]) -> None:
         parameters: list[object] = []

@@ -558,3 +558,21 @@ def test_many_new_records_are_stored_like_others(tmp_path: Path):
         tables.apply([*backwards, put(b"0001", b"last", 9)])
         tables._check()
         assert tables.get(Space.RECORDS, 9, b"0001") == b"last"
+
+
+@pytest.mark.parametrize("has_large_table", [False, True])
+def test_bulk_inserts_over_other_rows_keep_the_values_and_the_totals(path, has_large_table):
+    choices, expected = random.Random(1), {}
+    addresses = [(number % 100, b"%d" % number) for number in range(4 * INSERTED_MIN)]
+    with closing(SqliteTables(path)) as tables:
+        tables.allows_large_table = has_large_table
+        for number in range(12):
+            chosen = sorted(choices.sample(addresses, INSERTED_MIN + 8 * number))
+            changes = [put(key, choices.randbytes(number), partition) for partition, key in chosen]
+            partition, key = choices.choice(addresses)
+            large = [put(key, bytes(INLINE_BYTES_MAX + 1), partition)]
+            for batch in (changes, large) if number % 3 == 0 else (changes,):
+                tables.apply(batch)
+                expected |= {(each.partition, each.key): each.value for each in batch}
+            tables._check()
+            assert tables.get_records(list(expected)) == expected
