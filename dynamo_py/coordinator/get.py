@@ -397,7 +397,7 @@ class GetGroup(Group):
             self._tally.failed(node)
             self.timeline.mark("failed", node)
             self._placement_changed |= isinstance(reply, OtherPlacement)
-        if self._placement_changed:
+        if self._placement_changed or self._tally.is_met:
             self.decide()
         else:
             self._ask_for_quorum()

@@ -4,7 +4,7 @@ A request goes through these steps:
 
 1. `request` stores the callback under a new request id and queues a frame.
 2. `_flush` sends all queued frames before the event loop waits, or as soon as `FLUSH_BYTES` are
-   queued. A request that is alone on its link is sent immediately.
+   queued. A request or reply that is alone on its link is sent immediately.
 3. On the other side, the event loop passes the received bytes to `receive`, which splits them into
    frames.
 4. `_receive_frames` passes the requests that have arrived together to the owner's ``handle``
@@ -313,11 +313,9 @@ class LinkCore:
         is_alone = self._was_alone and not self._pending and not self._is_scheduled
         self._pending[request_id] = (now_s + wait_s, on_reply)
         if is_alone and isinstance(frame, bytes) and len(frame) < FLUSH_BYTES:
-            sent = self.connection.send_now(frame)
-            if sent == len(frame):
-                return
-            frame = frame[sent:]
-        self._send(frame)
+            self._send_immediately(frame)
+        else:
+            self._send(frame)
 
     def tell(self, message: Message) -> None:
         """Send a one-way ``message``, stamped with this side's own clock time.
@@ -352,8 +350,13 @@ class LinkCore:
                 small.append((number, body, flags, request_id))
             else:
                 self._reply_large(number, body, flags, request_id)
-        if small:
-            self._send_reply(encode_replies(small, self._timestamps.now()))
+        if not small:
+            return
+        frames = encode_replies(small, self._timestamps.now())
+        if self._was_alone and not self._is_scheduled:
+            self._send_immediately(frames)
+        else:
+            self._send_reply(frames)
 
     def _reply_large(self, number: int, body: bytes, flags: int, request_id: int) -> None:
         """Queue a large reply, or an error if the reply exceeds a limit."""
@@ -670,6 +673,13 @@ class LinkCore:
         if self.is_blocked:
             self.is_blocked = False
             self._flush()
+
+    def _send_immediately(self, frames: bytes) -> None:
+        """Send ``frames`` without queueing them, if the connection accepts them. The queue must be
+        empty."""
+        sent = self.connection.send_now(frames)
+        if sent < len(frames):
+            self._send(frames[sent:])
 
     def _send_reply(self, frame: bytes) -> None:
         self._send(frame)
