@@ -117,7 +117,7 @@ class _Segment:
 
     def append(self, parts: Sequence[bytes]) -> None:
         """Append a record. The end offset advances only after the whole record is written."""
-        if not os.fstat(self.file).st_nlink:
+        if _is_deleted(self.file):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         record_bytes = sum(map(len, parts))
         end = self.size_bytes + record_bytes
@@ -177,6 +177,18 @@ class _Segment:
             record = _record_at(content, at)
             if record is not None and record.sequence <= last:
                 record = None
+
+
+def _is_deleted(file: int) -> bool:
+    """Return whether an open file has no name any more, so that writes to it would be lost."""
+    # Avoid fstat if possible. Once a file's times have been read, Linux 6.13 and later give its
+    # next write an exact time, and the sync may then have to write the inode too.
+    try:
+        if not os.readlink(f"/proc/self/fd/{file}").endswith(" (deleted)"):
+            return False
+    except OSError:
+        pass  # This system has no /proc.
+    return not os.fstat(file).st_nlink
 
 
 def _record_at(content: bytes, at: int) -> _Record | None:

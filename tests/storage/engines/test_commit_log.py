@@ -244,7 +244,24 @@ def test_a_failed_sync_says_to_restart_the_node(store: Path, monkeypatch: pytest
     assert found(store) in ([1, 2], [1, 2, 3])
 
 
-def test_a_log_whose_files_were_removed_is_an_error(store: Path):
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")
+def test_a_commit_does_not_read_the_times_of_its_file(store: Path, monkeypatch: pytest.MonkeyPatch):
+    """Reading them would make each sync write the inode too."""
+    with closing(opened(store)) as log, monkeypatch.context() as patched:
+        patched.delattr(os, "fstat")
+        write(log, range(1, 3))
+    assert found(store) == [1, 2]
+
+
+@pytest.mark.parametrize("has_proc", [True, False])
+def test_a_log_whose_files_were_removed_is_an_error(
+    store: Path, monkeypatch: pytest.MonkeyPatch, has_proc: bool
+):
+    def no_such_link(path: str) -> str:
+        raise FileNotFoundError(path)
+
+    if not has_proc:
+        monkeypatch.setattr(os, "readlink", no_such_link)
     with closing(opened(store)) as log:
         write(log, range(1, 2))
         for path in store.parent.iterdir():
