@@ -75,6 +75,13 @@ _Result = Applied | bytes | DynamoError
 chosen."""
 
 
+class _ProposedBatch(NamedTuple):
+    """An accept round, and its proposals that have not been stored as regular records yet."""
+
+    round: AcceptRound
+    unstored: list[ChosenRecord]
+
+
 class StrongCoordinator:
     """Coordinates requests for strong keys. Implements `dynamo_py.coordinator.consensus`."""
 
@@ -311,7 +318,7 @@ class StrongCoordinator:
     ) -> None:
         batch, limits = Batch(self._dependencies, view, wait_s), self._limits(view)
         rounds: list[AcceptRound] = []
-        open_rounds: dict[Hashable, AcceptRound] = {}
+        open_rounds: dict[Hashable, _ProposedBatch] = {}
         for (partition, key), (newest, operations) in changes.items():
             proposer, route = operations[0].proposer, view.route(partition)
             # Planning has found a damaged record, or a record whose number is too high for this
@@ -326,15 +333,14 @@ class StrongCoordinator:
             except (DynamoError, MemoryError) as error:
                 _fail(operations, error)
                 continue
-            round_ = open_rounds.get(route.replicas)
-            if round_ is None or round_.size_bytes >= BATCH_BYTES_MAX:
+            proposed = open_rounds.get(route.replicas)
+            if proposed is None or proposed.round.size_bytes >= BATCH_BYTES_MAX:
                 timeline, votes = Timeline("put", self._monotonic), proposer.accept_votes()
-                round_ = AcceptRound(batch, timeline, route, votes, self._context)
-                open_rounds[route.replicas] = round_
-                rounds.append(round_)
-            chosen = ChosenRecord(partition, key, proposal.number)
-            answer = partial(self._on_decided, round_, chosen, operations, results, limits.now_ms)
-            round_.add(partition, key, proposer, proposal, answer)
+                rounds.append(AcceptRound(batch, timeline, route, votes, self._context))
+                proposed = open_rounds[route.replicas] = _ProposedBatch(rounds[-1], [])
+            proposed.unstored.append(ChosenRecord(partition, key, proposal.number))
+            answer = partial(self._on_decided, proposed, operations, results, limits.now_ms)
+            proposed.round.add(partition, key, proposer, proposal, answer)
         if rounds:
             self._accept_and_send(batch, rounds)
 
@@ -361,8 +367,7 @@ class StrongCoordinator:
 
     def _on_decided(
         self,
-        round_: AcceptRound,
-        chosen: ChosenRecord,
+        proposed: _ProposedBatch,
         operations: Sequence[_Operation],
         results: Sequence[_Result],
         now_ms: int,
@@ -372,8 +377,10 @@ class StrongCoordinator:
         if isinstance(decision, DynamoError):
             _fail(operations, decision)
             return
-        self._choose(round_.route.nearest_first[1:], chosen)
-        names = round_.agreed
+        if proposed.unstored:  # A round chooses all of its proposals or none.
+            self._choose(proposed.round.route.nearest_first[1:], proposed.unstored)
+            proposed.unstored.clear()
+        names = proposed.round.agreed
         for (request, _, _), result in zip(operations, results, strict=True):
             if isinstance(result, Applied):
                 context, amount = encode_context(result.context), result.amount
@@ -384,16 +391,17 @@ class StrongCoordinator:
             else:
                 request.answer(result)
 
-    def _choose(self, others: Iterable[bytes], chosen: ChosenRecord) -> None:
-        """Store the chosen proposal as the regular record, and queue a message to the others.
+    def _choose(self, others: Iterable[bytes], chosen: Sequence[ChosenRecord]) -> None:
+        """Store chosen proposals as regular records, and queue a message to the other primaries.
 
-        The other primaries can be told later, because all requests for the key come to this node.
+        They can be told later, because all requests for these keys come to this node.
         """
-        self._proposals.choose((chosen,))
+        self._proposals.choose(chosen)
+        by_key = {(each.partition, each.key): each for each in chosen}
         for node in others:
             if not self._chosen:
                 self._dependencies.timers.set(CHOSEN_S, self._tell_chosen)
-            self._chosen.setdefault(node, {})[chosen.partition, chosen.key] = chosen
+            self._chosen.setdefault(node, {}).update(by_key)
 
     def _tell_chosen(self) -> None:
         all_chosen, self._chosen = self._chosen, {}

@@ -1,13 +1,15 @@
 """`python -m bench.strong`: compares puts and gets in a strong bucket and an ordinary bucket.
 
 Both buckets are in the same cluster of three nodes, and take turns receiving the same load. The
-benchmark then compares many clients that update one strong key with a single client that puts.
+benchmark then compares many clients that update one strong key with a single client that puts,
+and strong keys that share one coordinator with keys that are spread over all nodes.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from itertools import cycle
 from statistics import median
 
 import click
@@ -28,6 +30,9 @@ from dynamo_py.runtime.loop.event_loop import run_alone
 BUCKETS = ("bench", "strong/bench")
 CLIENTS = 16
 """Number of clients that update the same key concurrently."""
+KEYS = 500
+"""Number of keys on each side of the comparison between one coordinator and three."""
+VALUE = bytes(100)
 
 
 async def per_second(call: Callable[[], Awaitable[object]], clients: int, seconds: float) -> float:
@@ -59,6 +64,26 @@ async def compare_one_key(store: Store, turns: int, seconds: float) -> None:
         click.echo(f"{name} of one key by {CLIENTS}: {median(found):.2f} times the puts of one")
 
 
+async def compare_coordinators(store: Store, turns: int, in_flight: int, seconds: float) -> None:
+    """Print the rate of requests that share one coordinator, relative to spread requests."""
+    bucket = store.bucket("strong/sorted/bench")
+    together = [f"group/{number}" for number in range(KEYS)]
+    spread = [f"{number}/group" for number in range(KEYS)]
+    await bucket.overwrite_many(dict.fromkeys(together + spread, VALUE), timeout=60)
+
+    async def rate(call: Callable[[str], Awaitable[object]], keys: list[str]) -> float:
+        next_keys = cycle(keys)
+        return await per_second(lambda: call(next(next_keys)), in_flight, seconds)
+
+    calls: dict[str, Callable[[str], Awaitable[object]]] = {
+        "put": lambda key: bucket.overwrite(key, VALUE),
+        "get": bucket.get,
+    }
+    for name, call in calls.items():
+        found = [await rate(call, together) / await rate(call, spread) for _ in range(turns)]
+        click.echo(f"{name} with one coordinator: {median(found):.2f} times the rate with three")
+
+
 async def compare(turns: int, in_flight: int, seconds: float) -> None:
     """Run the benchmark, and print a line for each workload."""
     found: defaultdict[str, list[tuple[ResultRow, ResultRow]]] = defaultdict(list)
@@ -83,6 +108,7 @@ async def compare(turns: int, in_flight: int, seconds: float) -> None:
             click.echo(ratios(name, pairs))
         async with connect(*cluster.addresses) as store:
             await compare_one_key(store, turns, seconds)
+            await compare_coordinators(store, turns, in_flight, seconds)
 
 
 @click.command()
