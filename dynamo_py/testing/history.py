@@ -56,7 +56,7 @@ class RecordedWrite:
 
 @dataclass(frozen=True, slots=True)
 class RecordedRead:
-    """One get that received a reply."""
+    """One read of a key that received a reply."""
 
     key: str
     client: str
@@ -67,6 +67,8 @@ class RecordedRead:
     ended_s: float
     degraded: bool
     """Whether the reply warned that it may be missing acknowledged writes."""
+    is_listed: bool = False
+    """Whether the key was read by a scan or a find instead of a get."""
 
 
 @dataclass(slots=True)

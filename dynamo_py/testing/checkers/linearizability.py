@@ -9,15 +9,16 @@ effect. If no state remains, the history is not linearizable (Lowe 2017, "Testin
 linearizability").
 
 A write with an unknown outcome takes effect once or never. It may take effect after its call has
-ended. But if a read starts after that call and does not show the write, the write must never take
-effect.
+ended. But if a get starts after that call and does not show the write, the write must never take
+effect. A scan or a find gives no such guarantee, because it may miss a proposal that only a
+minority has accepted.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from heapq import heappop, heappush
 from typing import NamedTuple
 
@@ -63,6 +64,8 @@ class _Operation:
     ended_s: float
     is_certain: bool = True
     """Whether the operation is known to have taken effect."""
+    is_listed: bool = False
+    """Whether the operation is a scan or a find, which settles no write."""
     settles: frozenset[_Operation] = frozenset()
     """For a read, the writes with an unknown outcome that ended before it started. They cannot take
     effect after the read."""
@@ -88,7 +91,7 @@ class _Walk:
     open: dict[_Operation, None] = field(default_factory=dict)
 
     def begin(self, operation: _Operation) -> None:
-        if operation.result is None:
+        if operation.result is None and not operation.is_listed:
             given_up = (each for each in self.open if each.ended_s <= operation.began_s)
             operation.settles = frozenset(given_up)
         self.open[operation] = None
@@ -170,7 +173,8 @@ def _operations(history: KeyHistory) -> Iterator[_Operation]:
     shown = {name for read in history.reads for name in read.found} | history.final
     for read in history.reads:
         text = f"{described(read)} found"
-        yield _observation(text, read.found, read.began_s, read.ended_s)
+        observed = _observation(text, read.found, read.began_s, read.ended_s)
+        yield replace(observed, is_listed=read.is_listed)
     for write in history.writes.values():
         shown |= write.saw | (write.found or NOTHING)
     for write in history.writes.values():

@@ -59,7 +59,7 @@ class Listed(Registers):
             writes[key] = writes_shown(each)
             self._remember(client, key, Seen(each.context, writes[key], len(each.siblings)))
         self.history.reads += [
-            RecordedRead(key, client.name, shown, began_s, client.now(), degraded)
+            RecordedRead(key, client.name, shown, began_s, client.now(), degraded, is_listed=True)
             for key, shown in writes.items()
         ]
 

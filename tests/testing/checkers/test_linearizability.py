@@ -370,3 +370,11 @@ def test_a_replaced_value_in_one_read_of_many_is_found(seed: int) -> None:
     for read, found in random.Random(seed).sample(wrong, 10):
         reads = [replace(each, found=found) if each is read else each for each in right.reads]
         assert len(check_linearizable(replace(right, reads=reads))) == 1
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_only_a_get_settles_a_write_whose_outcome_is_unknown(is_listed: bool) -> None:
+    missed = replace(read(2, "a"), is_listed=is_listed)
+    late = history(put("a", 0), put("b", 1, "a", outcome=UNKNOWN), missed, read(3, "b"))
+    late.final["k"] = frozenset({"b"})
+    assert (check_linearizable(late) == []) == is_listed
