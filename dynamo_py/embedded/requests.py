@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import msgspec
 import trio
 
 from dynamo_py.client.backends.on_trio import repeat_in
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
-from dynamo_py.client.routing.many_gets import ManyGets, get_separately
+from dynamo_py.client.routing.many_gets import GetWindow, ManyGets, WantedKey
 from dynamo_py.client.routing.requests import (
     RemoteRequests,
     Step,
@@ -17,11 +18,13 @@ from dynamo_py.client.routing.requests import (
     opened_before_fork,
     store_closed,
 )
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Ring
+from dynamo_py.wire.client.values import Get
 from dynamo_py.wire.messages import Message
 
 
@@ -105,7 +108,19 @@ class EmbeddedRequests:
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""
-        await get_separately(self, gets)
+        await GetWindow(gets, self._start_gets, AwaitedReply).run(in_parallel)
+
+    def _start_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:
+        quorum, timeout_s, ring = window.gets.quorum, window.gets.left(), self.ring_digest
+        is_usable = not self.is_closed and self._process == process_id()
+        ready = []
+        for key, routing_key in keys:
+            get = Get(routing_key, quorum, ring)
+            if is_usable and not (self.writes.unsettled and self.writes.must_settle_before(get)):
+                ready.append((get, partial(window.on_reply, key)))
+            else:
+                window.split_off(key, partial(self.ask, get, timeout_s=timeout_s))
+        self._node.requests.start_gets(ready, timeout_s=timeout_s)
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """Execute ``message`` on the node and return the reply. Raises the node's error on

@@ -9,7 +9,7 @@ deadline passes before it starts is dropped, because its client no longer waits 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 import trio
@@ -308,6 +308,24 @@ class ClientRequests:
         except DynamoError as error:
             self._replies.count_error(message, error)
             raise
+
+    def start_gets(self, gets: Iterable[tuple[Get, OnReply]], *, timeout_s: float) -> None:
+        """Execute gets like `ask`, but together.
+
+        Each callback is called once with the reply or an error, possibly before this method
+        returns.
+        """
+        now_s, count = self._monotonic(), self._open_jobs.count
+        jobs: list[ClientJob] = []
+        for get, on_reply in gets:
+            refusal = self._admission.on_arrival("own", count + len(jobs), self._workers.is_running)
+            if refusal is None:
+                counted = partial(self._reply_without_link, get, on_reply)
+                jobs.append(ClientJob(get, counted, now_s, now_s + timeout_s, is_local=True))
+            else:
+                on_reply(refusal)
+        if jobs:
+            self._start(jobs, timeout_s)
 
     def take_request(
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 import trio
 
+import dynamo_py
 from builders import build_trio_requests
 from dynamo_py.client.routing import requests as requests_module
 from dynamo_py.client.routing.many_gets import (
@@ -29,6 +30,7 @@ from dynamo_py.errors import (
     Overloaded,
     PermissionDenied,
     ProtocolError,
+    WrongState,
 )
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.tcp.real_environment import real_environment
@@ -226,3 +228,16 @@ async def test_a_cancelled_call_leaves_no_get_counted_as_in_flight(running_clust
         requests._links.keep([])
         assert stats.gets.in_flight(node.address) == 0
         nursery.cancel_scope.cancel()
+
+
+async def test_an_embedded_node_reads_many_keys_together():
+    async with dynamo_py.open_node(None, partitions=4) as node:
+        for name in ("b", "strong/b"):
+            bucket = node.store.bucket(name)
+            await bucket.overwrite_many({key: key.encode() for key in KEYS[:3]})
+            found = await bucket.get_many(KEYS)
+            assert [each.one() for each in found.values()] == [b"0", b"1", b"2", *[None] * 97]
+        refused = await node.store.bucket("b").get_many(KEYS[:2], r=2)
+        assert [type(each) for each in refused.values()] == [InvalidRequest] * 2
+    with pytest.raises(WrongState, match="closed"):
+        await bucket.get_many(KEYS)
