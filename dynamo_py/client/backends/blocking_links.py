@@ -1,4 +1,8 @@
-"""The connection pool of the synchronous client. Each call borrows links for its exclusive use."""
+"""The connection pool of the synchronous client.
+
+Each call borrows links for its exclusive use. The exception are small gets and puts, which
+concurrent threads send on one borrowed link (`dynamo_py.client.backends.shared_links`).
+"""
 
 from __future__ import annotations
 
@@ -10,12 +14,13 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from functools import partial
 from random import Random
 
 from dynamo_py.client.backends.blocking_sockets import (
     RECEIVE_S,
+    BlockingLink,
     Connect,
     LookUp,
     Socket,
@@ -23,15 +28,18 @@ from dynamo_py.client.backends.blocking_sockets import (
     shut_down,
 )
 from dynamo_py.client.backends.in_threads import first_result, in_background
+from dynamo_py.client.backends.shared_links import SharedLink
 from dynamo_py.client.backends.waits import Wait
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.config import LARGE_VALUE_BYTES
+from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
 from dynamo_py.net.links.dialing import Dialer
-from dynamo_py.net.links.handshake import Handshake, Incoming, no_handshake
-from dynamo_py.net.links.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnReply
+from dynamo_py.net.links.handshake import Handshake, no_handshake
+from dynamo_py.net.links.link import SILENCE_STEP_S, LinkOwner, OnReply
 from dynamo_py.net.links.outgoing_links import PROBE_GRACE_S, no_connection
 from dynamo_py.net.tcp.sockets import CONNECT_S, LOOK_UP_S, Endpoint
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.wire.client.cluster import GetRing
+from dynamo_py.wire.client.values import Fetched, Get, Put
 from dynamo_py.wire.handshake import HANDSHAKE_S
 from dynamo_py.wire.messages import Message
 
@@ -40,58 +48,10 @@ IDLE_MAX = 64
 UNCHECKED_S = 0.1
 """A connection that has been idle for longer than this is checked before reuse, because the node
 may have closed it."""
-
-
-class _Link(LinkCore):
-    """A link on a blocking socket, used by one thread at a time."""
-
-    connection: Socket
-
-    def __init__(self, connection: Socket, incoming: Incoming, owner: LinkOwner) -> None:
-        super().__init__(connection, incoming, owner)
-        self.has_timed_out = False
-        """Whether a request on this link has timed out."""
-        self.unused_since_s = 0.0
-
-    @property
-    def answers(self) -> bool:
-        """Whether the link is still connected, and none of its requests has timed out."""
-        return self._lost is None and not self.has_timed_out
-
-    @property
-    def is_reusable(self) -> bool:
-        """Whether another call may use the link: it is connected, and no reply is outstanding."""
-        return self._lost is None and not (self._pending or self.has_timed_out)
-
-    def flush(self) -> bool:
-        """Send as much queued data as the socket accepts. Return whether a reply is outstanding."""
-        if self._outbound and not self.is_blocked:
-            self._flush()
-        return bool(self._pending)
-
-    def serve(self, events: int) -> None:
-        """Continue sending and receiving, according to the socket's poll ``events``."""
-        if events & select.POLLOUT:
-            self.write_more()
-        if events & ~select.POLLOUT:
-            self.read()
-
-    def read(self) -> bool:
-        """Handle data that arrives within `RECEIVE_S`. Return whether a reply is outstanding."""
-        try:
-            data = self.connection.receive()
-            if data is not None:
-                self.receive(data)
-        except DynamoError as error:
-            self.close_after(error)
-        return bool(self._pending)
-
-    def sweep(self, now: float) -> float | None:
-        """Run `LinkCore.sweep`, and record whether it has timed out a request."""
-        before = len(self._pending)
-        next_s = super().sweep(now)
-        self.has_timed_out |= len(self._pending) < before
-        return next_s
+SHARED_VALUE_BYTES_MAX = 16 * 1024
+"""Maximum size of a value that is put on a shared link. Larger values delay other threads."""
+UNSHARED_S = 1.0
+"""How long no links are shared after a reply with a large value, for the same reason."""
 
 
 class Call:
@@ -100,7 +60,7 @@ class Call:
     def __init__(self, pool: Pool, *, is_simple: bool) -> None:
         """Start the call. The caller must call `end` afterwards."""
         self.pool = pool
-        self.links: dict[str, _Link] = {}
+        self.links: dict[str, BlockingLink] = {}
         """The links borrowed from the pool, by address."""
         self.sweep_at = math.inf
         """The next time to check for timed-out requests and unresponsive links. 0 means that this
@@ -108,6 +68,20 @@ class Call:
         self.is_simple = is_simple
         """Whether the call always waits for all of its outstanding replies together."""
         self._outer = current_call.set(self)
+
+    def may_share(self, message: Message) -> bool:
+        """Return whether ``message`` may be sent on a shared link, and its reply awaited there."""
+        if type(message) is not Get and not (
+            type(message) is Put and len(message.value or b"") <= SHARED_VALUE_BYTES_MAX
+        ):
+            return False
+        return (
+            self.is_simple
+            # A finalizer can start a call while its thread holds the lock of a shared link.
+            and self._outer.old_value is Token.MISSING
+            # Signal handlers run in the main thread, and would disturb the other threads' calls.
+            and threading.get_ident() != threading.main_thread().ident
+        )
 
     def end(self) -> None:
         """Return all borrowed links to the pool."""
@@ -159,7 +133,7 @@ class Call:
             self.pool.closing.wait(wait_s)
 
 
-def _serve_any(links: list[_Link], wait_s: float) -> None:
+def _serve_any(links: list[BlockingLink], wait_s: float) -> None:
     """Wait until at least one link can read or write, and serve all links that are ready."""
     by_file = {link.connection.socket.fileno(): link for link in links}
     poller = select.poll()
@@ -183,7 +157,9 @@ class _Destination(Dialer):
 
     def __init__(self, monotonic: Callable[[], float], random: Random) -> None:
         super().__init__(monotonic, random)
-        self.idle: list[_Link] = []
+        self.idle: list[BlockingLink] = []
+        self.shared: SharedLink | None = None
+        """The link that was most recently shared. It may take no more requests."""
 
 
 class Pool:
@@ -217,6 +193,7 @@ class Pool:
             self.monotonic, probe=GetRing(), on_silent=self._on_silent, on_stale_ring=on_stale_ring
         )
         self._destinations: dict[str, _Destination] = {}
+        self._unshared_until_s = -math.inf
         self._sockets: dict[socket.socket, os.stat_result] = {}
         """The sockets of all links, including links that are still in their handshake, each with
         the identity of its open file."""
@@ -227,17 +204,52 @@ class Pool:
         if call.pool is not self:
             call.move_to(self)
         link = call.links.get(address)
-        if link is None or link.lost is not None:
-            if link is not None:
-                self.give_back(address, call.links.pop(address))
+        if link is not None and link.lost is not None:
+            self.give_back(address, call.links.pop(address))
+            link = None
+        if link is None:
+            is_shared = call.may_share(message) and self.monotonic() >= self._unshared_until_s
+            shared = self._destination(address).shared if is_shared else None
+            if shared is not None and self._ask_shared(shared, message, wait_s, on_reply):
+                return
             try:
-                link = call.links[address] = self._take(address, wait_s, call.links)
+                link = self._take(address, wait_s, call.links)
             except NodeUnavailable as error:
                 on_reply(error)
                 return
+            # gevent interrupts calls as a matter of course, like Ctrl-C in the main thread.
+            if is_shared and not link.connection.is_green:
+                self._share(address, link, message, wait_s, on_reply)
+                return
+            call.links[address] = link
         if not call.is_simple or wait_s <= RECEIVE_S:
             call.sweep_at = min(call.sweep_at, self.monotonic() + min(wait_s, SILENCE_STEP_S))
         link.request(message, wait_s=wait_s, on_reply=on_reply)
+
+    def _share(
+        self, address: str, link: BlockingLink, message: Message, wait_s: float, on_reply: OnReply
+    ) -> None:
+        """Send a request on a borrowed link, and let other threads use that link too."""
+        shared = SharedLink(link, self.monotonic, partial(self.give_back, address, link))
+        self._destination(address).shared = shared
+        if not self._ask_shared(shared, message, wait_s, on_reply):
+            # Another thread has been faster, and has already given the link back.
+            self.request(address, message, wait_s=wait_s, on_reply=on_reply)
+
+    def _ask_shared(
+        self, shared: SharedLink, message: Message, wait_s: float, on_reply: OnReply
+    ) -> bool:
+        """Complete a request on a shared link. Return False if it takes no more requests."""
+        reply = shared.ask(message, wait_s)
+        if reply is None:
+            return False
+        # A node is `Overloaded` also if too many large replies are queued on one link.
+        if type(reply) is Overloaded or (
+            type(reply) is Fetched and len(reply.record or b"") >= LARGE_VALUE_BYTES
+        ):
+            self._unshared_until_s = self.monotonic() + UNSHARED_S
+        on_reply(reply)
+        return True
 
     def keep(self, addresses: Iterable[str]) -> None:
         """Close the idle links to all addresses except ``addresses``."""
@@ -279,7 +291,9 @@ class Pool:
             found = self._destinations.setdefault(address, new)
         return found
 
-    def _take(self, address: str, wait_s: float, others: Mapping[str, _Link]) -> _Link:
+    def _take(
+        self, address: str, wait_s: float, others: Mapping[str, BlockingLink]
+    ) -> BlockingLink:
         """Borrow a link to ``address`` for exclusive use, or raise `NodeUnavailable`.
 
         If no link is idle, this method blocks to connect only if no other node could reply in the
@@ -308,7 +322,7 @@ class Pool:
                 destination.is_dialing = False
         raise no_connection(address, destination.reason or "connecting")
 
-    def give_back(self, address: str, link: _Link) -> None:
+    def give_back(self, address: str, link: BlockingLink) -> None:
         """Return ``link`` to the pool. Close it if it is lost or a reply is still outstanding."""
         destination = self._destinations.get(address) or self._destination(address)
         if link.is_reusable and len(destination.idle) < IDLE_MAX and not self.closing.is_set():
@@ -326,7 +340,7 @@ class Pool:
             with suppress(IndexError):
                 self._close(destination.idle.pop())
 
-    def _close(self, link: _Link) -> None:
+    def _close(self, link: BlockingLink) -> None:
         self._close_socket(link.connection.socket)
         link.close(NodeUnavailable(f"the link to {link.connection.remote} was closed"))
 
@@ -348,7 +362,7 @@ class Pool:
                     raise
             self.closing.wait(destination.pause_s)
 
-    def dial(self, address: str, wait_s: float, *, ends_s: float = math.inf) -> _Link:
+    def dial(self, address: str, wait_s: float, *, ends_s: float = math.inf) -> BlockingLink:
         """Open a new link, or record the failure for later calls and raise `NodeUnavailable`.
 
         ``wait_s`` limits the time for connecting, and does not include a slow DNS lookup.
@@ -372,10 +386,10 @@ class Pool:
         destination.made(endpoint)
         return link
 
-    def _reach(self, endpoints: Sequence[Endpoint], ends_s: float) -> tuple[Endpoint, _Link]:
+    def _reach(self, endpoints: Sequence[Endpoint], ends_s: float) -> tuple[Endpoint, BlockingLink]:
         """Return a link to the first endpoint that replies. Raises a `DynamoError` if none does."""
 
-        def dial(endpoint: Endpoint) -> tuple[Endpoint, _Link]:
+        def dial(endpoint: Endpoint) -> tuple[Endpoint, BlockingLink]:
             return endpoint, self._dial_endpoint(endpoint, ends_s)
 
         if len(endpoints) == 1:
@@ -390,7 +404,7 @@ class Pool:
         except TimeoutError:
             raise no_handshake(endpoints[0]) from None
 
-    def _dial_endpoint(self, endpoint: Endpoint, ends_s: float) -> _Link:
+    def _dial_endpoint(self, endpoint: Endpoint, ends_s: float) -> BlockingLink:
         left_s = max(ends_s - self.monotonic(), 0.001)  # A timeout of 0 would mean non-blocking.
         connected = self._connect(endpoint, min(left_s, CONNECT_S))
         with ExitStack() as on_failure:
@@ -402,14 +416,14 @@ class Pool:
             left_s = min(ends_s - self.monotonic(), HANDSHAKE_S)
             incoming = shake_hands(connected, handshake, left_s, self.monotonic)
             on_failure.pop_all()
-        return _Link(Socket(connected, endpoint, handshake.session), incoming, self._owner)
+        return BlockingLink(Socket(connected, endpoint, handshake.session), incoming, self._owner)
 
     def _redial(self, address: str) -> None:
         """Reconnect to ``address``. This runs in a background thread."""
         with suppress(NodeUnavailable):  # The failure is recorded, and a later call retries.
             self.give_back(address, self.dial(address, CONNECT_S))
 
-    def _on_silent(self, silent: _Link) -> None:
+    def _on_silent(self, silent: BlockingLink) -> None:
         """Handle an unresponsive link: close all idle links, and test that link in the background.
 
         The cause, such as a firewall that drops connections, may have affected the idle links too.
@@ -418,7 +432,7 @@ class Pool:
             self._drop_idle(destination)
         in_background(partial(self._check_silent, silent.connection.remote, weakref.ref(silent)))
 
-    def _check_silent(self, address: str, silent: weakref.ref[_Link]) -> None:
+    def _check_silent(self, address: str, silent: weakref.ref[BlockingLink]) -> None:
         """Shut down an unresponsive link if its node replies on a new connection, but not on it."""
         link = silent()
         if link is not None:

@@ -1,4 +1,4 @@
-"""Blocking sockets for the synchronous client, with and without TLS."""
+"""Blocking sockets for the synchronous client, with and without TLS, and the links on them."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from dynamo_py.client.backends.in_threads import first_result
-from dynamo_py.errors import NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Handshake, Incoming
+from dynamo_py.net.links.link import LinkCore, LinkOwner
 from dynamo_py.net.tcp.sockets import (
     CLIENT_READ_BYTES,
     Endpoint,
@@ -98,15 +99,16 @@ def shut_down(connected: socket.socket) -> None:
 
 
 class Socket:
-    """Adapts a blocking socket for `LinkCore`. Only `receive` and `wait` block."""
+    """Adapts a blocking socket for `LinkCore`. Only `receive_raw` and `wait` block."""
 
     def __init__(self, connected: socket.socket, remote: str, session: TlsSession | None) -> None:
         """``session`` is the TLS session after its handshake, or None without TLS."""
-        is_green = not isinstance(connected, _socket.socket)
-        self._is_polled = is_green or sys.platform != "linux"
-        """Whether the socket is non-blocking, and `receive` polls it first. A gevent socket never
-        blocks in the kernel. On macOS, ``MSG_DONTWAIT`` does not keep a blocking socket from
-        waiting in ``send``."""
+        self.is_green = not isinstance(connected, _socket.socket)
+        """Whether the socket belongs to gevent."""
+        self._is_polled = self.is_green or sys.platform != "linux"
+        """Whether the socket is non-blocking, and `receive_raw` polls it first. A gevent socket
+        never blocks in the kernel. On macOS, ``MSG_DONTWAIT`` does not keep a blocking socket
+        from waiting in ``send``."""
         connected.settimeout(0 if self._is_polled else None)
         if not self._is_polled:
             # Let the kernel time out a `recv` after `RECEIVE_S`. Python's own timeouts would cost
@@ -144,19 +146,25 @@ class Socket:
         """Wait up to ``wait_s`` for the socket to become readable, and return whether it is."""
         return bool(self._poller.poll(wait_s * 1000))
 
-    def receive(self) -> bytes | None:
-        """Return the data that arrives within `RECEIVE_S`, or None if there is none.
+    def receive_raw(self) -> bytes | None:
+        """Return the bytes that arrive within `RECEIVE_S`, still encrypted, or None if none do.
 
         Raises `NodeUnavailable` if the connection is lost.
         """
         if self._is_polled and not self.wait(RECEIVE_S):
             return None
         try:
-            data = self.socket.recv(CLIENT_READ_BYTES)
+            return self.socket.recv(CLIENT_READ_BYTES)
         except BlockingIOError:
             return None
         except OSError as error:
             raise NodeUnavailable(f"the connection to {self.remote} was lost") from error
+
+    def decrypted(self, data: bytes) -> bytes | None:
+        """Return the content of bytes from `receive_raw`, or None if it is not complete yet.
+
+        Raises `NodeUnavailable` if the node has closed the connection.
+        """
         if data and self._session is not None:
             data = self._session.decrypt(data)
             if not data and not self._session.has_ended:
@@ -164,3 +172,58 @@ class Socket:
         if not data:
             raise NodeUnavailable(f"{self.remote} closed the connection")
         return data
+
+
+class BlockingLink(LinkCore):
+    """A link on a blocking socket, used by one thread at a time."""
+
+    connection: Socket
+
+    def __init__(self, connection: Socket, incoming: Incoming, owner: LinkOwner) -> None:
+        super().__init__(connection, incoming, owner)
+        self.has_timed_out = False
+        """Whether a request on this link has timed out."""
+        self.unused_since_s = 0.0
+
+    @property
+    def answers(self) -> bool:
+        """Whether the link is still connected, and none of its requests has timed out."""
+        return self._lost is None and not self.has_timed_out
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether another call may use the link: it is connected, and no reply is outstanding."""
+        return self._lost is None and not (self._pending or self.has_timed_out)
+
+    def flush(self) -> bool:
+        """Send as much queued data as the socket accepts. Return whether a reply is outstanding."""
+        if self._outbound and not self.is_blocked:
+            self._flush()
+        return bool(self._pending)
+
+    def serve(self, events: int) -> None:
+        """Continue sending and receiving, according to the socket's poll ``events``."""
+        if events & select.POLLOUT:
+            self.write_more()
+        if events & ~select.POLLOUT:
+            self.read()
+
+    def read(self) -> bool:
+        """Handle data that arrives within `RECEIVE_S`. Return whether a reply is outstanding."""
+        try:
+            self.receive_raw(self.connection.receive_raw())
+        except DynamoError as error:
+            self.close_after(error)
+        return bool(self._pending)
+
+    def receive_raw(self, raw: bytes | None) -> None:
+        """Handle the result of `Socket.receive_raw`. Close the link if this raises an error."""
+        if raw is not None and (data := self.connection.decrypted(raw)) is not None:
+            self.receive(data)
+
+    def sweep(self, now: float) -> float | None:
+        """Run `LinkCore.sweep`, and record whether it has timed out a request."""
+        before = len(self._pending)
+        next_s = super().sweep(now)
+        self.has_timed_out |= len(self._pending) < before
+        return next_s

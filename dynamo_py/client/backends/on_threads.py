@@ -4,8 +4,8 @@ A call goes through these steps:
 
 1. `ThreadedRequests.run` takes the call's coroutine, and drives it in the caller's thread.
 2. To send a request, the call borrows a connection from the pool (`blocking_links`), or opens one.
-   No other thread uses that connection until the call has ended, so threads do not wait for each
-   other.
+   No other thread uses that connection until the call has ended. Only small gets and puts of
+   concurrent threads share a connection (`shared_links`), so that a node gets them as a batch.
 3. A single request is sent immediately, and the next system call receives its reply. The same
    applies to the two requests of a get that reads replicas directly.
 4. The coroutine suspends only if it needs several replies, a reply is late, or it sleeps.

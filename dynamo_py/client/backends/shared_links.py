@@ -1,0 +1,140 @@
+"""A link on which several threads of the synchronous client send their gets and puts together.
+
+A node handles requests that arrive together as one batch, which costs it much less than the same
+requests on separate connections. There is no background thread, so the calling threads do all I/O:
+
+1. A thread queues its request, and sends the queue.
+2. If no other thread is reading from the socket, it reads until its own reply has arrived.
+   Otherwise it sleeps.
+3. The reader wakes each thread whose reply has arrived. The queue is not sent until all of these
+   threads are running again, so their next requests leave together. They need only the interpreter
+   lock to run, so no request waits for the network or for the program's own code.
+4. If a thread leaves and no thread is reading, it wakes a sleeping thread to take over.
+
+Each thread keeps its own deadline. The last thread to leave returns the link to the pool.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from dynamo_py.client.backends.blocking_sockets import RECEIVE_S, BlockingLink
+from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
+from dynamo_py.net.links.link import SILENCE_STEP_S
+from dynamo_py.wire.messages import Message
+
+
+class _Caller:
+    """A thread that is waiting for a reply."""
+
+    reply: Message | DynamoError | None = None
+
+
+class SharedLink:
+    """A borrowed link that any number of threads can use. Thread-safe."""
+
+    def __init__(
+        self, link: BlockingLink, monotonic: Callable[[], float], give_back: Callable[[], None]
+    ) -> None:
+        """``give_back`` is called once, when the last thread has finished with ``link``."""
+        self._link = link
+        self._monotonic = monotonic
+        self._give_back = give_back
+        self._lock = threading.Lock()
+        """Protects the link and all other attributes. A thread releases it only while it blocks."""
+        self._callers = 0
+        self._is_given_back = False
+        self._has_reader = False
+        self._sleeping: dict[_Caller, threading.Lock] = {}
+        """For each sleeping thread, the lock whose release wakes it."""
+        self._waking = 0
+        """The number of threads that have been woken, and are not running yet."""
+        self._sweep_at = monotonic() + RECEIVE_S
+
+    def ask(self, message: Message, wait_s: float) -> Message | DynamoError | None:
+        """Send ``message``, block for at most ``wait_s``, and return the reply or the error.
+
+        Return None without sending anything if the link takes no more requests.
+        """
+        link, caller, deadline = self._link, _Caller(), self._monotonic() + wait_s
+        with self._lock:
+            if self._is_given_back or not link.answers:
+                return None
+            self._callers += 1
+            try:
+                link.request(message, wait_s=wait_s, on_reply=partial(self._on_reply, caller))
+                return self._wait(caller, deadline)
+            except BaseException:
+                # The replies of other threads may have been lost halfway, so make them retry.
+                link.close(NodeUnavailable(f"a call to {link.connection.remote} was interrupted"))
+                raise
+            finally:
+                self._leave()
+
+    def _wait(self, caller: _Caller, deadline: float) -> Message | DynamoError:
+        while caller.reply is None:
+            now = self._monotonic()
+            if now >= deadline:
+                self._link.has_timed_out = True
+                return DeadlineExceeded(f"{self._link.connection.remote} did not answer in time")
+            if not self._waking:
+                self._link.flush()
+            if self._has_reader:
+                self._sleep(caller, min(deadline - now, SILENCE_STEP_S))
+            elif now >= self._sweep_at:
+                self._sweep_at = self._link.sweep(now) or now + SILENCE_STEP_S
+            else:
+                self._read(deadline - now)
+        return caller.reply
+
+    def _sleep(self, caller: _Caller, wait_s: float) -> None:
+        """Block until another thread wakes ``caller``, or until ``wait_s`` has passed."""
+        wake_up = self._sleeping[caller] = threading.Lock()
+        wake_up.acquire()
+        self._lock.release()
+        try:
+            wake_up.acquire(True, wait_s)
+        finally:
+            self._lock.acquire()
+            if self._sleeping.pop(caller, None) is None:
+                self._waking -= 1
+
+    def _read(self, wait_s: float) -> None:
+        """Deliver the replies that arrive within ``wait_s``, or `RECEIVE_S` if that is shorter."""
+        link, connection = self._link, self._link.connection
+        link.write_more()
+        try:
+            self._has_reader = True
+            self._lock.release()
+            try:
+                is_worth_it = wait_s >= RECEIVE_S or connection.wait(wait_s)
+                data = connection.receive_raw() if is_worth_it else None
+            finally:
+                self._lock.acquire()
+                self._has_reader = False
+            link.receive_raw(data)
+        except DynamoError as error:
+            link.close_after(error)
+
+    def _on_reply(self, caller: _Caller, reply: Message | DynamoError) -> None:
+        caller.reply = reply
+        self._wake(caller)
+
+    def _wake(self, caller: _Caller) -> None:
+        wake_up = self._sleeping.pop(caller, None)
+        if wake_up is not None:
+            self._waking += 1
+            wake_up.release()
+
+    def _leave(self) -> None:
+        self._callers -= 1
+        if not self._callers:
+            self._is_given_back = True
+            self._give_back()
+        elif not self._waking:
+            self._link.flush()
+            if self._sleeping and not self._has_reader:
+                # The latest caller probably has to wait longest, so it can read for the others.
+                self._wake(next(reversed(self._sleeping)))
