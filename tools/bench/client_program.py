@@ -40,6 +40,7 @@ import dynamo_py
 from dynamo_py import aio, sync
 
 RECORDS = 640
+KEYS = [f"p{record:09}" for record in range(RECORDS)]
 FILL_CONCURRENCY = 16
 VALUE = b"abcdefghij" * 10
 REPLICA_MS = 5_000
@@ -55,7 +56,8 @@ Operations = dict[str, Callable[[str], Any]]
 """A client's operations by name, including at least ``put`` and ``get``.
 
 Each operation takes a key, and raises an exception if it fails. ``swap`` is a compare-and-set: it
-succeeds only if no other client has written the key since the previous swap.
+succeeds only if no other client has written the key since the previous swap. ``get_many`` ignores
+the key, and reads all `RECORDS` keys.
 """
 
 
@@ -101,7 +103,7 @@ class Meter:
 
 def keys_of(number: int = 0, concurrency: int = 1) -> Iterator[str]:
     """Cycle through the keys of thread or task ``number``. No two workers share a key."""
-    return cycle([f"p{record:09}" for record in range(number, RECORDS, concurrency)])
+    return cycle(KEYS[number::concurrency])
 
 
 def in_threads(
@@ -174,6 +176,12 @@ def check(value: object) -> None:
         raise ValueError(f"a get has returned {value!r}")
 
 
+def check_all(found: dict[str, Any]) -> None:
+    """Raise an exception unless a `get_many` returned the values that were written."""
+    if [each.one() for each in found.values()] != [VALUE] * RECORDS:
+        raise ValueError("a get_many has returned other values")
+
+
 def check_replicas(replicas: int) -> None:
     """Raise an exception unless at least one Valkey replica acknowledged the write."""
     if not replicas:
@@ -201,6 +209,7 @@ def store_in_threads(addresses: Sequence[str]) -> Operations:
         "put": put,
         "swap": swap,
         "get": lambda key: check(bucket.get(key).one()),
+        "get_many": lambda key: check_all(bucket.get_many(KEYS)),
         **_changes(store),
     }
 
@@ -215,6 +224,9 @@ def store_in_tasks(store: Any, way: str) -> Operations:
     async def get(key: str) -> None:
         check((await bucket.get(key)).one())
 
+    async def get_many(key: str) -> None:
+        check_all(await bucket.get_many(KEYS))
+
     async def scan(key: str) -> None:
         keys = [each async for each in bucket.scan(prefix=key[:-1])]
         if len(keys) != 10:
@@ -223,6 +235,7 @@ def store_in_tasks(store: Any, way: str) -> Operations:
     return {
         "put": put,
         "get": get,
+        "get_many": get_many,
         "scan": scan,
         **_changes(store),
     }
@@ -324,8 +337,8 @@ IN_ASYNCIO = {"etcd": etcd_in_asyncio, "valkey": valkey_in_asyncio}
 
 def run_in_threads(connect: Callable[[], Operations]) -> None:
     """Write the records, and then run each load from standard input in threads."""
-    clients, keys = [connect()], [f"p{record:09}" for record in range(RECORDS)]
-    for key in keys:
+    clients = [connect()]
+    for key in KEYS:
         clients[0]["put"](key)
     print(flush=True)
     for line in sys.stdin:

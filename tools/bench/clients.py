@@ -6,6 +6,8 @@ divided by the trio client's result from the same turn, and the medians of these
 ``--than ../old`` compares with another source tree instead, such as a release. Each tree runs its
 own cluster, the trees take turns, and each client is compared with the same client in the other
 tree.
+
+The figures of ``get_many`` are per key.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import NamedTuple
 import click
 import trio
 
+from bench.client_program import RECORDS
 from bench.programs import Program, running
 from dyn_cli.bench.servers import cpu_s, servers_of
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
@@ -27,7 +30,8 @@ from dyn_cli.framework.failures import Failed
 from dyn_cli.framework.output import print_table
 
 LOADS = {
-    **{each: (each, 1, 1) for each in ("get", "put", "update", "overwrite", "add")},
+    **{each: (each, 1, 1) for each in ("get", "put", "update", "overwrite", "add", "get_many")},
+    **{f"{each}, 16 in flight": (each, 16, 1) for each in ("get", "put")},
     **{f"{each}, 64 in flight": (each, 64, 1) for each in ("get", "put")},
     **{f"{each}, 64 connections": (each, 64, 64) for each in ("get", "put")},
     "scan of a prefix": ("scan", 1, 1),
@@ -35,7 +39,7 @@ LOADS = {
 """Maps each load's name to its operation, its concurrency and its number of clients."""
 WAYS = {
     "trio": tuple(LOADS),
-    "threads": tuple(LOADS)[:5],
+    "threads": tuple(LOADS)[:8],
     "asyncio": tuple(LOADS),
     "http": ("get", "get, 64 connections"),
 }
@@ -71,8 +75,11 @@ class Tree:
             raise click.ClickException(f"{way}, {load}: {done.failed} failed: {done.failure}")
         if not done.operations:
             raise click.ClickException(f"{way}, {load}: no request ended within a turn")
-        servers_us = servers_s / done.ended * 1e6
-        client_us, wall_us = (s / done.operations * 1e6 for s in (done.cpu_s, done.seconds))
+        keys = RECORDS if load == "get_many" else 1
+        servers_us = servers_s / (done.ended * keys) * 1e6
+        client_us, wall_us = (
+            s / (done.operations * keys) * 1e6 for s in (done.cpu_s, done.seconds)
+        )
         cost = Cost(client_us + servers_us, client_us, servers_us, wall_us)
         self.found[way, load].append(cost)
 
@@ -87,14 +94,16 @@ async def _started(stack: AsyncExitStack, source: Path | None, ways: Sequence[st
     return tree
 
 
-async def _compare(turns: int, than: Path | None, ways: Sequence[str], seconds: float) -> None:
+async def _compare(
+    turns: int, than: Path | None, ways: Sequence[str], loads: Sequence[str], seconds: float
+) -> None:
     async with AsyncExitStack() as stack:
         sources = [None] if than is None else [None, than]
         trees = [await _started(stack, source, ways) for source in sources]
         for _ in range(turns):
             trees.reverse()
             for way in ways:
-                for load in WAYS[way]:
+                for load in (each for each in WAYS[way] if each in loads):
                     for tree in trees:
                         await tree.measure(way, load, seconds)
         if turns % 2:
@@ -118,12 +127,15 @@ async def _compare(turns: int, than: Path | None, ways: Sequence[str], seconds: 
     help="Another source tree to compare with.",
 )
 @click.option("--client", "ways", type=click.Choice(list(WAYS)), multiple=True, default=list(WAYS))
+@click.option("--load", "loads", type=click.Choice(list(LOADS)), multiple=True, default=list(LOADS))
 @click.option("--seconds", default=0.2, show_default=True, help="Duration of each load.")
-def main(turns: int, than: Path | None, ways: tuple[str, ...], seconds: float) -> None:
+def main(
+    turns: int, than: Path | None, ways: tuple[str, ...], loads: tuple[str, ...], seconds: float
+) -> None:
     """Compare the clients with the trio client, or with the same clients in another source tree."""
     asked = ways if than else dict.fromkeys(("trio", *ways))
     try:
-        trio.run(until_signal, lambda: _compare(turns, than, list(asked), seconds))
+        trio.run(until_signal, lambda: _compare(turns, than, list(asked), loads, seconds))
     except Failed as error:
         raise click.ClickException(error.message) from None
 
