@@ -144,6 +144,24 @@ def encode_frame(
     return b"".join((head, body, tail))
 
 
+def encode_requests(
+    requests: Iterable[tuple[int, bytes]], first_id: int, wait_ms: int, timestamp: int, sent_ms: int
+) -> bytes:
+    """Encode one frame for each request, with consecutive ids, and return the frames joined.
+
+    Each request consists of a message number and a body. The bodies must be small, because their
+    size is not checked.
+    """
+    tail = _SEND_TIME.pack(sent_ms)
+    overhead_bytes = _HEAD_AFTER_LENGTH + len(tail)
+    pieces: list[bytes] = []
+    for request_id, (number, body) in enumerate(requests, first_id):
+        length = overhead_bytes + len(body)
+        head = HEAD.pack(length, number, _HAS_SEND_TIME, request_id, wait_ms, timestamp)
+        pieces += head, body, tail
+    return b"".join(pieces)
+
+
 def encode_replies(replies: Iterable[tuple[int, bytes, int, int]], timestamp: int) -> bytes:
     """Encode one frame for each reply, and return the frames joined together.
 

@@ -34,7 +34,7 @@ from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
 from dynamo_py.net.links.dialing import Dialer
 from dynamo_py.net.links.handshake import Handshake, no_handshake
-from dynamo_py.net.links.link import SILENCE_STEP_S, LinkOwner, OnReply
+from dynamo_py.net.links.link import SILENCE_STEP_S, LinkOwner, OnNthReply, OnReply
 from dynamo_py.net.links.outgoing_links import PROBE_GRACE_S, no_connection
 from dynamo_py.net.tcp.sockets import CONNECT_S, LOOK_UP_S, Endpoint
 from dynamo_py.runtime.environment import ClockAndRandom
@@ -100,6 +100,10 @@ class Call:
         links, self.links, self.pool = self.links, {}, pool
         for link in links.values():
             link.close(NodeUnavailable("this process was forked"))
+
+    def sweep_within(self, wait_s: float) -> None:
+        """Check the links in time for a request that is sent now with the timeout ``wait_s``."""
+        self.sweep_at = min(self.sweep_at, self.pool.monotonic() + min(wait_s, SILENCE_STEP_S))
 
     def receive(self) -> None:
         """Receive the replies to all outstanding requests, if they arrive within `RECEIVE_S`."""
@@ -201,12 +205,7 @@ class Pool:
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
         """Send a request like `Links.request`, on a link that the current call has borrowed."""
         call = current_call.get()
-        if call.pool is not self:
-            call.move_to(self)
-        link = call.links.get(address)
-        if link is not None and link.lost is not None:
-            self.give_back(address, call.links.pop(address))
-            link = None
+        link = self._borrowed(call, address)
         if link is None:
             is_shared = call.may_share(message) and self.monotonic() >= self._unshared_until_s
             shared = self._destination(address).shared if is_shared else None
@@ -223,8 +222,33 @@ class Pool:
                 return
             call.links[address] = link
         if not call.is_simple or wait_s <= RECEIVE_S:
-            call.sweep_at = min(call.sweep_at, self.monotonic() + min(wait_s, SILENCE_STEP_S))
+            call.sweep_within(wait_s)
         link.request(message, wait_s=wait_s, on_reply=on_reply)
+
+    def request_all(
+        self, address: str, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+    ) -> None:
+        """Send small requests together, on a link that the current call has borrowed."""
+        call = current_call.get()
+        try:
+            link = self._borrowed(call, address) or self._take(address, wait_s, call.links)
+        except NodeUnavailable as error:
+            for index in range(len(messages)):
+                on_reply(index, error)
+            return
+        call.links[address] = link
+        call.sweep_within(wait_s)
+        link.request_all(messages, wait_s=wait_s, on_reply=on_reply)
+
+    def _borrowed(self, call: Call, address: str) -> BlockingLink | None:
+        """Return the link to ``address`` that ``call`` has borrowed, unless it is lost."""
+        if call.pool is not self:
+            call.move_to(self)
+        link = call.links.get(address)
+        if link is None or link.lost is None:
+            return link
+        self.give_back(address, call.links.pop(address))
+        return None
 
     def _share(
         self, address: str, link: BlockingLink, message: Message, wait_s: float, on_reply: OnReply

@@ -52,7 +52,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.net.links.handshake import Handshake
 from dynamo_py.net.links.latencies import SLOW_S
-from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.link import OnNthReply, OnReply
 from dynamo_py.wire.client.backups import RestoreUsers
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
@@ -263,6 +263,12 @@ class ClientLinks(Protocol):
         """
         ...
 
+    def request_all(
+        self, address: str, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+    ) -> None:
+        """Send small requests together, and call ``on_reply`` exactly once for each of them."""
+        ...
+
     def keep(self, addresses: Iterable[str]) -> None:
         """Keep links to these addresses, and close all other links."""
         ...
@@ -295,6 +301,13 @@ class ClosedLinks:
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
         """See `ClientLinks.request`."""
         on_reply(self._why())
+
+    def request_all(
+        self, address: str, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+    ) -> None:
+        """See `ClientLinks.request_all`."""
+        for index in range(len(messages)):
+            on_reply(index, self._why())
 
     def keep(self, addresses: Iterable[str]) -> None:
         """Do nothing."""
@@ -622,13 +635,11 @@ class RemoteRequests:
             order = [address, *(other for other in order if other != address)]
             return await self._retry(get, order, failure, now, timeout_s, now + timeout_s)
 
+        wait_s = _attempt_s(timeout_s, timeout_s)
         for address, group in self._by_first_address(gets, now).items():
             sent = SentGets(window, group, address, self._router, self.monotonic, retry)
-            wait_s = _attempt_s(timeout_s, timeout_s)
-            for index, (_, get) in enumerate(group):
-                self._links.request(
-                    address, get, wait_s=wait_s, on_reply=partial(sent.on_reply, index)
-                )
+            messages = [get for _, get in group]
+            self._links.request_all(address, messages, wait_s=wait_s, on_reply=sent.on_reply)
 
     def _by_first_address(self, gets: Sequence[KeyGet], now: float) -> dict[str, list[KeyGet]]:
         """Group gets that are sent together by the address that `_order` tries first."""

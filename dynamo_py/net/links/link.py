@@ -45,6 +45,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import repeat
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -74,6 +76,7 @@ from dynamo_py.wire.frames import (
     Skipped,
     encode_frame,
     encode_replies,
+    encode_requests,
 )
 from dynamo_py.wire.messages import Done, Failure, Message
 
@@ -92,6 +95,8 @@ is closed. Above half of the limit, any reply larger than `FLUSH_BYTES` is repla
 """
 REQUESTS_PER_LINK_MAX = 16_384
 """Maximum number of pending requests on one link."""
+_FIELD_MAX = 0xFFFF_FFFF
+"""The highest request id, and the longest timeout in milliseconds, that a frame can carry."""
 
 PART_BYTES = 8 * 1024
 """A backlog of received bytes is handled in parts of this size. Each part also includes the rest of
@@ -111,6 +116,8 @@ log = get_logger(__name__)
 
 OnReply = Callable[[Message | DynamoError], None]
 """A callback that is called once, with the reply to a request or with the request's error."""
+OnNthReply = Callable[[int, Message | DynamoError], None]
+"""An `OnReply` for several requests, which also receives the index of the request."""
 
 Reply = tuple[int, Message, int]
 """A request's id, the message that answers the request, and additional flags for its frame."""
@@ -295,7 +302,7 @@ class LinkCore:
             on_reply(self._refusal())
             return
         request_id = self._next_id
-        self._next_id = request_id % 0xFFFF_FFFF + 1
+        self._next_id = request_id % _FIELD_MAX + 1
         now_s = self._monotonic()
         try:
             number, body = encode_request(message, self.level)
@@ -303,7 +310,7 @@ class LinkCore:
                 number,
                 body,
                 request_id=request_id,
-                wait_ms=int(max(1, min(wait_s * 1000, 0xFFFF_FFFF))),
+                wait_ms=int(max(1, min(wait_s * 1000, _FIELD_MAX))),
                 timestamp=self._timestamps.now(),
                 sent_ms=moment_ms(now_s),
             )
@@ -316,6 +323,31 @@ class LinkCore:
             self._send_immediately(frame)
         else:
             self._send(frame)
+
+    def request_all(
+        self, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+    ) -> None:
+        """Send small ``messages`` like `request`, but encode their frames together."""
+        ids, level = range(self._next_id, self._next_id + len(messages)), self.level
+        callbacks = [partial(on_reply, index) for index in range(len(messages))]
+        now_s, frames = self._monotonic(), None
+        has_room = len(self._pending) + len(ids) <= REQUESTS_PER_LINK_MAX and not self._is_full
+        if self._lost is None and has_room and ids.stop <= _FIELD_MAX:
+            with suppress(ProtocolError, MemoryError):
+                frames = encode_requests(
+                    [encode_body(message, level) for message in messages],
+                    ids.start,
+                    int(max(1, min(wait_s * 1000, _FIELD_MAX))),
+                    self._timestamps.now(),
+                    moment_ms(now_s),
+                )
+        if not frames:  # `request` finds out which of them can be sent.
+            for message, callback in zip(messages, callbacks, strict=True):
+                self.request(message, wait_s=wait_s, on_reply=callback)
+            return
+        self._next_id = ids.stop
+        self._pending.update(zip(ids, zip(repeat(now_s + wait_s), callbacks), strict=True))
+        self._send(frames)
 
     def tell(self, message: Message) -> None:
         """Send a one-way ``message``, stamped with this side's own clock time.

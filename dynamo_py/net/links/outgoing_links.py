@@ -12,14 +12,14 @@ lost, and then dials again. One more task fails the requests that have timed out
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.dialing import Dialer, HappyEyeballs
-from dynamo_py.net.links.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnReply
+from dynamo_py.net.links.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnNthReply, OnReply
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.environment import LookUp
 from dynamo_py.wire.messages import Message
@@ -158,6 +158,20 @@ class OutgoingLinks(Generic[L]):
         if wait_s < self._next_sweep_s:
             self._sweep_sooner.set()
         link.request(message, wait_s=wait_s, on_reply=on_reply)
+
+    def request_all(
+        self, address: str, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+    ) -> None:
+        """Send small requests to ``address`` together. See `request`."""
+        link = self._destination(address).link
+        if link is None:
+            for index, message in enumerate(messages):
+                self.request(address, message, wait_s=wait_s, on_reply=partial(on_reply, index))
+            return
+        self._has_sent = True
+        if wait_s < self._next_sweep_s:
+            self._sweep_sooner.set()
+        link.request_all(messages, wait_s=wait_s, on_reply=on_reply)
 
     # --- addresses -------------------------------------------------------------------------------
 

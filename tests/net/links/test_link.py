@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import trio
 import trio.testing
@@ -56,6 +58,38 @@ async def test_requests_and_replies_of_one_pass_are_sent_together(linked, new_an
         await answers.wait(1000)
         assert len(theirs.connection.sends) == 1
     assert set(map(type, answers.given.values())) == {Done}
+
+
+@pytest.mark.parametrize("state", ["usual", "last ids", "nearly full", "closed"])
+async def test_requests_that_are_sent_together_behave_like_separate_requests(
+    state, linked, autojump_clock, monkeypatch
+):
+    messages = [Gossip(bytes(size)) for size in range(5)]
+    if state == "nearly full":
+        monkeypatch.setattr("dynamo_py.net.links.link.REQUESTS_PER_LINK_MAX", 3)
+
+    async def observe(*, is_together: bool):
+        replies = {}
+        async with linked() as (ours, theirs):
+            if state == "last ids":
+                ours.link._next_id = 0xFFFF_FFFE
+            elif state == "closed":
+                ours.link.close(NodeUnavailable("closed by the test"))
+            if is_together:
+                ours.link.request_all(messages, wait_s=2, on_reply=replies.__setitem__)
+            else:
+                for index, message in enumerate(messages):
+                    on_reply = partial(replies.__setitem__, index)
+                    ours.link.request(message, wait_s=2, on_reply=on_reply)
+            await trio.testing.wait_all_tasks_blocked()
+            for frame in theirs.requests[1:]:
+                theirs.link.reply(frame, Gossip(frame.body))
+            await trio.testing.wait_all_tasks_blocked()
+            ours.link.sweep(trio.current_time() + 2)
+            assert len(replies) == len(messages)
+            return list(theirs.requests), {index: repr(each) for index, each in replies.items()}
+
+    assert await observe(is_together=True) == await observe(is_together=False)
 
 
 async def test_requests_made_during_a_send_are_sent_together_after_it(linked, new_answers):
