@@ -176,7 +176,7 @@ def check(value: object) -> None:
         raise ValueError(f"a get has returned {value!r}")
 
 
-def check_all(found: dict[str, Any]) -> None:
+def check_all(found: dict[Any, Any]) -> None:
     """Raise an exception unless a `get_many` returned the values that were written."""
     if [each.one() for each in found.values()] != [VALUE] * RECORDS:
         raise ValueError("a get_many has returned other values")
