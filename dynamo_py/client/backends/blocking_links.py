@@ -267,8 +267,8 @@ class Pool:
         reply = shared.ask(message, wait_s)
         if reply is None:
             return False
-        # A node is `Overloaded` also if too many large replies are queued on one link.
-        if type(reply) is Overloaded or (
+        # A node replaces a reply by such an error if too many large replies are queued on one link.
+        if (type(reply) is Overloaded and reply.outcome == "unknown") or (
             type(reply) is Fetched and len(reply.record or b"") >= LARGE_VALUE_BYTES
         ):
             self._unshared_until_s = self.monotonic() + UNSHARED_S
