@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
@@ -22,7 +22,7 @@ import trio
 
 from bench.peers import loadgen
 from bench.peers.page import PERFORMANCE, ROOT
-from dyn_cli.bench.servers import cpu_s, servers_of, used
+from dyn_cli.bench.servers import servers_of, used
 from dyn_cli.dev.cluster import READY_S, DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal, wait_until
 from dyn_cli.framework.failures import ExitStatus, Failed, Refused
@@ -35,6 +35,11 @@ BASELINE = re.compile(r"The\s+baseline\s+is\s+commit\s+`([0-9a-f]{7,40})`\.")
 OPERATIONS = ("get", "put")
 WARM_UP_S = 0.3
 FILL_IN_FLIGHT = 512
+IDLE_CORES_MAX = 0.1
+"""A cluster that uses at most this many cores for `IDLE_S` has finished its background work."""
+IDLE_S = 0.1
+BACKGROUND_S_MAX = 15.0
+"""Maximum time to wait for the background work that a load has left behind."""
 USER, BUCKET, PREFIX = "bench", "bench-c", "k"
 """The user in a secure cluster, and the bucket and key prefix that the generator uses."""
 
@@ -54,6 +59,8 @@ class Scenario(NamedTuple):
     setup: Setup
     connections: int
     in_flight: int
+    put_duration_factor: int = 1
+    """How many times longer the puts run, so that each measurement includes a checkpoint."""
 
 
 UNCACHED = Setup(records=2 * CACHE_BYTES_MAX // 1000, value_bytes=1000)
@@ -63,7 +70,7 @@ SCENARIOS = {
     "connections": Scenario("64 connections", Setup(), 64, 64),
     "alone": Scenario("one at a time", Setup(), 1, 1),
     "secure": Scenario("64 in flight, TLS and users", Setup(is_secure=True), 1, 64),
-    "uncached": Scenario("64 in flight, beyond the cache", UNCACHED, 1, 64),
+    "uncached": Scenario("64 in flight, beyond the cache", UNCACHED, 1, 64, put_duration_factor=4),
 }
 
 
@@ -82,9 +89,16 @@ class Sample(NamedTuple):
 
     per_second: float
     cpu_us: float
-    """The CPU time of all nodes together, per request."""
+    """The CPU time of all nodes together per request, including background work."""
     memory_bytes: float
     """The mean resident memory of a node after the load."""
+
+
+class Usage(NamedTuple):
+    """The total CPU time of a cluster's nodes, and their mean resident memory."""
+
+    cpu_s: float
+    memory_bytes: float
 
 
 class Turn(NamedTuple):
@@ -128,28 +142,43 @@ class Side:
         """Write every record, and then read every record to fill the caches."""
         for operation in ("put", "get"):
             await self._succeed(operation, fill=1, in_flight=FILL_IN_FLIGHT)
+        await self._wait_idle()
+
+    async def _wait_idle(self) -> None:
+        """Wait for background work such as a checkpoint, which would slow down the other side."""
+        with trio.move_on_after(BACKGROUND_S_MAX):
+            while True:
+                before_s = self._usage().cpu_s
+                await trio.sleep(IDLE_S)
+                if self._usage().cpu_s - before_s <= IDLE_CORES_MAX * IDLE_S:
+                    return
+
+    def _usage(self) -> Usage:
+        """Return the nodes' usage so far. Raises `Failed` if a node has exited."""
+        nodes = [found for server in servers_of(self._cluster) if (found := used(server.pid))]
+        if len(nodes) < len(self._cluster.nodes):
+            raise Failed("a node has exited during the benchmark")
+        return Usage(sum(each.cpu_s for each in nodes), mean(each.rss_bytes for each in nodes))
 
     async def measure(
         self, scenario: Scenario, operation: str, seconds: float, seed: int
     ) -> Sample:
         """Run a load. Raises `Failed` if a request fails or a node has exited."""
-        pids = [server.pid for server in servers_of(self._cluster)]
-        before_s = sum(map(cpu_s, pids))
+        before_s = self._usage().cpu_s
         result = await self._succeed(
             operation,
             connections=scenario.connections,
             in_flight=scenario.in_flight,
             warm_up=WARM_UP_S,
-            seconds=seconds,
+            seconds=seconds * (scenario.put_duration_factor if operation == "put" else 1),
             seed=seed,
         )
-        usage = [found for pid in pids if (found := used(pid))]
-        if len(usage) < len(self._cluster.nodes):
-            raise Failed("a node has exited during the benchmark")
+        memory_bytes = self._usage().memory_bytes
+        await self._wait_idle()
         return Sample(
             per_second=result.operations / result.seconds,
-            cpu_us=(sum(each.cpu_s for each in usage) - before_s) / result.ended * 1e6,
-            memory_bytes=sum(each.rss_bytes for each in usage) / len(usage),
+            cpu_us=(self._usage().cpu_s - before_s) / result.ended * 1e6,
+            memory_bytes=memory_bytes,
         )
 
     async def _succeed(self, operation: str, **options: object) -> loadgen.LoadResult:
@@ -198,7 +227,7 @@ async def _take_turns(
 ) -> list[Turn]:
     turns = []
     for number in range(1, plan.turns + 1):
-        # Alternate the order, so that one side's background work does not always slow the other.
+        # Alternate the order, so that a drift in the machine's speed favours neither side.
         samples = {
             side: await side.measure(scenario, operation, plan.seconds, seed=number)
             for side in ((tree, commit) if number % 2 else (commit, tree))
@@ -302,8 +331,8 @@ def prepared(scenarios: Sequence[Scenario], directory: Path) -> tuple[Path, Sequ
 )
 @click.option(
     "--seconds",
-    type=click.FloatRange(0.1, 100),
-    default=1.5,
+    type=click.FloatRange(0.1, 25),
+    default=1.0,
     show_default=True,
     help="Duration of each measurement.",
 )
