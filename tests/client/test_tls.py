@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -49,6 +50,19 @@ def test_small_and_large_values_pass_whichever_way_the_authority_is_named(run, s
     authorities, credential = str(files / "ca.crt"), f"cert:{files / 'alice.pem'}"
     run(main, secure, tls=authorities, credential=credential)
     run(main, secure, tls=ssl.create_default_context(cafile=authorities), credential=credential)
+
+
+def test_threads_share_an_encrypted_connection(secure, files, name):
+    def work(thread: int) -> None:
+        for size_bytes in (1, 10_000, 100, 16_000):
+            key, value = f"{thread}/{size_bytes}", bytes([thread]) * size_bytes
+            bucket.put(key, value, timeout=PLENTY_S)
+            assert bucket.get(key, timeout=PLENTY_S).one() == value
+
+    options = {"tls": str(files / "ca.crt"), "credential": f"cert:{files / 'alice.pem'}"}
+    with sync.connect(secure, **options) as store, ThreadPoolExecutor(8) as threads:
+        bucket = store.bucket(name)
+        list(threads.map(work, range(8)))
 
 
 def test_a_client_learns_why_it_does_not_get_in(run, secure, files, address):

@@ -618,28 +618,31 @@ class RemoteRequests:
 
     def _send_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:
         """Make the first attempt of each key's get. `_retry` continues the gets that fail."""
-        quorum, left, ring = window.gets.quorum, window.gets.left, self._router.digest
-        timeout_s, now, writes = left(), self.monotonic(), self.writes
-        gets = [(key, Get(routing_key, quorum, ring)) for key, routing_key in keys]
-        if timeout_s <= 0 or writes.unsettled:
-            ready = []
-            for key, get in gets:
-                if timeout_s <= 0 or writes.must_settle_before(get):
-                    window.split_off(key, partial(self.ask, get, timeout_s=timeout_s))
-                else:
-                    ready.append((key, get))
-            gets = ready
+        quorum, ring, writes = window.gets.quorum, self._router.digest, self.writes
+        timeout_s, now = window.gets.left(), self.monotonic()
+        deadline, gets = now + timeout_s, []
+        for key, routing_key in keys:
+            get = Get(routing_key, quorum, ring)
+            if writes.unsettled and writes.must_settle_before(get):
+                window.split_off(key, partial(self.ask, get, timeout_s=timeout_s))
+            else:
+                gets.append((key, get))
 
         async def retry(address: str, get: Get, failure: DynamoError) -> Message:
             order = self._order(get, self._partition(get), self._router.gets, self.monotonic())
             order = [address, *(other for other in order if other != address)]
-            return await self._retry(get, order, failure, now, timeout_s, now + timeout_s)
+            return await self._retry(get, order, failure, now, timeout_s, deadline)
 
-        wait_s = _attempt_s(timeout_s, timeout_s)
         for address, group in self._by_first_address(gets, now).items():
-            sent = SentGets(window, group, address, self._router, self.monotonic, retry)
-            messages = [get for _, get in group]
-            self._links.request_all(address, messages, wait_s=wait_s, on_reply=sent.on_reply)
+            # The sync client may have blocked to connect to the previous address.
+            wait_s = _attempt_s(timeout_s, deadline - self.monotonic())
+            if wait_s > 0:
+                sent = SentGets(window, group, address, self._router, self.monotonic, retry)
+                messages = [get for _, get in group]
+                self._links.request_all(address, messages, wait_s=wait_s, on_reply=sent.on_reply)
+            else:
+                for key, get in group:
+                    window.on_reply(key, self._concluded(timed_out(timeout_s), get, 0))
 
     def _by_first_address(self, gets: Sequence[KeyGet], now: float) -> dict[str, list[KeyGet]]:
         """Group gets that are sent together by the address that `_order` tries first."""

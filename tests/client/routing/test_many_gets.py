@@ -162,6 +162,8 @@ def test_each_key_has_its_own_retries_and_errors(run, cluster_elsewhere, monkeyp
         assert all(each.replied == (key,) for key, each in found.items())
         refused = await store.bucket("b").get_many(["a", "b"], r=0)
         assert [type(each) for each in refused.values()] == [InvalidRequest] * 2
+        late = await store.bucket("b").get_many(KEYS, timeout=0)
+        assert [type(each) for each in late.values()] == [DeadlineExceeded] * len(KEYS)
 
     cluster_elsewhere.answer_all(script)
     run(main, *cluster_elsewhere.addresses)
