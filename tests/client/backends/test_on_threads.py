@@ -1,4 +1,4 @@
-"""The client for threads: nobody waits for another thread, and no call harms the next one."""
+"""The client for threads: no call waits for another call to end, or harms the next one."""
 
 from __future__ import annotations
 
