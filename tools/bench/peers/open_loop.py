@@ -19,15 +19,21 @@ from bench.peers.results import Latencies
 from bench.peers.servers import SYSTEMS, System
 from dyn_cli.bench.servers import metric, metrics_page
 from dyn_cli.framework.failures import Failed
+from dynamo_py.storage.checkpoints import CHECKPOINT_LOG_BYTES
 
 IN_FLIGHT = 64
 """Maximum number of open requests. Further requests wait in the generator."""
 CAPACITY_S = 3.0
-"""Duration of the closed loop that measures a system's capacity."""
+"""Duration of the closed loop that measures etcd's capacity."""
 WARM_UP_S = 0.5
 DURATION_SHARES = {"put": 1.0, "get": 1 / 3}
 """Each operation's duration, relative to the puts. Gets are more frequent and cause no background
 work, so they need less time."""
+PRELOADED_LOG_BYTES = CHECKPOINT_LOG_BYTES * 3 // 4
+"""Size to which the store's log is filled first, so that a checkpoint starts in the open loop."""
+PUT_OVERHEAD_BYTES = 200
+"""Approximate number of bytes that a put adds to the log, in addition to its value."""
+PRELOAD_S_MAX = 60.0
 CHECKPOINTS = "dynamo_checkpoints_total"
 
 
@@ -43,11 +49,15 @@ async def measure_latencies(
                 contexts = Path(directory, "contexts")
                 generate = partial(_generate, generator, system, contexts=contexts, **options)
                 await generate("put", fill=1)
+                if name == "store":
+                    puts = PRELOADED_LOG_BYTES // (options["value_bytes"] + PUT_OVERHEAD_BYTES)
+                    left = max(1, puts - options["records"])
+                    await generate("put", operations=left, seconds=PRELOAD_S_MAX)
                 for operation, share in DURATION_SHARES.items():
-                    # The store gets the closed loop too, so that both systems start equally warm.
-                    closed = await generate(operation, seconds=CAPACITY_S)
-                    rate = rates.setdefault(operation, closed.operations / closed.seconds / 2)
-                    before = await _checkpoints(system)
+                    if name == "etcd":
+                        closed = await generate(operation, seconds=CAPACITY_S)
+                        rates[operation] = closed.operations / closed.seconds / 2
+                    rate, before = rates[operation], await _checkpoints(system)
                     result = await generate(operation, rate=rate, seconds=seconds * share)
                     checkpoints = await _checkpoints(system) - before
                     found.append(_latencies(name, operation, rate, result, checkpoints))
