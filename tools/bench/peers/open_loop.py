@@ -66,7 +66,7 @@ async def measure_latencies(
 
 
 async def _generate(
-    generator: Path, system: System, operation: str, **options: object
+    generator: Path, system: System, operation: str, /, **options: object
 ) -> LoadResult:
     options |= {"in_flight": IN_FLIGHT, "warm_up": WARM_UP_S}
     result = await loadgen.run(generator, system.name, operation, system.targets, **options)
