@@ -163,7 +163,7 @@ class AccessControl:
         All ``messages`` must have the same type. An earlier check has already shown that the user
         may send the remaining requests, and that they need no auditing.
         """
-        kind = type(messages[0])
+        kind: type[Any] = type(messages[0])
         if kind not in OF_ONE_KEY:
             return range(len(messages))
         allowed = self._allowed.get((user, kind), ())
