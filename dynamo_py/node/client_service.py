@@ -81,7 +81,7 @@ class ClientService:
             activity=activity,
             on_unexpected=dependencies.on_unexpected,
             access_control=connections.access_control,
-            finder=FindCoordinator(peers, coordinator),
+            finder=FindCoordinator(peers, coordinator, dependencies.phases),
         )
 
     def listen(self, nursery: trio.Nursery) -> None:

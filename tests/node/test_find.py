@@ -278,8 +278,7 @@ async def test_a_value_that_changes_while_it_is_looked_for_is_found(cluster, aft
 async def found_at(node, city: str) -> list[tuple[bytes, bytes]]:
     """Return the keys and records of the first page that ``node`` finds for a city."""
     asked = find_message(f"{BUCKET}\0".encode(), "city", city, ANY, reverse=False)
-    deadline = node.clock.monotonic() + 20
-    page = await node.client_service.requests._finder.find(asked, deadline=deadline)
+    page = await node.client_service.requests.ask(asked, timeout_s=20)
     return list(zip(page.keys, page.records, strict=True))
 
 

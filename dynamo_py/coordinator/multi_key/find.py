@@ -1,6 +1,6 @@
 """Finds records by a field, using the secondary indexes of a quorum of every partition.
 
-Each node is asked once, for a page of its index entries from all its partitions. The coordinator
+A node is asked once, for a page of its index entries from all its partitions. The coordinator
 then knows all entries up to the end of the shortest page. It checks each entry against the merged
 record of its key, because a replica may have missed the latest write.
 
@@ -42,6 +42,7 @@ from dynamo_py.replica.index.entries import has_long_term, key_of_entry
 from dynamo_py.replica.index.fields import indexed_fields
 from dynamo_py.replica.index.search import EntrySearch
 from dynamo_py.ring import is_sorted
+from dynamo_py.runtime.environment import Phases
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.finding import Find, FoundPage
@@ -99,10 +100,13 @@ class _Result(NamedTuple):
 class _Answers:
     """Collects the nodes' index entries until a quorum of every partition has answered."""
 
-    def __init__(self, view: ClusterView, message: GetEntries, required: int) -> None:
+    def __init__(
+        self, view: ClusterView, message: GetEntries, required: int, phases: Phases
+    ) -> None:
         """``required`` is the number of replicas of each partition that have to answer."""
         self._view = view
         self._message = message
+        self._phases = phases
         self._hinted = view.nodes_with_pending_hints(message.bucket)
         self._required = required
         self.silent: set[bytes] = set()
@@ -128,6 +132,8 @@ class _Answers:
             self.decided.set()
         # This node comes last, so that the others work while it reads its own index.
         for node in sorted(nodes, key=view.me.__eq__):
+            if node == view.me:
+                self._phases.send_now()
             on_reply = partial(self._on_reply, node, view.nodes[node].level < LEVEL_WITH_CONDITIONS)
             peers.ask(view, node, self._message, wait_s=wait_s, on_reply=on_reply)
 
@@ -195,11 +201,14 @@ class _SpareNodes:
 class FindCoordinator:
     """Coordinates the `Find` requests (queries by secondary index) that reach one node."""
 
-    def __init__(self, peers: Peers, coordinator: Coordinator) -> None:
+    def __init__(
+        self, peers: Peers, coordinator: Coordinator, phases: Callable[[], Phases]
+    ) -> None:
         """``coordinator`` carries out gets and scans."""
         self._peers = peers
         self._wall_ms = coordinator.wall_ms
         self._coordinator = coordinator
+        self._phases = phases
         self._spare = _SpareNodes()
 
     async def find(self, asked: Find, *, deadline: float) -> FoundPage:
@@ -344,7 +353,7 @@ class FindCoordinator:
             _records_per_node(view, asked),
         )
         required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
-        answers = _Answers(view, message, required)
+        answers = _Answers(view, message, required, self._phases())
         wait_s = self._coordinator.left_s(deadline) / 2
         until_s = trio.current_time() + wait_s
         nodes = [n for n in view.nodes if view.is_up(n) and view.nodes[n].level >= match.level]
