@@ -52,7 +52,7 @@ class Setup(NamedTuple):
     is_secure: bool = False
 
 
-class Scenario(NamedTuple):
+class ComparedLoad(NamedTuple):
     """A cluster and a kind of concurrency, which are measured with gets and with puts."""
 
     label: str
@@ -66,25 +66,27 @@ class Scenario(NamedTuple):
 UNCACHED = Setup(records=2 * CACHE_BYTES_MAX // 1000, value_bytes=1000)
 """Twice as much data as the row cache holds. With smaller values, writing it would take minutes."""
 SCENARIOS = {
-    "in-flight": Scenario("64 in flight", Setup(), 1, 64),
-    "connections": Scenario("64 connections", Setup(), 64, 64),
-    "alone": Scenario("one at a time", Setup(), 1, 1),
-    "secure": Scenario("64 in flight, TLS and users", Setup(is_secure=True), 1, 64),
-    "uncached": Scenario("64 in flight, beyond the cache", UNCACHED, 1, 64, put_duration_factor=4),
+    "in-flight": ComparedLoad("64 in flight", Setup(), 1, 64),
+    "connections": ComparedLoad("64 connections", Setup(), 64, 64),
+    "alone": ComparedLoad("one at a time", Setup(), 1, 1),
+    "secure": ComparedLoad("64 in flight, TLS and users", Setup(is_secure=True), 1, 64),
+    "uncached": ComparedLoad(
+        "64 in flight, beyond the cache", UNCACHED, 1, 64, put_duration_factor=4
+    ),
 }
 
 
-class Plan(NamedTuple):
+class CommitComparison(NamedTuple):
     """The loads to measure, and how long to measure them."""
 
-    scenarios: Sequence[Scenario]
+    scenarios: Sequence[ComparedLoad]
     operations: Sequence[str]
     turns: int
     seconds: float
     first_port: int | None
 
 
-class Sample(NamedTuple):
+class SideResult(NamedTuple):
     """The result of one load on one side."""
 
     per_second: float
@@ -94,7 +96,7 @@ class Sample(NamedTuple):
     """The mean resident memory of a node after the load."""
 
 
-class Usage(NamedTuple):
+class NodesUsage(NamedTuple):
     """The total CPU time of a cluster's nodes, and their mean resident memory."""
 
     cpu_s: float
@@ -104,8 +106,8 @@ class Usage(NamedTuple):
 class Turn(NamedTuple):
     """The results of the same load on both sides."""
 
-    tree: Sample
-    commit: Sample
+    tree: SideResult
+    commit: SideResult
 
 
 class Side:
@@ -153,16 +155,16 @@ class Side:
                 if self._usage().cpu_s - before_s <= IDLE_CORES_MAX * IDLE_S:
                     return
 
-    def _usage(self) -> Usage:
+    def _usage(self) -> NodesUsage:
         """Return the nodes' usage so far. Raises `Failed` if a node has exited."""
         nodes = [found for server in servers_of(self._cluster) if (found := used(server.pid))]
         if len(nodes) < len(self._cluster.nodes):
             raise Failed("a node has exited during the benchmark")
-        return Usage(sum(each.cpu_s for each in nodes), mean(each.rss_bytes for each in nodes))
+        return NodesUsage(sum(each.cpu_s for each in nodes), mean(each.rss_bytes for each in nodes))
 
     async def measure(
-        self, scenario: Scenario, operation: str, seconds: float, seed: int
-    ) -> Sample:
+        self, scenario: ComparedLoad, operation: str, seconds: float, seed: int
+    ) -> SideResult:
         """Run a load. Raises `Failed` if a request fails or a node has exited."""
         before_s = self._usage().cpu_s
         result = await self._succeed(
@@ -175,7 +177,7 @@ class Side:
         )
         memory_bytes = self._usage().memory_bytes
         await self._wait_idle()
-        return Sample(
+        return SideResult(
             per_second=result.operations / result.seconds,
             cpu_us=(self._usage().cpu_s - before_s) / result.ended * 1e6,
             memory_bytes=memory_bytes,
@@ -211,7 +213,7 @@ async def running(
         yield side
 
 
-async def compare(plan: Plan, source: Path, generator: Path) -> None:
+async def compare(plan: CommitComparison, source: Path, generator: Path) -> None:
     """Measure the working tree and ``source``, and print a row for each load."""
     for setup in dict.fromkeys(scenario.setup for scenario in plan.scenarios):
         start = partial(running, generator=generator, setup=setup, first_port=plan.first_port)
@@ -223,7 +225,7 @@ async def compare(plan: Plan, source: Path, generator: Path) -> None:
 
 
 async def _take_turns(
-    tree: Side, commit: Side, scenario: Scenario, operation: str, plan: Plan
+    tree: Side, commit: Side, scenario: ComparedLoad, operation: str, plan: CommitComparison
 ) -> list[Turn]:
     turns = []
     for number in range(1, plan.turns + 1):
@@ -248,11 +250,11 @@ HEADING = _line(
 def row(label: str, turns: Sequence[Turn]) -> str:
     """Format the median and range of the ratios, and then the medians of both sides."""
 
-    def ratio(figure: Callable[[Sample], float]) -> str:
+    def ratio(figure: Callable[[SideResult], float]) -> str:
         ratios = [figure(turn.tree) / figure(turn.commit) for turn in turns]
         return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
-    def both(figure: Callable[[Sample], float]) -> str:
+    def both(figure: Callable[[SideResult], float]) -> str:
         return " / ".join(f"{median(map(figure, side)):,.0f}" for side in zip(*turns, strict=True))
 
     return _line(
@@ -301,7 +303,9 @@ def checked_out(root: Path, commit: str, directory: Path) -> Path:
     return source
 
 
-def prepared(scenarios: Sequence[Scenario], directory: Path) -> tuple[Path, Sequence[Scenario]]:
+def prepared(
+    scenarios: Sequence[ComparedLoad], directory: Path
+) -> tuple[Path, Sequence[ComparedLoad]]:
     """Compile the generator, and return it with the scenarios that it can run."""
     generator = loadgen.built(directory)
     plain = [scenario for scenario in scenarios if not scenario.setup.is_secure]
@@ -358,7 +362,9 @@ def main(
         source = checked_out(ROOT, commit, directory)
         wanted = [SCENARIOS[name] for name in SCENARIOS if name in rows or not rows]
         generator, scenarios = prepared(wanted, directory)
-        plan = Plan(scenarios, (operation,) if operation else OPERATIONS, turns, seconds, port)
+        plan = CommitComparison(
+            scenarios, (operation,) if operation else OPERATIONS, turns, seconds, port
+        )
         click.echo(f"working tree / {commit}: medians of {counted(turns, 'turn')}\n{HEADING}")
         trio.run(until_signal, partial(compare, plan, source, generator))
     except Failed as error:

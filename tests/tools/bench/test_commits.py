@@ -10,7 +10,16 @@ from pathlib import Path
 import pytest
 
 from bench import commits
-from bench.commits import SCENARIOS, Plan, Sample, Turn, baseline, checked_out, prepared, row
+from bench.commits import (
+    SCENARIOS,
+    CommitComparison,
+    SideResult,
+    Turn,
+    baseline,
+    checked_out,
+    prepared,
+    row,
+)
 from bench.peers import loadgen
 from bench.peers.page import PERFORMANCE, ROOT
 from dyn_cli.framework.failures import Refused
@@ -75,7 +84,9 @@ def test_only_the_rows_with_tls_need_openssl(tmp_path, monkeypatch, capsys):
 def test_ratios_are_taken_within_each_turn():
     # The machine's speed changes, so the ratio of the two medians would be 4.
     rates = [(200, 100), (400, 100), (3000, 1000)]
-    turns = [Turn(Sample(tree, 50, 80e6), Sample(commit, 100, 60e6)) for tree, commit in rates]
+    turns = [
+        Turn(SideResult(tree, 50, 80e6), SideResult(commit, 100, 60e6)) for tree, commit in rates
+    ]
     expected = "gets 3.00 (2.00 to 4.00) 0.50 (0.50 to 0.50) 400 / 100 50 / 100 80 / 60"
     assert row("gets", turns).split() == expected.split()
 
@@ -90,6 +101,6 @@ async def test_a_user_with_a_prefix_right_is_measured_over_tls(tmp_path, capsys)
         pytest.skip(error.message)
     secure = SCENARIOS["secure"]
     small = secure._replace(setup=secure.setup._replace(records=200))
-    await commits.compare(Plan([small], ["get", "put"], 1, 0.5, None), ROOT, generator)
+    await commits.compare(CommitComparison([small], ["get", "put"], 1, 0.5, None), ROOT, generator)
     labels = [line.partition("  ")[0] for line in capsys.readouterr().out.splitlines()]
     assert labels == [f"gets, {secure.label}", f"puts, {secure.label}"]

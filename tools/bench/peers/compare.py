@@ -58,7 +58,7 @@ FILL_CONNECTIONS = 64
 OTHERS_CORES_MAX = 0.2
 
 
-class Plan(NamedTuple):
+class PeerComparison(NamedTuple):
     """The systems and parts that each run measures, and for how long."""
 
     systems: Sequence[str]
@@ -141,7 +141,7 @@ class Subject:
             raise Failed(f"{self.system.name}: a server has ended by itself") from None
 
 
-async def measure_run(plan: Plan, generator: Path) -> Run:
+async def measure_run(plan: PeerComparison, generator: Path) -> Run:
     """Measure each part of the plan once. Raises `Failed` on failure."""
     versions = {name: version_of(name) for name in plan.systems if name != "store"}
     loads = [load for part in plan.parts for load in CLOSED_LOOPS.get(part, ())]
@@ -159,7 +159,9 @@ async def measure_run(plan: Plan, generator: Path) -> Run:
     )
 
 
-async def _measure_turns(plan: Plan, loads: Sequence[Load], generator: Path) -> list[Measurement]:
+async def _measure_turns(
+    plan: PeerComparison, loads: Sequence[Load], generator: Path
+) -> list[Measurement]:
     """Start the systems, measure them alternately, and stop them."""
     found = []
     async with AsyncExitStack() as stack:
@@ -258,7 +260,7 @@ def main(
         if publish or set(parts) == {OPEN_LOOP}:
             raise click.UsageError("--publish and the open loop need the systems store and etcd")
         parts = tuple(part for part in parts if part != OPEN_LOOP)
-    plan = Plan(names, parts, turns, times, open_seconds, options, port)
+    plan = PeerComparison(names, parts, turns, times, open_seconds, options, port)
     found = []
     try:
         generator = loadgen.built(directory)

@@ -15,7 +15,7 @@ import click
 
 from bench.peers import loadgen
 from bench.peers.loadgen import LoadResult
-from bench.peers.results import Latencies
+from bench.peers.results import OpenLoopResult
 from bench.peers.servers import SYSTEMS, System
 from dyn_cli.bench.servers import metric, metrics_page
 from dyn_cli.framework.failures import Failed
@@ -39,7 +39,7 @@ CHECKPOINTS = "dynamo_checkpoints_total"
 
 async def measure_latencies(
     generator: Path, seconds: float, first_port: int | None, options: dict[str, int]
-) -> list[Latencies]:
+) -> list[OpenLoopResult]:
     """Run the open loops on etcd and then on the store. ``options`` go to the generator."""
     rates: dict[str, float] = {}
     found = []
@@ -82,8 +82,8 @@ async def _checkpoints(system: System) -> int:
 
 def _latencies(
     system: str, operation: str, rate: float, result: LoadResult, checkpoints: int
-) -> Latencies:
-    return Latencies(
+) -> OpenLoopResult:
+    return OpenLoopResult(
         system=system,
         operation=operation,
         per_second=rate,
@@ -95,7 +95,7 @@ def _latencies(
     )
 
 
-def _line(found: Latencies) -> str:
+def _line(found: OpenLoopResult) -> str:
     """Format a result as a progress line."""
     failed = f", {found.failed} failed: {found.failure}" if found.failed else ""
     return (

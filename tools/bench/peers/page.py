@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 from typing import Literal
 
-from bench.peers.results import Figure, Latencies, Load, Measurement, Run, figure, loads, ratio
+from bench.peers.results import Figure, Load, Measurement, OpenLoopResult, Run, figure, loads, ratio
 from dyn_cli.bench.results import number
 from dyn_cli.framework.failures import Refused
 from dyn_cli.framework.output import counted
@@ -139,7 +139,7 @@ def tables(runs: Sequence[Run]) -> dict[tuple[Path, str], str]:
 def update_pages(runs: Sequence[Run], root: Path = ROOT) -> None:
     """Write the tables into the pages. Raise `Refused` if any measured request failed."""
     for run in runs:
-        results: list[Measurement | Latencies] = [*run.measurements, *run.open_loops]
+        results: list[Measurement | OpenLoopResult] = [*run.measurements, *run.open_loops]
         for each in results:
             if each.failed:
                 raise Refused(f"{each.system}: {each.failed} requests have failed: {each.failure}")

@@ -40,7 +40,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     failure: str
 
 
-class Latencies(msgspec.Struct, frozen=True, kw_only=True):
+class OpenLoopResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one open loop on one system."""
 
     system: str
@@ -63,7 +63,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     versions: dict[str, str]
     """The versions of etcd and Valkey, by system."""
     measurements: tuple[Measurement, ...]
-    open_loops: tuple[Latencies, ...]
+    open_loops: tuple[OpenLoopResult, ...]
 
 
 def others_cores(run: Run) -> float:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from bench.peers.page import HEADLINES, PERFORMANCE, README, ROOT, table, update_pages
-from bench.peers.results import Latencies, Load, Measurement, Run, figure, ratio
+from bench.peers.results import Load, Measurement, OpenLoopResult, Run, figure, ratio
 from dyn_cli.bench.results import this_machine
 from dyn_cli.framework.failures import Refused
 
@@ -40,7 +40,7 @@ def run_of(*measurements: Measurement) -> Run:
 def run_with_open_loops(store_ms: float, etcd_ms: float) -> Run:
     """Return a run of only open loops, with these 99.9th percentiles."""
     loops = [
-        Latencies(
+        OpenLoopResult(
             system=system,
             operation="put",
             per_second=2000,
