@@ -165,10 +165,9 @@ class ClientRequests:
                 await trio.sleep(0.01)
 
     def set_memory_shortage(self, reason: str) -> None:
-        """Reject clients' requests about keys because memory is short, with ``reason`` as the
-        message.
+        """Reject clients' requests about keys because memory is short.
 
-        An empty ``reason`` ends the shortage.
+        ``reason`` is the error message. An empty ``reason`` ends the shortage.
         """
         self._admission.shortage = reason
 
@@ -197,20 +196,26 @@ class ClientRequests:
         That check is skipped if ``is_owners`` is True, which means that the link comes from an
         embedded store in this process.
         """
-        now_s, in_flight = self._monotonic(), self._open_jobs.count
-        has_room = self._admission.has_room(in_flight + len(frames), self._workers.is_running)
+        in_flight = self._open_jobs.count + len(frames)
+        has_room = self._admission.has_room(in_flight, self._workers.is_running)
+        if not has_room and len(frames) > 1:
+            # Only a request that has started counts towards the limit. A direct read or a request
+            # without permission never starts, and must not cause the next request to be rejected.
+            for frame in frames:
+                self.handle(link, (frame,), is_owners=is_owners)
+            return
+        now_s = self._monotonic()
         jobs_by_type: dict[int, list[ClientJob]] = {}
         try:
             for received in frames:
                 frame = without_trace(received) if received.number == TRACED else received
                 is_large = len(frame.body) >= LARGE_VALUE_BYTES
-                if (is_large or not has_room) and self._is_refused(link, frame, in_flight):
+                if (is_large or not has_room) and self._is_refused(link, frame):
                     continue
-                in_flight += 1
                 message = decode_body(frame.number, frame.body)
                 deadline = now_s + (frame.wait_ms / 1000 or DEFAULT_WAIT_S)
                 job = ClientJob(message, link, now_s, deadline, frame.request_id, frame.delay_ms)
-                if is_large:
+                if is_large and frame.number in _WITH_VALUES:
                     job.quota_bytes = self.upload_quota.take(link)
                 jobs_by_type.setdefault(frame.number, []).append(job)
         finally:  # The requests before a malformed frame are valid, and may hold upload quota.
@@ -219,7 +224,7 @@ class ClientRequests:
 
     def handle_forwarded(self, link: Link, frame: Frame, message: Message) -> None:
         """Handle a client's request that another node has forwarded to this node."""
-        if not self._is_refused(link, frame, self._open_jobs.count):
+        if not self._is_refused(link, frame):
             now_s = self._monotonic()
             deadline = now_s + (frame.wait_ms / 1000 or DEFAULT_WAIT_S)
             job = ClientJob(message, link, now_s, deadline, frame.request_id, frame.delay_ms)
@@ -418,17 +423,15 @@ class ClientRequests:
         self._replies.shed += count
         self._activity.record_error(error, count)
 
-    def _is_refused(self, link: Link, frame: Frame, in_flight: int) -> bool:
+    def _is_refused(self, link: Link, frame: Frame) -> bool:
         kind: RequestKind = "keys" if frame.number in _ABOUT_KEYS else "admin"
-        refusal = self._admission.on_arrival(kind, in_flight, self._workers.is_running)
+        refusal = self._admission.on_arrival(kind, self._open_jobs.count, self._workers.is_running)
         if len(frame.body) > LARGE_VALUE_BYTES and frame.number not in _WITH_VALUES:
             refusal = _TOO_LONG
         if refusal is None:
             return False
         if refusal.message in (self._admission.stopping, self._admission.drained):
-            self._replies.redirects += (
-                1  # This is planned, and the client tries another node by itself.
-            )
+            self._replies.redirects += 1  # This is planned, and the client tries another node.
         else:
             self._replies.shed += 1
             self._activity.record_error(refusal)

@@ -211,9 +211,8 @@ class PeerRequests:
         if arrived_s is not None:
             self._on_latency(self._monotonic() - arrived_s)
         if isinstance(answer, _ACKNOWLEDGED):
-            link.reply_batched(
-                frame.request_id, answer
-            )  # One commit produces many identical replies.
+            # One commit produces many identical replies.
+            link.reply_batched(frame.request_id, answer)
         else:
             link.reply(frame, to_message(answer) if isinstance(answer, DynamoError) else answer)
 

@@ -161,6 +161,26 @@ async def test_a_large_put_that_is_refused_gives_its_room_back(door, autojump_cl
     assert door.link.replies[10] == (Done(), 0)
 
 
+async def test_a_large_direct_read_does_not_take_upload_quota(door):
+    """A direct read is never in flight, so it would never release the quota."""
+    overhead_bytes = len(encode_body(GetCopy(bytes(LARGE_VALUE_BYTES), 0, True))[1])
+    read = GetCopy(bytes(2 * LARGE_VALUE_BYTES - overhead_bytes), 0, True)
+    assert len(encode_body(read)[1]) == LARGE_VALUE_BYTES, "the largest size that is admitted"
+    door.send(AskRoom(QUOTA_BYTES), 1)
+    door.send(read, 2)
+    door.link.lost = NodeUnavailable("closed")
+    other = type(door.link)()
+    door.requests.handle(other, [frame_of(*encode_body(AskRoom(QUOTA_BYTES)), 1)])
+    assert other.replies == {1: (Done(), 0)}
+
+
+async def test_requests_that_are_never_in_flight_do_not_count_towards_the_limit(door):
+    reads = [GetCopy(KEY, DIGEST, True)] * REQUESTS_MAX
+    door.send_together([*reads, *[AskRoom(1)] * REQUESTS_MAX, *[put()] * REQUESTS_MAX])
+    assert door.link.errors == {}
+    assert door.in_flight_and_shed() == (REQUESTS_MAX, 0)
+
+
 @pytest.mark.parametrize("is_forwarded", [False, True])
 async def test_a_request_is_in_flight_from_its_frame_to_its_answer(
     door, autojump_clock, is_forwarded
