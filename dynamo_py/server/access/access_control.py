@@ -163,10 +163,9 @@ class AccessControl:
         All ``messages`` must have the same type. An earlier check has already shown that the user
         may send the remaining requests, and that they need no auditing.
         """
-        kind: type[Any] = type(messages[0])
-        if kind not in OF_ONE_KEY:
+        allowed = self._allowed.get((user, type(messages[0])), ())
+        if not isinstance(messages[0], OF_ONE_KEY):
             return range(len(messages))
-        allowed = self._allowed.get((user, kind), ())
         return [at for at, message in enumerate(messages) if not message.key.startswith(allowed)]
 
     def admit(
