@@ -44,7 +44,11 @@ BUSY_TIMEOUT_S = 1.0
 REWRITTEN_BYTES_MAX = 64 * 1024 * 1024
 """Maximum amount of data in an older file that is rewritten on opening, so that it can shrink."""
 
-STATEMENTS_CACHED = 256
+READER_STATEMENTS_CACHED = 256
+WRITER_STATEMENTS_CACHED = 12
+"""Maximum number of prepared statements that the writer keeps. Each number of rows in a checkpoint
+step has its own statement, which holds on to its last values and so can take several MB."""
+
 SQLITE_VERSION_MIN = (3, 32, 0)
 """The first SQLite version that allows 32,766 variables in a statement."""
 
@@ -94,7 +98,7 @@ def open_writer(path: Path) -> sqlite3.Connection:
     with suppress(OSError):  # SQLite will report the same error.
         create_private(path)  # SQLite gives its auxiliary files the same permissions.
     try:
-        writer = _connect(path, mode="rwc")
+        writer = _connect(path, mode="rwc", statements_cached=WRITER_STATEMENTS_CACHED)
         try:
             _prepare(writer, path)
         except BaseException:
@@ -119,7 +123,7 @@ def _check_header(path: Path) -> None:
 def open_reader(path: Path) -> sqlite3.Connection:
     """Open the only connection that reads, in read-only mode."""
     try:
-        reader = _connect(path, mode="ro")
+        reader = _connect(path, mode="ro", statements_cached=READER_STATEMENTS_CACHED)
         # A damaged value may appear to be text. It must fail its checksum, not UTF-8 decoding.
         reader.text_factory = bytes
         return reader
@@ -127,14 +131,14 @@ def open_reader(path: Path) -> sqlite3.Connection:
         raise translated(error, path) from error
 
 
-def _connect(path: Path, *, mode: str) -> sqlite3.Connection:
+def _connect(path: Path, *, mode: str, statements_cached: int) -> sqlite3.Connection:
     connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?mode={mode}",
         uri=True,
         timeout=BUSY_TIMEOUT_S,
         isolation_level=None,  # Transactions are started and committed explicitly.
         check_same_thread=False,  # Each batch may be written by a different thread.
-        cached_statements=STATEMENTS_CACHED,
+        cached_statements=statements_cached,
     )
     connection.execute(f"PRAGMA cache_size = {-CACHE_BYTES // 1024}")
     return connection

@@ -530,12 +530,28 @@ def test_a_closed_file_is_an_error_of_ours(path: Path):
         engine.apply([put(b"a", b"1")])
 
 
-def test_sqlite_keeps_no_copies_of_large_values(tmp_path):
+@pytest.fixture
+def sqlite() -> ctypes.CDLL:
+    """Return the SQLite library, which can report its memory use."""
     try:
         sqlite = ctypes.CDLL("libsqlite3.so.0")
     except OSError:
         pytest.skip("this Python has its own SQLite, which cannot be asked")
     sqlite.sqlite3_memory_used.restype = ctypes.c_int64
+    return sqlite
+
+
+def test_sqlite_keeps_the_values_of_only_a_few_batches(path, sqlite):
+    with closing(SqliteTables(path)) as tables:
+        changes = [put(b"%02d" % number, bytes(4000)) for number in range(INSERTED_MIN)]
+        tables.apply(changes)
+        before = sqlite.sqlite3_memory_used()
+        for count in range(1, len(changes)):  # Each count has its own statement.
+            tables.apply(changes[:count])
+        assert sqlite.sqlite3_memory_used() - before < 20 * len(changes) * 4000
+
+
+def test_sqlite_keeps_no_copies_of_large_values(tmp_path, sqlite):
     with closing(SqliteTables(tmp_path / "store")) as tables:
         for count in range(1, 12):
             small = [put(b"%d" % number, b"x") for number in range(count)]
