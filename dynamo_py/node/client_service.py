@@ -22,6 +22,7 @@ from dynamo_py.server.admin.administration import Administration
 from dynamo_py.server.admin.config_requests import ConfigRequests, RunningConfig
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.client_requests import ClientRequests
+from dynamo_py.server.clients.jobs import ServingNode
 from dynamo_py.server.clients.lock_requests import LockRequests
 from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.wire.client.activity import PAST_STEP_S, Activity
@@ -65,9 +66,16 @@ class ClientService:
             on_drained=self._on_drained,
             access_control=connections.access_control,
         )
-        self.requests = ClientRequests(
+        node = ServingNode(
             recorder().coordinator(coordinator),
-            monotonic=monotonic,
+            monotonic,
+            dependencies.phases,
+            is_serving,
+            not_serving=lambda: not_serving_yet(membership.view),
+            on_unexpected=dependencies.on_unexpected,
+        )
+        self.requests = ClientRequests(
+            node,
             ring_digest=lambda: membership.view.client_digest,
             administration=self.administration.answer,
             requests_max=config.server.client_requests_max,
@@ -75,11 +83,7 @@ class ClientService:
             locks=LockRequests(lease_ages, partition_of=self._partition_of, monotonic=monotonic),
             on_latency=on_latency,
             in_flight=peers.in_flight,
-            is_serving=is_serving,
-            not_serving=lambda: not_serving_yet(membership.view),
-            phases=dependencies.phases,
             activity=activity,
-            on_unexpected=dependencies.on_unexpected,
             access_control=connections.access_control,
             finder=FindCoordinator(peers, coordinator, dependencies.phases),
         )

@@ -180,8 +180,7 @@ class Replica:
 
         Store errors are raised instead of returned, and mean that nothing was written.
         """
-        addresses = [(partition, key) for partition, key, _ in writes]
-        held = self._read_records(addresses)
+        held = self._read_records([(partition, key) for partition, key, _ in writes])
         hints, record_after = self.hints, self.records.after
         if (
             not any(held.values())
@@ -190,13 +189,7 @@ class Replica:
             and not hints.may_hold_any
             and all(write.is_plain for _, _, write in writes)
         ):
-            first = self.records.first(writes)  # A fast path for bulk loads of new keys.
-            created = [
-                RecordChange(partition, key, None, written.encoded, written.record)
-                for (partition, key), written in zip(addresses, first, strict=True)
-            ]
-            self._store_changes(created, on_commit)
-            return first
+            return self._write_new_keys(writes, on_commit)
         self._clock.follow_wall()
         outcomes: list[Written | DynamoError] = []
         changes: list[RecordChange] = []
@@ -221,6 +214,18 @@ class Replica:
         if changes or any(isinstance(each, Written) for each in outcomes):
             self._store_changes(changes, on_commit)
         return outcomes
+
+    def _write_new_keys(
+        self, writes: Sequence[tuple[int, bytes, Write]], on_commit: OnCommit
+    ) -> Sequence[Written]:
+        """Apply plain writes to distinct keys that have no record, as in a bulk load."""
+        first = self.records.first(writes)
+        created = [
+            RecordChange(partition, key, None, written.encoded, written.record)
+            for (partition, key, _), written in zip(writes, first, strict=True)
+        ]
+        self._store_changes(created, on_commit)
+        return first
 
     def _read_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
         """Return each key's stored record or None, omitting keys whose records are damaged."""

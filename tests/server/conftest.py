@@ -16,6 +16,7 @@ from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.clients.client_requests import ClientRequests
+from dynamo_py.server.clients.jobs import ServingNode
 from dynamo_py.server.clients.lock_requests import LockRequests
 from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.wire.client.values import Copy, Fetched, Get, Put, Scan, Stored
@@ -129,9 +130,16 @@ class Door:
         self.in_flight = InFlight()
         self.is_serving = True
         self.phases = Phases()
-        self.requests = ClientRequests(
+        node = ServingNode(
             cast(Any, self.coordinator),
             monotonic=trio.current_time,
+            phases=lambda: self.phases,
+            is_serving=lambda: self.is_serving,
+            not_serving=not_serving_yet,
+            on_unexpected=raise_again,
+        )
+        self.requests = ClientRequests(
+            node,
             ring_digest=lambda: DIGEST,
             administration=self._administer,
             requests_max=REQUESTS_MAX,
@@ -143,13 +151,9 @@ class Door:
             ),
             on_latency=self.latencies.append,
             in_flight=self.in_flight,
-            is_serving=lambda: self.is_serving,
-            phases=lambda: self.phases,
-            not_serving=not_serving_yet,
             activity=build_activity_meter(trio.current_time),
             access_control=None,
             finder=cast(Any, None),
-            on_unexpected=raise_again,
         )
 
     async def _administer(self, message, deadline, user):

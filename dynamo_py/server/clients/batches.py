@@ -10,19 +10,17 @@ A request leaves its batch and continues in a task if it has to wait for somethi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.retries import Retry
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.admission import after_queue_wait
-from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
-from dynamo_py.runtime.environment import Phases
-from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, SharedTicket
+from dynamo_py.observability.unexpected_errors import refusal
+from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode, SharedTicket
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.tasks import ClientTasks, too_late
 from dynamo_py.wire.client.values import Put
@@ -54,23 +52,15 @@ class ClientBatches:
     """Executes gets and puts in batches, with callbacks instead of tasks."""
 
     def __init__(
-        self,
-        coordinator: Coordinator,
-        open_jobs: OpenJobs,
-        replies: ClientReplies,
-        tasks: ClientTasks,
-        *,
-        monotonic: Callable[[], float],
-        phases: Callable[[], Phases],
-        on_unexpected: OnUnexpected,
+        self, node: ServingNode, open_jobs: OpenJobs, replies: ClientReplies, tasks: ClientTasks
     ) -> None:
-        self._coordinator = coordinator
+        self._coordinator = node.coordinator
         self._open_jobs = open_jobs
         self._replies = replies
         self._tasks = tasks
-        self._monotonic = monotonic
-        self._phases = phases
-        self._on_unexpected = on_unexpected
+        self._monotonic = node.monotonic
+        self._phases = node.phases
+        self._on_unexpected = node.on_unexpected
         self._collecting: dict[_BatchKind, _WaitingBatch] = {}
         """The batches that have not started yet and can still take more requests."""
 

@@ -15,7 +15,6 @@ from functools import partial
 import trio
 
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError, InvalidRequest, without_frames
@@ -23,14 +22,12 @@ from dynamo_py.net.admission import OPERATORS_SHARE, Admission, RequestKind
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import OnReply, Refusal
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.observability.unexpected_errors import OnUnexpected
-from dynamo_py.runtime.environment import Phases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.access.access_control import REMOTE, AccessControl
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.batches import ClientBatches
-from dynamo_py.server.clients.jobs import ClientJob, OpenJobs
+from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode
 from dynamo_py.server.clients.lock_requests import LockRequests
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.tasks import Administer, ClientTasks
@@ -68,9 +65,8 @@ class ClientRequests:
 
     def __init__(
         self,
-        coordinator: Coordinator,
+        node: ServingNode,
         *,
-        monotonic: Callable[[], float],
         ring_digest: Callable[[], int],
         administration: Administer,
         requests_max: int,
@@ -78,63 +74,38 @@ class ClientRequests:
         locks: LockRequests,
         on_latency: Callable[[float], object],
         in_flight: InFlight,
-        is_serving: Callable[[], bool],
-        not_serving: Callable[[], DynamoError],
-        phases: Callable[[], Phases],
         activity: ActivityMeter,
         access_control: AccessControl | None,
         finder: FindCoordinator,
-        on_unexpected: OnUnexpected,
     ) -> None:
         """``administration`` answers all requests that are not about stored values.
 
-        ``on_latency`` is called with the duration of each get and put, in seconds. ``is_serving``
-        returns whether this node is ready to answer requests about keys. ``access_control`` is None
-        on a node without security.
+        ``on_latency`` is called with the duration of each get and put, in seconds.
+        ``access_control`` is None on a node without security.
         """
         self.access_control = access_control
-        self._is_serving = is_serving
-        self._not_serving = not_serving
-        self._phases = phases
-        self._coordinator = coordinator
+        self._is_serving = node.is_serving
+        self._not_serving = node.not_serving
+        self._phases = node.phases
+        self._coordinator = node.coordinator
         self._locks = locks
-        self._monotonic = monotonic
+        self._monotonic = node.monotonic
         self._activity = activity
         self._admission = Admission(requests_max)
         self._excess = 0
         """The number of requests in flight above the limit, when the limit was last changed."""
-        self.upload_quota = UploadQuota(monotonic, timers)
+        self.upload_quota = UploadQuota(node.monotonic, timers)
         """Limits the total size of the large values that clients send concurrently."""
         self._open_jobs = OpenJobs(in_flight, self.upload_quota, activity)
         self._replies = ClientReplies(
-            activity,
-            monotonic=monotonic,
-            ring_digest=ring_digest,
-            is_serving=is_serving,
-            on_latency=on_latency,
+            node, activity, ring_digest=ring_digest, on_latency=on_latency
         )
         self.latencies = self._replies.latencies
         self._tasks = ClientTasks(
-            coordinator,
-            self._open_jobs,
-            self._replies,
-            finder=finder,
-            administration=administration,
-            monotonic=monotonic,
-            is_serving=is_serving,
-            not_serving=not_serving,
-            on_unexpected=on_unexpected,
+            node, self._open_jobs, self._replies, finder=finder, administration=administration
         )
         self._workers = self._tasks.workers
-        self._batches = ClientBatches(
-            coordinator,
-            self._open_jobs,
-            self._replies,
-            self._tasks,
-            monotonic=monotonic,
-            phases=phases,
-            on_unexpected=on_unexpected,
-        )
+        self._batches = ClientBatches(node, self._open_jobs, self._replies, self._tasks)
         self._direct_read_iteration = 0
         """The iteration of the event loop in which the most recent `GetCopy` arrived."""
 

@@ -1,19 +1,38 @@
-"""The state that a node keeps for each client request while the request is in flight."""
+"""The state that a node keeps for each client request, and the parts that requests depend on."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import msgspec
 import trio
 
+from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
+from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.runtime.environment import Phases
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.wire.client.values import Put
 from dynamo_py.wire.messages import Message
+
+
+class ServingNode(NamedTuple):
+    """The parts of a node that every step of a client's request may need."""
+
+    coordinator: Coordinator
+    monotonic: Callable[[], float]
+    phases: Callable[[], Phases]
+    """Returns the phases of the event loop."""
+    is_serving: Callable[[], bool]
+    """Returns whether this node is ready to answer requests about keys."""
+    not_serving: Callable[[], DynamoError]
+    """Returns the error for such a request while the node is not ready."""
+    on_unexpected: OnUnexpected
 
 
 class ClientJob(msgspec.Struct, gc=False):

@@ -13,7 +13,7 @@ from dynamo_py.net.links.link import OnReply, Reply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.server.clients.activity import ActivityMeter
-from dynamo_py.server.clients.jobs import ClientJob
+from dynamo_py.server.clients.jobs import ClientJob, ServingNode
 from dynamo_py.server.clients.refusals import is_conflict
 from dynamo_py.wire.client.values import Get, GetCopy, Put
 from dynamo_py.wire.failures import to_message
@@ -29,18 +29,17 @@ class ClientReplies:
 
     def __init__(
         self,
+        node: ServingNode,
         activity: ActivityMeter,
         *,
-        monotonic: Callable[[], float],
         ring_digest: Callable[[], int],
-        is_serving: Callable[[], bool],
         on_latency: Callable[[float], object],
     ) -> None:
         """``on_latency`` is called with the duration of each get and put, in seconds."""
         self._activity = activity
-        self._monotonic = monotonic
+        self._monotonic = node.monotonic
         self._ring_digest = ring_digest
-        self._is_serving = is_serving
+        self._is_serving = node.is_serving
         self._on_latency = on_latency
         self.latencies: dict[type[Message], Histogram] = {Get: Histogram(), Put: Histogram()}
         """Latency histograms of all gets and puts that were answered since the node started."""

@@ -7,7 +7,6 @@ from functools import partial
 
 import trio
 
-from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.multi_key.bulk import BulkWriter
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
 from dynamo_py.coordinator.multi_key.restoring import Restorer
@@ -19,8 +18,8 @@ from dynamo_py.errors import (
     with_final_outcome,
     without_frames,
 )
-from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
-from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, SharedTicket
+from dynamo_py.observability.unexpected_errors import refusal
+from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode, SharedTicket
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.workers import Workers
 from dynamo_py.wire.client.backups import RestoreMany
@@ -41,27 +40,23 @@ class ClientTasks:
 
     def __init__(
         self,
-        coordinator: Coordinator,
+        node: ServingNode,
         open_jobs: OpenJobs,
         replies: ClientReplies,
         *,
         finder: FindCoordinator,
         administration: Administer,
-        monotonic: Callable[[], float],
-        is_serving: Callable[[], bool],
-        not_serving: Callable[[], DynamoError],
-        on_unexpected: OnUnexpected,
     ) -> None:
-        self._coordinator = coordinator
+        self._coordinator = node.coordinator
         self._open_jobs = open_jobs
         self._replies = replies
-        self._bulk_writer = BulkWriter(coordinator)
+        self._bulk_writer = BulkWriter(node.coordinator)
         self._finder = finder
         self._administration = administration
-        self._monotonic = monotonic
-        self._is_serving = is_serving
-        self._not_serving = not_serving
-        self._on_unexpected = on_unexpected
+        self._monotonic = node.monotonic
+        self._is_serving = node.is_serving
+        self._not_serving = node.not_serving
+        self._on_unexpected = node.on_unexpected
         self.workers: Workers[Callable[[], Awaitable[None]]] = Workers(lambda work: work())
 
     def start(self, job: ClientJob) -> None:
