@@ -107,7 +107,7 @@ R = TypeVar("R")
 
 
 class _Reading(NamedTuple):
-    """How a bucket encodes and reads values while it has ``properties``."""
+    """The codec and the conflict rule that follow from a bucket's ``properties``."""
 
     properties: BucketProperties
     codec: Codec
@@ -314,7 +314,7 @@ class Bucket(Generic[V]):
         return self._reading().codec
 
     def _reading(self) -> _Reading:
-        """Return how values are encoded and read now. This changes only with the properties."""
+        """Return the current codec and conflict rule, which change only with the properties."""
         properties, reading = self._requests.properties_of(self.name), self._last_reading
         if reading is None or reading.properties is not properties:
             codec, is_last_write_wins = (
@@ -403,7 +403,7 @@ class Bucket(Generic[V]):
         return expected(wire.Fetched, reply, message)
 
     def _undecoded(self, key: Key, reply: wire.Fetched) -> Fetched:
-        return fetched(key, reply, bytes, self._reading().is_last_write_wins)
+        return fetched(key, reply, bytes, self._is_last_write_wins(self._properties()))
 
     @suggests_keywords(WRITING)
     async def put(
