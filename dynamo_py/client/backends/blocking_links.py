@@ -1,7 +1,7 @@
 """The connection pool of the synchronous client.
 
-Each call borrows links for its exclusive use. The exception are small gets and puts, which
-concurrent threads send on one borrowed link (`dynamo_py.client.backends.shared_links`).
+Each call borrows links for its exclusive use. Small gets and puts are an exception:
+concurrent threads send them on one borrowed link (`dynamo_py.client.backends.shared_links`).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ may have closed it."""
 SHARED_VALUE_BYTES_MAX = 16 * 1024
 """Maximum size of a value that is put on a shared link. Larger values delay other threads."""
 UNSHARED_S = 1.0
-"""How long no links are shared after a reply with a large value, for the same reason."""
+"""Time for which sharing is suspended after a reply with a large value."""
 
 
 class Call:
@@ -216,7 +216,7 @@ class Pool:
             except NodeUnavailable as error:
                 on_reply(error)
                 return
-            # gevent interrupts calls as a matter of course, like Ctrl-C in the main thread.
+            # gevent often interrupts calls, and each interruption would close the shared link.
             if is_shared and not link.connection.is_green:
                 self._share(address, link, message, wait_s, on_reply)
                 return
@@ -267,7 +267,7 @@ class Pool:
         reply = shared.ask(message, wait_s)
         if reply is None:
             return False
-        # A node replaces a reply by such an error if too many large replies are queued on one link.
+        # A node sends this error instead of a reply if too many large replies are queued on a link.
         if (type(reply) is Overloaded and reply.outcome == "unknown") or (
             type(reply) is Fetched and len(reply.record or b"") >= LARGE_VALUE_BYTES
         ):

@@ -7,17 +7,21 @@ requests on separate connections. There is no background thread, so the calling 
 2. If no other thread is reading from the socket, it reads until its own reply has arrived.
    Otherwise it sleeps.
 3. The reader wakes each thread whose reply has arrived. The queue is not sent until all of these
-   threads are running again, so their next requests leave together. They need only the interpreter
-   lock to run, so no request waits for the network or for the program's own code.
+   threads are running again, so their next requests leave together. This delay does not depend on
+   the network, because the woken threads need only the interpreter lock to run.
 4. If a thread leaves and no thread is reading, it wakes a sleeping thread to take over.
 
 Each thread keeps its own deadline. The last thread to leave returns the link to the pool.
+
+An exception can interrupt a thread almost anywhere, for example if a task queue enforces a time
+limit with ``PyThreadState_SetAsyncExc``. That thread closes the link, and the other threads retry.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 
 from dynamo_py.client.backends.blocking_sockets import RECEIVE_S, BlockingLink
@@ -65,16 +69,22 @@ class SharedLink:
             self._callers += 1
             try:
                 link.request(message, wait_s=wait_s, on_reply=partial(self._on_reply, caller))
-                return self._wait(caller, deadline)
+                reply = self._wait(caller, deadline)
+                if self._callers > 1 and not self._waking:
+                    link.flush()
             except BaseException:
                 # The replies of other threads may have been lost halfway, so make them retry.
                 link.close(NodeUnavailable(f"a call to {link.connection.remote} was interrupted"))
                 raise
             finally:
-                self._leave()
+                self._callers -= 1
+                self._hand_over()
+        return _own_copy(reply) if isinstance(reply, DynamoError) else reply
 
     def _wait(self, caller: _Caller, deadline: float) -> Message | DynamoError:
         while caller.reply is None:
+            if self._link.lost is not None:  # An interrupted thread has dropped this reply.
+                return self._link.lost
             now = self._monotonic()
             if now >= deadline:
                 self._link.has_timed_out = True
@@ -93,8 +103,8 @@ class SharedLink:
         """Block until another thread wakes ``caller``, or until ``wait_s`` has passed."""
         wake_up = self._sleeping[caller] = threading.Lock()
         wake_up.acquire()
-        self._lock.release()
         try:
+            self._lock.release()  # Inside the block, because an interruption can follow any call.
             wake_up.acquire(True, wait_s)
         finally:
             self._lock.acquire()
@@ -107,8 +117,8 @@ class SharedLink:
         link.write_more()
         try:
             self._has_reader = True
-            self._lock.release()
             try:
+                self._lock.release()
                 is_worth_it = wait_s >= RECEIVE_S or connection.wait(wait_s)
                 data = connection.receive_raw() if is_worth_it else None
             finally:
@@ -128,13 +138,18 @@ class SharedLink:
             self._waking += 1
             wake_up.release()
 
-    def _leave(self) -> None:
-        self._callers -= 1
+    def _hand_over(self) -> None:
+        """Give the link back if no thread is left. Otherwise, make sure that a thread reads."""
         if not self._callers:
             self._is_given_back = True
             self._give_back()
-        elif not self._waking:
-            self._link.flush()
-            if self._sleeping and not self._has_reader:
-                # The latest caller probably has to wait longest, so it can read for the others.
-                self._wake(next(reversed(self._sleeping)))
+        elif self._sleeping and not (self._waking or self._has_reader):
+            # The latest caller probably has to wait longest, so it can read for the others.
+            self._wake(next(reversed(self._sleeping)))
+
+
+def _own_copy(error: DynamoError) -> DynamoError:
+    """Return a copy of ``error``, because threads that raise one object mix their tracebacks."""
+    own = copy(error)
+    own.__cause__ = error.__cause__
+    return own

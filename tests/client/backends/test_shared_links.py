@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +14,7 @@ from dynamo_py import sync
 from dynamo_py.causality import Dot, Record, Sibling, encode_record
 from dynamo_py.client.backends import blocking_links
 from dynamo_py.client.backends.blocking_sockets import BlockingLink
+from dynamo_py.client.backends.shared_links import SharedLink
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable, WrongState
 from dynamo_py.wire.client.values import Fetched, Put, Stored
@@ -133,3 +135,47 @@ def test_each_thread_gets_its_own_replies_while_links_are_cut(world):
         list(world.threads.map(work, range(8)))
     finally:
         sys.setswitchinterval(interval_s)
+
+
+def test_a_thread_retries_if_its_reply_is_lost_in_an_interrupted_thread(world, monkeypatch):
+    def interrupt(shared, caller, reply) -> None:
+        monkeypatch.undo()
+        raise SystemExit
+
+    monkeypatch.setattr(SharedLink, "_on_reply", interrupt)
+    held = world.hold()
+    assert world.in_thread(world.bucket.put, "k", b"v", timeout=math.inf).acked == ("k",)
+    with pytest.raises(SystemExit):
+        held.result(PLENTY_S)
+
+
+def test_the_other_threads_retry_if_a_thread_is_interrupted_while_it_leaves(world, monkeypatch):
+    def interrupt(link) -> None:
+        if len(link._pending) == 1:  # The other put has its reply, so its thread is leaving.
+            monkeypatch.undo()
+            raise SystemExit
+        flush(link)
+
+    def script(message):
+        monkeypatch.setattr(BlockingLink, "flush", interrupt)
+        world.node.script = reply_to
+        return reply_to(message)
+
+    flush, held = BlockingLink.flush, world.hold()
+    world.node.script = script
+    with pytest.raises(SystemExit):
+        world.in_thread(world.bucket.put, "k", b"v", timeout=PLENTY_S)
+    assert held.result(PLENTY_S / 10).acked == ("held",)
+
+
+def test_threads_that_fail_together_raise_separate_exceptions(world, monkeypatch):
+    def fail(link, raw) -> None:
+        if raw is not None:
+            link.close(WrongState("failed by the test"))
+
+    monkeypatch.setattr(BlockingLink, "receive_raw", fail)
+    held = world.hold()
+    with pytest.raises(WrongState, match="by the test") as raised:
+        world.in_thread(world.shares)
+    assert isinstance(held.exception(PLENTY_S), WrongState)
+    assert held.exception() is not raised.value
