@@ -96,6 +96,12 @@ class Receipts:
         lane, entry = lane_of(receipt.write_id), receipt.encoded()
         self._by_lane[lane] = max(entry, self._by_lane.get(lane, entry))
 
+    def add_plain_id(self, write_id: bytes) -> None:
+        """Record an applied write in the form that release 0.3 recognizes."""
+        # A shorter id could be mistaken for the floor.
+        if len(write_id) == _ID_BYTES and write_id not in self._plain_ids:
+            self._plain_ids.append(write_id)
+
     def discard_lane(self, write_id: bytes) -> None:
         """Remove the receipt of a lane that has moved on to a new write, ``write_id``."""
         self._by_lane.pop(lane_of(write_id), None)

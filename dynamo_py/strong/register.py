@@ -213,8 +213,11 @@ class StrongRegister:
         if not recent.isdisjoint(seen.seen):
             return False
         # A client sends a write only after the previous write of its lane has ended.
-        lane = lane_of(write.write_id)
-        if any(each < write.write_id and lane_of(each) == lane for each in write_ids_of(recent)):
+        own_id, lane = write.write_id, lane_of(write.write_id)
+        is_complete = any(each < own_id and lane_of(each) == lane for each in write_ids_of(recent))
+        # Release 0.3 ignores void writes, so it would still apply a delayed first attempt if the
+        # key's value were deleted. Such a rejection would not be final.
+        if is_complete and (not _is_conditional(write) or self._matches(seen)):
             return False
         return self._record.may_have_evicted_since(
             timestamp_at(write.first_attempt_ms - AGE_ERROR_MS)
@@ -290,6 +293,9 @@ class StrongRegister:
             has_lane = lane_of(replaced.write_id) != replaced.write_id
             if (has_lane or replaced.retried) and replaced.dot.boot == ORDERED:
                 self._receipts.add(self._receipt_of(replaced))
+            if replaced.retried and self._limits.has_older_members:
+                # Its first attempt may still reach a coordinator that cannot read receipts.
+                self._receipts.add_plain_id(replaced.write_id)
         self._receipts.discard_lane(write.write_id)
         dot = Dot(ORDERED, 0, self._proposer.issue())
         sibling = Sibling(

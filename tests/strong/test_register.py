@@ -342,6 +342,23 @@ def test_a_missing_receipt_proves_nothing_beside_members_of_an_earlier_release(k
     assert isinstance(key.put(retry(write)), Applied)
 
 
+@pytest.mark.parametrize("has_older_members", [False, True])
+def test_release_03_recognizes_the_late_first_attempt_of_an_applied_retry(
+    key: Key, has_older_members: bool
+) -> None:
+    key.has_older_members = has_older_members
+    for _ in range(20):
+        key.put(add_one(key.new_id()))
+    write = add_one(key.new_id())
+    applied = key.put(retry(write))
+    for _ in range(2 * ATTEMPTS_MAX):
+        key.put(add_one(key.new_id(1)))
+    # Release 0.3 looks for the bare write id, and ignores receipts.
+    assert (write.write_id in key.record.retired) == has_older_members
+    assert key.put(write) == applied
+    assert amount_of(key.record) == 21 + 2 * ATTEMPTS_MAX
+
+
 def put_as_release_03(key: Key, write: Write) -> None:
     """Apply a write without leaving a receipt."""
     key.has_older_members = True
@@ -385,6 +402,19 @@ def test_its_context_decides_a_retry_without_receipts(
     else:
         assert (type(result), is_settled(result)) == (ConditionFailed, True)
     assert key.get().siblings[0].write_id == others[-1].write_id
+
+
+@pytest.mark.parametrize("value", [None, b"v"])
+def test_its_lane_lets_a_retried_creation_succeed_but_not_fail_for_good(
+    key: Key, value: bytes | None
+) -> None:
+    for _ in range(20):
+        put_as_release_03(key, overwrite(key.new_id(), value))
+    result = key.put(retry(conditional(key.new_id(), NOTHING_SEEN)))
+    if value is None:
+        assert isinstance(result, Applied)
+    else:
+        assert (type(result), is_settled(result)) == (DeadlineExceeded, False)
 
 
 @pytest.mark.parametrize("idle_ms", [0, AGE_ERROR_MS - 1, AGE_ERROR_MS + 1])
