@@ -319,6 +319,26 @@ async def test_records_that_come_with_entries_are_the_newest(cluster):
             assert await found_at(node, city) == expected
 
 
+async def test_a_find_sees_the_deletes_that_only_its_coordinator_has(cluster):
+    await cluster.start_many(4)
+    async with cluster.store_at("n1") as store:
+        await store.admin.set_bucket(BUCKET, codec="json", index="city", r=1)
+        await wait_indexed(cluster)
+    coordinator = cluster["n1"]
+    stored = EMPTY.update(EMPTY.context(), Sibling(Dot(1, 0, 1), b'{"city":"Rome"}', 1, b"1"))
+    deleted = stored.update(stored.context(), Sibling(Dot(1, 0, 2), None, 2, b"2"))
+    view, expected = coordinator.view, []
+    for number in range(16):
+        key = f"{BUCKET}\0p{number:02}".encode()
+        partition = view.partition_of(key)
+        for node in (n for n in cluster.nodes if view.is_primary(partition, n.view.me)):
+            record = encode_record(deleted if node is coordinator else stored)
+            node.copies.replica.merge([ReplicaPut(partition, key, 0, record)], None)
+        if not view.is_primary(partition, view.me):
+            expected.append(key)
+    assert [key for key, _ in await found_at(coordinator, "Rome")] == expected
+
+
 @pytest.mark.parametrize(
     ("bucket", "size_bytes", "gets"),
     [(BUCKET, 10, 0), (BUCKET, ENTRY_RECORDS_BYTES_MAX // 3, 2), ("strong/people", 10, 4)],

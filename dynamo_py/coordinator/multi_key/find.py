@@ -8,7 +8,8 @@ A node that was too slow for the quorum of a recent query is *spare*. It is aske
 nodes are slow, or do not form a quorum.
 
 The nodes send small records together with their entries. If a quorum of them has sent the same
-record, a get would return that record too. The coordinator reads all other records with gets.
+record, a get would return that record too. That quorum must include the coordinator if it is a
+primary of the key. The coordinator reads all other records with gets.
 
 While the index is being built, the coordinator waits, because reading the records instead would
 slow down the build. After `BUILD_WAIT_S` it replies with an empty page, and the client asks again.
@@ -114,7 +115,7 @@ class _Answers:
         self._votes = [0] * view.ring.partitions
         """Number of replies that count towards the quorum, by partition."""
         self.sources: list[_Source] = []
-        self._records: list[Mapping[bytes, bytes]] = []
+        self._records: dict[bytes, Mapping[bytes, bytes]] = {}
         """The records that each node has sent with its entries, unless it may be missing writes."""
         self.shapes: set[str] = set()
         self.without_quorum = set(range(view.ring.partitions))
@@ -145,7 +146,7 @@ class _Answers:
             is_hinted = node in self._hinted
             self.sources.append(_Source(reply.entries, reply.next_start, is_hinted))
             if not is_hinted:
-                self._records.append(reply.records)
+                self._records[node] = reply.records
             self.shapes.update(reply.shapes)
             if reply.built < self._view.ring.partitions:
                 self.building[node] = reply.built, reply.progress
@@ -157,15 +158,22 @@ class _Answers:
             self.decided.set()
 
     def agreed_records(self, required: int) -> dict[bytes, bytes]:
-        """Return the records that ``required`` or more nodes have sent, if none differs."""
+        """Return the records that ``required`` or more nodes have sent, if none differs.
+
+        A get always reads this node's replica, so a key is left out if that replica is not among
+        them. The replica may have a newer record, which has no matching entry.
+        """
+        view, bucket = self._view, self._message.bucket
+        own = self._records.get(view.me, {})
         sent: dict[bytes, list[bytes]] = {}
-        for records in self._records:
+        for records in self._records.values():
             for key, record in records.items():
                 sent.setdefault(key, []).append(record)
         return {
             key: copies[0]
             for key, copies in sent.items()
             if copies.count(copies[0]) == len(copies) >= required
+            and (key in own or not view.is_primary(view.partition_of(bucket + key), view.me))
         }
 
     def _counted(self, node: bytes, answer: Entries) -> frozenset[int]:
