@@ -100,6 +100,9 @@ trio.run(main)
 """
 WEIGHTS = {"old": 1, "new": 1_000_000}
 """The amount that each strong client adds, so that a sum shows how often each client has added."""
+INTERRUPTIONS_MAX = 4 * NODES
+"""Maximum number of failed calls of a strong client. Each node restarts twice, and a key's
+coordinator can change both when the node stops and when it returns."""
 
 LATE_RETRY = """
 import random
@@ -246,6 +249,7 @@ def check_failures(name: str, report: dict) -> None:
     A restart can interrupt a write. If another client then changes the key, and the client or a
     node runs 0.3, the retry may be unable to tell whether the first attempt was applied.
     """
+    assert len(report["failed"]) <= INTERRUPTIONS_MAX, report["failed"]
     held = {number for *_, number in report["leases"]}
     for call, number, outcome, error in report["failed"]:
         if call == "lock":  # Only the client of 0.3 raises an error for such a retried release.
