@@ -194,15 +194,17 @@ class ScanCoordinator:
         """Return a page of keys that have a value. Raises `QuorumNotMet` or `PlacementChanged`.
 
         If a page contains only tombstones, the scan continues with larger pages. There may be many
-        deleted keys, and the client would otherwise need a request for each empty page.
+        deleted keys, and the client would otherwise need a request for each empty page. The scan
+        stops skipping tombstones after half its time, because a timeout would lose its progress.
         """
         if scan.partition >= view.ring.partitions:
             raise InvalidRequest(f"there is no partition {scan.partition}")
         scan = msgspec.structs.replace(scan, limit=max(1, min(scan.limit, LIMIT_MAX)))
+        halfway_s = (self._monotonic() + deadline) / 2
         page = await self._page(view, scan, scan.limit, deadline)
         is_degraded = page.degraded
         for _ in range(EMPTY_PAGES_MAX):
-            if page.keys or page.next_start is None:
+            if page.keys or page.next_start is None or self._monotonic() >= halfway_s:
                 break
             scan = msgspec.structs.replace(scan, start=page.next_start)
             page = await self._page(view, scan, READ_AHEAD_ROWS, deadline)

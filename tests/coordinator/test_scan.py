@@ -291,3 +291,24 @@ async def test_background_pages_are_short_and_spaced_only_while_there_are_client
         for _ in range(3):
             nursery.start_soon(read_page)
     assert asked == [(pytest.approx(number * pause_s), rows) for number in range(3)]
+
+
+async def test_paced_scans_over_many_tombstones_reply_before_their_deadline(autojump_clock):
+    dead = {b"%03d" % number for number in range(2 * EMPTY_PAGES_MAX)}
+    replicas = cast(Any, TwoReplicas([dead, dead], [1, 1], dead))
+    clock = cast(Any, SimpleNamespace(monotonic=trio.current_time, wall_ms=lambda: 0))
+    pace = SimpleNamespace(permit=trio.lowlevel.checkpoint, rate=1000)
+    scanner = ScanCoordinator(
+        replicas, clock, hedge_s=0.05, get_all=None, pace=pace, phases=idle_phases
+    )
+
+    async def read_page() -> None:
+        message = Scan(0, b"b\0", b"", LIMIT_MAX, Quorum(ALL), 0, patient=True)
+        page = await scanner.scan(replicas, message, deadline=1.0)
+        assert not page.keys
+        assert page.next_start in dead
+        assert trio.current_time() < 1.0
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(read_page)
