@@ -41,7 +41,7 @@ WINDOW_S = 1.0
 """A window of rows ends when it reaches any of these three limits. If the source cannot resume
 after the current row, the window continues until it can, up to twice the limit."""
 READ_AHEAD_BYTES_MAX = WINDOW_BYTES + 1024 * 1024
-"""Size of a window from which the next window is not read in advance."""
+"""The next window is read in advance only if the current window is smaller than this."""
 LOOKED_UP_MAX = 2000
 """Maximum number of already imported keys that a resumed import checks with individual gets. Up to
 this number, a scan would cost more."""
@@ -114,7 +114,7 @@ class _Window:
             self.rows.append(read)
             self.size_bytes += len(row.text)
             if entry is not None:
-                self.size_bytes += entry.size_bytes
+                self.size_bytes += entry.memory_bytes
                 key = entry.routing_key
                 self.by_key[key].append(_Pending(requests.partition_of(key), read, entry))
             filled = max(

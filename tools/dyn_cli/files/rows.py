@@ -11,6 +11,9 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.backups import SavedValue
 from dynamo_py.wire.keys import SEPARATOR, prefixed_key
 
+OBJECT_BYTES = 128
+"""Approximate memory that Python needs for a value or a metadata field, apart from its content."""
+
 
 class Fields(NamedTuple):
     """A row with arbitrary columns, as opposed to a row in the form that `export` writes."""
@@ -43,6 +46,16 @@ class ImportedKey(NamedTuple):
     def size_bytes(self) -> int:
         """The total length of the key and its values."""
         return len(self.key) + sum(len(value.value) for value in self.values)
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory that the key, its values and their metadata fields occupy."""
+        size_bytes = len(self.key)
+        for value in self.values:
+            size_bytes += OBJECT_BYTES + len(value.value)
+            for name, content in value.fields.items():
+                size_bytes += OBJECT_BYTES + len(name) + len(content)
+        return size_bytes
 
     def check(self) -> None:
         """Raise `InvalidRequest` if nodes would reject the key, a value's size or an expiry

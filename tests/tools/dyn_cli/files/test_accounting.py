@@ -103,6 +103,34 @@ def test_each_window_is_sent_in_the_order_of_partitions_and_keys(
     assert sent == [sorted(each, key=lambda key: (partition_of(key), key)) for each in windows]
 
 
+@pytest.mark.parametrize(
+    "metadata",
+    [
+        {"fields": {"m:large": "x" * 10_000}},
+        {"fields": {f"m:{n}": "" for n in range(100)}},
+        {"siblings": [{"text": str(n)} for n in range(90)]},
+    ],
+    ids=["large field", "many fields", "many siblings"],
+)
+def test_the_size_of_a_window_includes_fields_and_siblings(metadata, bucket, dyn_cli, monkeypatch):
+    sizes = []
+
+    def record(requests, pending, partition_and_size):
+        sizes.append(len(pending))
+        return by_node(requests, pending, partition_and_size)
+
+    def without_text(self, end, line, rows=FileSource.rows):
+        """Yield rows without their original text, as Parquet files and Riak do."""
+        return (row._replace(text=b"") for row in rows(self, end, line))
+
+    monkeypatch.setattr(importing, "by_node", record)
+    monkeypatch.setattr(importing, "WINDOW_BYTES", 10_000)
+    monkeypatch.setattr(FileSource, "rows", without_text)
+    write_rows({"bucket": bucket.name, "key": f"k{n}", "text": ""} | metadata for n in range(3))
+    assert dyn_cli("import", "rows.jsonl").status == 0
+    assert sizes == [1, 1, 1]
+
+
 def test_a_window_is_counted_although_reading_the_next_window_fails(bucket, dyn_cli, monkeypatch):
     def fail_in_second_window(self, end, line, rows=FileSource.rows):
         yield from islice(rows(self, end, line), 11)
