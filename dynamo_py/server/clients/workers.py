@@ -6,6 +6,7 @@ Tasks are reused because spawning a task costs as much as executing a request.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
 from typing import Generic, TypeVar
 
 import trio
@@ -50,6 +51,8 @@ class Workers(Generic[J]):
         self._nursery: trio.Nursery | None = None
         self._idle: list[_Slot[J]] = []
         """The slots of the tasks that wait for a job."""
+        self._context = Context()
+        """The context variables of `run`, with which every task starts."""
 
     @property
     def is_running(self) -> bool:
@@ -59,7 +62,7 @@ class Workers(Generic[J]):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute jobs until cancelled."""
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+            self._nursery, self._context = nursery, copy_context()
             task_status.started()
             try:
                 await trio.sleep_forever()
@@ -75,7 +78,9 @@ class Workers(Generic[J]):
             slot.job = job
             slot.woken.set()
         else:
-            self._nursery.start_soon(self._work, _Slot(job))
+            # A task outlives its first job. If it inherited the caller's context variables, all
+            # of its later jobs would appear in the caller's trace.
+            self._context.run(self._nursery.start_soon, self._work, _Slot(job))
 
     async def _work(self, slot: _Slot[J]) -> None:
         await self._carry_out(slot.take())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from contextvars import ContextVar
 
 import trio.testing
 
@@ -30,3 +31,22 @@ async def test_a_task_without_a_job_keeps_none(nursery):
         await trio.testing.wait_all_tasks_blocked()
         assert len(done) == count
         assert held() is None
+
+
+async def test_jobs_do_not_inherit_the_context_of_an_earlier_caller(nursery):
+    """Otherwise an untraced request would add spans to the trace of an earlier request."""
+    owner: ContextVar[str] = ContextVar("owner")
+    seen: list[str] = []
+
+    async def carry_out(job: Job) -> None:
+        await trio.lowlevel.checkpoint()
+        seen.append(owner.get())
+
+    workers = Workers(carry_out)
+    owner.set("node")
+    await nursery.start(workers.run)
+    for caller in ("traced", "untraced"):
+        owner.set(caller)
+        workers.start(Job())
+        await trio.testing.wait_all_tasks_blocked()
+    assert seen == ["node", "node"]
