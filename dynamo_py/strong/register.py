@@ -128,16 +128,22 @@ class StrongRegister:
             return earlier
         if self._is_below_floor(write):
             return self._refuse_below_floor(write)
+        is_refusal_final = True
         try:
             seen = _context_of(write)
             if self._may_be_forgotten(write, seen):
-                return cannot_retry()
+                if not self._remembers_predecessor(write, seen):
+                    return cannot_retry()
+                # Release 0.3 ignores void writes, so it may still apply a delayed first attempt.
+                is_refusal_final = self._can_never_match(write, seen)
             if not is_admitted:
                 raise self._expired()
             self._check_condition(write, seen)
             return self._apply(write, seen)
         except DynamoError as refusal:
             without_frames(refusal)
+            if not is_refusal_final:
+                return cannot_retry()
             return self._make_void(write, refusal) if write.retried else refusal
 
     def proposal(self) -> Proposal:
@@ -202,26 +208,37 @@ class StrongRegister:
     def _may_be_forgotten(self, write: Write, seen: Context) -> bool:
         """Return whether an earlier attempt may have been applied without leaving a trace.
 
-        This can happen only with a client or a coordinator of release 0.3. A write then leaves no
-        trace except in the record's list of recent attempts. If that list has a write that preceded
-        this one, it is complete. Otherwise, the answer is estimated from the age of the retry.
+        This can happen only with a client or a coordinator of release 0.3. The answer is estimated
+        from the age of the retry.
         """
         has_receipts = strong_sequence_of(write.write_id) and not self._limits.has_older_members
         if has_receipts or not write.retried or seen == unmatchable_context(write.write_id):
             return False
-        recent = {*self._record.superseded, *(each.attempt for each in self._record.siblings)}
-        if not recent.isdisjoint(seen.seen):
-            return False
-        # A client sends a write only after the previous write of its lane has ended.
-        own_id, lane = write.write_id, lane_of(write.write_id)
-        is_complete = any(each < own_id and lane_of(each) == lane for each in write_ids_of(recent))
-        # Release 0.3 ignores void writes, so it would still apply a delayed first attempt if the
-        # key's value were deleted. Such a rejection would not be final.
-        if is_complete and (not _is_conditional(write) or self._matches(seen)):
-            return False
+        if seen.seen and _is_conditional(write) and self._matches(seen):
+            return False  # Nothing has been written since the client's read.
         return self._record.may_have_evicted_since(
             timestamp_at(write.first_attempt_ms - AGE_ERROR_MS)
         )
+
+    def _remembers_predecessor(self, write: Write, seen: Context) -> bool:
+        """Return whether the record's recent attempts include a write that preceded ``write``.
+
+        If so, they would also include any attempt of ``write`` that had been applied.
+        """
+        recent = {*self._record.superseded, *(each.attempt for each in self._record.siblings)}
+        if _is_conditional(write) and not recent.isdisjoint(seen.seen):
+            return True
+        # A client sends a write only after the previous write of its lane has ended.
+        own_id, lane = write.write_id, lane_of(write.write_id)
+        return any(each < own_id and lane_of(each) == lane for each in write_ids_of(recent))
+
+    def _can_never_match(self, write: Write, seen: Context) -> bool:
+        """Return whether the write requires a value that has been replaced.
+
+        An expired value does not count, because release 0.3 still accepts its context.
+        """
+        is_replaced = any(each.attempt not in seen.seen for each in self._record.siblings)
+        return _is_conditional(write) and bool(seen.seen) and is_replaced
 
     def _make_void(self, write: Write, refusal: DynamoError) -> DynamoError:
         self._receipts.add(WriteReceipt(write.write_id, timestamp_at(self._limits.now_ms)))

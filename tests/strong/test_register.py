@@ -417,6 +417,21 @@ def test_its_lane_lets_a_retried_creation_succeed_but_not_fail_for_good(
         assert (type(result), is_settled(result)) == (DeadlineExceeded, False)
 
 
+@pytest.mark.parametrize("reason", ["expired value", "wrong type"])
+def test_a_retry_does_not_fail_for_good_if_release_03_could_still_apply_it(
+    key: Key, reason: str
+) -> None:
+    for _ in range(20):
+        put_as_release_03(key, overwrite(key.new_id(), expires_ms=NOW_MS + 100))
+    if reason == "expired value":  # Release 0.3 still accepts the context.
+        write = conditional(key.new_id(), key.get().context())
+        key.now_ms += 200
+    else:  # Release 0.3 accepts the addition once the value is gone.
+        write = add_one(key.new_id())
+    result = key.put(retry(write))
+    assert (type(result), is_settled(result)) == (DeadlineExceeded, False)
+
+
 @pytest.mark.parametrize("idle_ms", [0, AGE_ERROR_MS - 1, AGE_ERROR_MS + 1])
 def test_a_retried_addition_without_a_lane_needs_a_quiet_key(key: Key, idle_ms: int) -> None:
     for _ in range(ATTEMPTS_MAX + 1):
