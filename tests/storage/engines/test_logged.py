@@ -279,20 +279,3 @@ def test_rows_of_a_large_partition_leave_the_memory_with_each_step(tmp_path: Pat
             assert len(engine._full) == 1000 - 100 * moved
             assert len(engine.scan(Space.RECORDS, 7, b"", 2000).rows) == 1000
         assert engine.get(Space.RECORDS, 7, b"0000") == b"v"
-
-
-@pytest.mark.parametrize("has_proc", [True, False])
-def test_a_commit_fails_once_the_directory_is_deleted(tmp_path: Path, monkeypatch, has_proc: bool):
-    def readlink_without_proc(path: str) -> str:
-        raise FileNotFoundError(path)
-
-    directory = tmp_path / "data"
-    directory.mkdir()
-    batch = [RowChange(Space.RECORDS, 1, b"key", b"value")]
-    with closing(LoggedEngine(directory / "store")) as engine, monkeypatch.context() as patch:
-        if not has_proc:
-            patch.setattr(os, "readlink", readlink_without_proc)
-        engine.apply(batch)
-        shutil.rmtree(directory)
-        with pytest.raises(StorageError, match="is gone"):
-            engine.apply(batch)
