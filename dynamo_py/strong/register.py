@@ -40,7 +40,7 @@ from dynamo_py.causality import (
     timestamp_at,
     with_fields,
 )
-from dynamo_py.causality.attempts import attempt_of, write_ids_of
+from dynamo_py.causality.attempts import attempt_of
 from dynamo_py.causality.data_types import END, EXPIRE, decode_state
 from dynamo_py.causality.siblings import unmatchable_context
 from dynamo_py.causality.version_vector import ORDERED
@@ -62,8 +62,8 @@ from dynamo_py.strong.receipts import Receipts, WriteReceipt, lane_of
 from dynamo_py.wire.client.values import CounterBounds
 
 AGE_ERROR_MS = 5000
-"""Margin for error in the age that a retry reports, which covers delays in transit and differences
-between the nodes' clocks. Only `StrongRegister._may_be_forgotten` uses that age."""
+"""Margin for error in the age that a retry reports if its write id has no lane. Only
+`StrongRegister._may_be_forgotten` uses that age."""
 ACTOR = 1
 """The actor id for all changes to strong counters, sets and maps. A single actor is enough, because
 Paxos orders the changes."""
@@ -128,22 +128,16 @@ class StrongRegister:
             return earlier
         if self._is_below_floor(write):
             return self._refuse_below_floor(write)
-        is_refusal_final = True
         try:
             seen = _context_of(write)
             if self._may_be_forgotten(write, seen):
-                if not self._remembers_predecessor(write, seen):
-                    return cannot_retry()
-                # Release 0.3 ignores void writes, so it may still apply a delayed first attempt.
-                is_refusal_final = self._can_never_match(write, seen)
+                return cannot_retry()
             if not is_admitted:
                 raise self._expired()
             self._check_condition(write, seen)
             return self._apply(write, seen)
         except DynamoError as refusal:
             without_frames(refusal)
-            if not is_refusal_final:
-                return cannot_retry()
             return self._make_void(write, refusal) if write.retried else refusal
 
     def proposal(self) -> Proposal:
@@ -220,26 +214,6 @@ class StrongRegister:
             timestamp_at(write.first_attempt_ms - AGE_ERROR_MS)
         )
 
-    def _remembers_predecessor(self, write: Write, seen: Context) -> bool:
-        """Return whether the record's recent attempts include a write that preceded ``write``.
-
-        If so, they would also include any attempt of ``write`` that had been applied.
-        """
-        recent = {*self._record.superseded, *(each.attempt for each in self._record.siblings)}
-        if _is_conditional(write) and not recent.isdisjoint(seen.seen):
-            return True
-        # A client sends a write only after the previous write of its lane has ended.
-        own_id, lane = write.write_id, lane_of(write.write_id)
-        return any(each < own_id and lane_of(each) == lane for each in write_ids_of(recent))
-
-    def _can_never_match(self, write: Write, seen: Context) -> bool:
-        """Return whether the write requires a value that has been replaced.
-
-        An expired value does not count, because release 0.3 still accepts its context.
-        """
-        is_replaced = any(each.attempt not in seen.seen for each in self._record.siblings)
-        return _is_conditional(write) and bool(seen.seen) and is_replaced
-
     def _make_void(self, write: Write, refusal: DynamoError) -> DynamoError:
         self._receipts.add(WriteReceipt(write.write_id, timestamp_at(self._limits.now_ms)))
         self._renumber()
@@ -310,9 +284,6 @@ class StrongRegister:
             has_lane = lane_of(replaced.write_id) != replaced.write_id
             if (has_lane or replaced.retried) and replaced.dot.boot == ORDERED:
                 self._receipts.add(self._receipt_of(replaced))
-            if replaced.retried and self._limits.has_older_members:
-                # Its first attempt may still reach a coordinator that cannot read receipts.
-                self._receipts.add_plain_id(replaced.write_id)
         self._receipts.discard_lane(write.write_id)
         dot = Dot(ORDERED, 0, self._proposer.issue())
         sibling = Sibling(

@@ -55,7 +55,7 @@ POLL_S = 0.25
 SETTLED_S = 600.0
 
 
-class Shape(NamedTuple):
+class ClusterShape(NamedTuple):
     """The size of a cluster."""
 
     nodes: int
@@ -222,7 +222,9 @@ async def restore_after_drop(
     await commands.run("collect", last, cluster, loads=0)
 
 
-async def compare(plan: LoadPlan, target: Shape, kills: int, turns: int, drops: bool) -> None:
+async def compare(
+    plan: LoadPlan, target: ClusterShape, kills: int, turns: int, drops: bool
+) -> None:
     """Run the benchmark, and print a line for each command."""
     commands, bucket = Commands(plan.records, kills), plan.bucket_name
     with TemporaryDirectory(prefix="backup-") as directory:
@@ -265,7 +267,9 @@ def main(
         value_bytes=value_bytes,
         rate_per_s=RATE_PER_S,
     )
-    trio.run(until_signal, lambda: compare(plan, Shape(nodes, partitions), kills, turns, drop))
+    trio.run(
+        until_signal, lambda: compare(plan, ClusterShape(nodes, partitions), kills, turns, drop)
+    )
 
 
 if __name__ == "__main__":
