@@ -62,8 +62,8 @@ from dynamo_py.strong.receipts import Receipts, WriteReceipt, lane_of
 from dynamo_py.wire.client.values import CounterBounds
 
 AGE_ERROR_MS = 5000
-"""Margin for error in the age that a retry reports if its write id has no lane. Only
-`StrongRegister._may_be_forgotten` uses that age."""
+"""Margin for error in the age that a retry reports, which covers delays in transit and differences
+between the nodes' clocks. Only `StrongRegister._may_be_forgotten` uses that age."""
 ACTOR = 1
 """The actor id for all changes to strong counters, sets and maps. A single actor is enough, because
 Paxos orders the changes."""
@@ -284,6 +284,9 @@ class StrongRegister:
             has_lane = lane_of(replaced.write_id) != replaced.write_id
             if (has_lane or replaced.retried) and replaced.dot.boot == ORDERED:
                 self._receipts.add(self._receipt_of(replaced))
+            if replaced.retried and self._limits.has_older_members:
+                # Its first attempt may still reach a coordinator that cannot read receipts.
+                self._receipts.add_plain_id(replaced.write_id)
         self._receipts.discard_lane(write.write_id)
         dot = Dot(ORDERED, 0, self._proposer.issue())
         sibling = Sibling(

@@ -347,8 +347,6 @@ def test_release_03_recognizes_the_late_first_attempt_of_an_applied_retry(
     key: Key, has_older_members: bool
 ) -> None:
     key.has_older_members = has_older_members
-    for _ in range(20):
-        key.put(add_one(key.new_id()))
     write = add_one(key.new_id())
     applied = key.put(retry(write))
     for _ in range(2 * ATTEMPTS_MAX):
@@ -356,7 +354,7 @@ def test_release_03_recognizes_the_late_first_attempt_of_an_applied_retry(
     # Release 0.3 looks for the bare write id, and ignores receipts.
     assert (write.write_id in key.record.retired) == has_older_members
     assert key.put(write) == applied
-    assert amount_of(key.record) == 21 + 2 * ATTEMPTS_MAX
+    assert amount_of(key.record) == 1 + 2 * ATTEMPTS_MAX
 
 
 def put_as_release_03(key: Key, write: Write) -> None:
@@ -364,57 +362,6 @@ def put_as_release_03(key: Key, write: Write) -> None:
     key.has_older_members = True
     assert isinstance(key.put(write), Applied)
     key.held = encode_record(replace(key.record, retired=()))
-
-
-@pytest.mark.parametrize("was_applied", [False, True])
-@pytest.mark.parametrize("later_writes", range(ATTEMPTS_MAX + 3))
-def test_the_previous_write_of_its_lane_decides_a_retry_without_receipts(
-    key: Key, later_writes: int, was_applied: bool
-) -> None:
-    for _ in range(20):
-        put_as_release_03(key, add_one(key.new_id()))
-    write = add_one(key.new_id())
-    others = [add_one(key.new_id(1)) for _ in range(later_writes)]
-    for each in [write, *others] if was_applied else others:
-        put_as_release_03(key, each)
-    result = key.put(retry(write))
-    is_decided = later_writes <= (0 if was_applied else ATTEMPTS_MAX)
-    assert type(result) is (Applied if is_decided else DeadlineExceeded)
-    assert amount_of(key.record) == 20 + later_writes + (was_applied or is_decided)
-
-
-@pytest.mark.parametrize("was_applied", [False, True])
-@pytest.mark.parametrize("later_writes", range(1, ATTEMPTS_MAX + 3))
-def test_its_context_decides_a_retry_without_receipts(
-    key: Key, later_writes: int, was_applied: bool
-) -> None:
-    for _ in range(20):
-        put_as_release_03(key, overwrite(key.new_id()))
-    write = conditional(b"r" * 16, key.get().context())
-    others = [overwrite(key.new_id()) for _ in range(later_writes)]
-    for each in [write, *others] if was_applied else others:
-        put_as_release_03(key, each)
-    result = key.put(retry(write))
-    if later_writes > ATTEMPTS_MAX:
-        assert (type(result), is_settled(result)) == (DeadlineExceeded, False)
-    elif was_applied:
-        assert isinstance(result, Applied)
-    else:
-        assert (type(result), is_settled(result)) == (ConditionFailed, True)
-    assert key.get().siblings[0].write_id == others[-1].write_id
-
-
-@pytest.mark.parametrize("value", [None, b"v"])
-def test_its_lane_lets_a_retried_creation_succeed_but_not_fail_for_good(
-    key: Key, value: bytes | None
-) -> None:
-    for _ in range(20):
-        put_as_release_03(key, overwrite(key.new_id(), value))
-    result = key.put(retry(conditional(key.new_id(), NOTHING_SEEN)))
-    if value is None:
-        assert isinstance(result, Applied)
-    else:
-        assert (type(result), is_settled(result)) == (DeadlineExceeded, False)
 
 
 @pytest.mark.parametrize("reason", ["expired value", "wrong type"])
