@@ -19,6 +19,7 @@ from .hashing import (
     group_of,
     is_sorted,
     partition_of,
+    partitions_of,
     position,
     position_of,
 )
@@ -44,6 +45,7 @@ __all__ = [
     "group_of",
     "is_sorted",
     "partition_of",
+    "partitions_of",
     "plan",
     "position",
     "position_of",

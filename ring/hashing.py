@@ -12,6 +12,7 @@ keys of a group have the same position, so they are stored together, in byte ord
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import mmh3
@@ -78,6 +79,16 @@ def partition_of(position: int, partitions: int) -> int:
     128
     """
     return position * partitions >> POSITION_BITS
+
+
+def partitions_of(routing_keys: Iterable[bytes], partitions: int) -> list[int]:
+    """Return the partition of each routing key, faster than `position_of` and `partition_of` do.
+
+    >>> partitions_of([b"foo"], 256)
+    [226]
+    """
+    hashed = [group_of(key) if key.startswith(SORTED) else key for key in routing_keys]
+    return [mmh3.hash64(key, signed=False)[0] * partitions >> POSITION_BITS for key in hashed]
 
 
 def check_partitions(partitions: int) -> None:

@@ -28,6 +28,7 @@ from dynamo_py.ring import (
     change_of,
     changes,
     partition_of,
+    partitions_of,
     position_of,
 )
 from dynamo_py.wire.client.buckets import is_strong
@@ -251,8 +252,7 @@ class ClusterView:
 
     def partitions_of_keys(self, routing_keys: Iterable[bytes]) -> list[int]:
         """Return the partition of each routing key."""
-        count = self.placement.partitions
-        return [partition_of(position_of(key), count) for key in routing_keys]
+        return partitions_of(routing_keys, self.placement.partitions)
 
     def preference_list(self, partition: int) -> PreferenceList:
         """Return the primaries of ``partition``, and the tokens that determine them."""

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ring import check_partitions, group_of, partition_of, position, position_of
+from ring import check_partitions, group_of, partition_of, partitions_of, position, position_of
 
 POWERS = [2**exponent for exponent in range(17)]
 
@@ -25,6 +25,18 @@ def test_positions_are_those_by_which_data_was_placed(
     assert position(bucket, key) == expected
     assert position_of(bucket + b"\0" + key) == expected
     assert partition_of(expected, 256) == partition
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from([b"b", b"sorted/b", b"strong/sorted/b"]), st.binary())),
+    st.sampled_from(POWERS),
+)
+def test_keys_have_the_same_partitions_in_a_batch(
+    names: list[tuple[bytes, bytes]], partitions: int
+) -> None:
+    keys = [bucket + b"\0g/" + key for bucket, key in names]
+    expected = [partition_of(position_of(key), partitions) for key in keys]
+    assert partitions_of(keys, partitions) == expected
 
 
 @given(st.integers(0, 2**64 - 1), st.sampled_from(POWERS))

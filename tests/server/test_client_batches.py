@@ -17,7 +17,7 @@ from dynamo_py.errors import (
     QuorumNotMet,
 )
 from dynamo_py.net.admission import SHORT_WAIT_S, WAIT_SHARE
-from dynamo_py.server.clients.batches import BATCH_MAX
+from dynamo_py.server.clients.batches import BATCH_MAX, SMALL_BATCH_MAX
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
 from dynamo_py.wire.codec import NUMBERS, encode_body
@@ -190,6 +190,16 @@ async def test_a_long_read_fills_several_batches_in_order(door, autojump_clock):
         begin()
     batches = [batch.requests for batch in door.coordinator.batches]
     assert batches == [gets[:BATCH_MAX], gets[BATCH_MAX:-1], gets[-1:]]
+
+
+async def test_a_few_requests_form_smaller_batches(door):
+    door.requests.set_requests_max(1000)
+    door.coordinator.takes_batches = True
+    begins = door.phases.begins = []
+    door.send_together([get()] * BATCH_MAX)
+    for begin in begins:
+        begin()
+    assert [len(batch.requests) for batch in door.coordinator.batches] == [SMALL_BATCH_MAX] * 2
 
 
 async def test_the_requests_before_a_malformed_frame_are_executed(door, autojump_clock):

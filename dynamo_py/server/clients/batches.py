@@ -29,6 +29,10 @@ from dynamo_py.wire.messages import Message
 BATCH_MAX = 64
 """Maximum number of requests in one batch. Starting a full batch occupies the event loop for a few
 milliseconds."""
+SMALL_BATCH_MAX = 32
+"""Replaces `BATCH_MAX` while few requests are in flight. With all of them in one batch, this node
+would be idle while the other replicas and the client work."""
+FEW_IN_FLIGHT = 128
 
 _BatchKind = tuple[type[Message], float | None]
 """The properties that all requests of a batch share: the message type and, for callers in this
@@ -75,6 +79,8 @@ class ClientBatches:
         ``local_timeout_s`` is their timeout if the caller is in this process, and otherwise None.
         """
         kind = type(jobs[0].message), local_timeout_s
+        is_busy = self._open_jobs.count + len(jobs) > FEW_IN_FLIGHT
+        size_max = BATCH_MAX if is_busy else min(BATCH_MAX, SMALL_BATCH_MAX)
         while jobs:
             batch = self._collecting.get(kind)
             if batch is None:
@@ -83,7 +89,7 @@ class ClientBatches:
                 begin = partial(self._begin, batch)
                 if not self._phases().begin_later(begin):
                     self._tasks.call_soon(begin)
-            room = BATCH_MAX - len(batch.jobs)
+            room = max(1, size_max - len(batch.jobs))
             added, jobs = jobs[:room], jobs[room:]
             batch.jobs += added
             self._open_jobs.add(batch.ticket, len(added))

@@ -9,6 +9,7 @@ deadline passes before it starts is dropped, because its client no longer waits 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
@@ -176,7 +177,7 @@ class ClientRequests:
                 self.handle(link, (frame,), is_owners=is_owners)
             return
         now_s = self._monotonic()
-        jobs_by_type: dict[int, list[ClientJob]] = {}
+        jobs_by_type: defaultdict[int, list[ClientJob]] = defaultdict(list)
         try:
             for received in frames:
                 frame = without_trace(received) if received.number == TRACED else received
@@ -188,7 +189,7 @@ class ClientRequests:
                 job = ClientJob(message, link, now_s, deadline, frame.request_id, frame.delay_ms)
                 if is_large and frame.number in _WITH_VALUES:
                     job.quota_bytes = self.upload_quota.take(link)
-                jobs_by_type.setdefault(frame.number, []).append(job)
+                jobs_by_type[frame.number].append(job)
         finally:  # The requests before a malformed frame are valid, and may hold upload quota.
             for jobs in jobs_by_type.values():
                 self._dispatch(link, jobs, None if is_owners else self.access_control)

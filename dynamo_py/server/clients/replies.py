@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -53,7 +54,7 @@ class ClientReplies:
     def send(self, jobs: Sequence[ClientJob], outcomes: Sequence[Message | DynamoError]) -> None:
         """Pass each job's outcome to its caller."""
         digest = self._ring_digest()
-        by_link: dict[Link, list[Reply]] = {}
+        by_link: defaultdict[Link, list[Reply]] = defaultdict(list)
         for job, outcome in zip(jobs, outcomes, strict=True):
             reply_to = job.reply_to
             if callable(reply_to):
@@ -63,7 +64,7 @@ class ClientReplies:
             asked: Any = job.message
             # The flag makes a client that used an outdated ring fetch the current ring.
             flags = STALE_RING if type(asked) in _ROUTED and asked.ring != digest else 0
-            by_link.setdefault(reply_to, []).append((job.request_id, reply, flags))
+            by_link[reply_to].append((job.request_id, reply, flags))
         for link, replies in by_link.items():
             link.reply_all(replies)
 
