@@ -50,6 +50,8 @@ UNCHECKED_S = 0.1
 may have closed it."""
 SHARED_VALUE_BYTES_MAX = 16 * 1024
 """Maximum size of a value that is put on a shared link. Larger values delay other threads."""
+CONGESTED_S = 10.0
+"""How long no links are shared after a shared link was congested."""
 UNSHARED_S = 1.0
 """Time for which sharing is suspended after a reply with a large value."""
 
@@ -271,9 +273,14 @@ class Pool:
         if (type(reply) is Overloaded and reply.outcome == "unknown") or (
             type(reply) is Fetched and len(reply.record or b"") >= LARGE_VALUE_BYTES
         ):
-            self._unshared_until_s = self.monotonic() + UNSHARED_S
+            self._stop_sharing(UNSHARED_S)
+        if shared.is_congested:
+            self._stop_sharing(CONGESTED_S)
         on_reply(reply)
         return True
+
+    def _stop_sharing(self, seconds: float) -> None:
+        self._unshared_until_s = max(self._unshared_until_s, self.monotonic() + seconds)
 
     def keep(self, addresses: Iterable[str]) -> None:
         """Close the idle links to all addresses except ``addresses``."""

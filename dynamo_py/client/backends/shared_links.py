@@ -13,12 +13,17 @@ requests on separate connections. There is no background thread, so the calling 
 
 Each thread keeps its own deadline. The last thread to leave returns the link to the pool.
 
+Sharing is harmful while another thread computes without pause. Each thread that gets the link's
+lock then waits a whole switch interval for the interpreter lock, and all others queue behind it.
+`SharedLink.is_congested` detects this.
+
 An exception can interrupt a thread almost anywhere, for example if a task queue enforces a time
 limit with ``PyThreadState_SetAsyncExc``. That thread closes the link, and the other threads retry.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from copy import copy
@@ -28,6 +33,9 @@ from dynamo_py.client.backends.blocking_sockets import RECEIVE_S, BlockingLink
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.net.links.link import SILENCE_STEP_S
 from dynamo_py.wire.messages import Message
+
+WAITS_AVERAGED = 16
+"""Approximate number of calls in the moving average of the time spent waiting for the lock."""
 
 
 class _Caller:
@@ -56,20 +64,28 @@ class SharedLink:
         self._waking = 0
         """The number of threads that have been woken, and are not running yet."""
         self._sweep_at = monotonic() + RECEIVE_S
+        self._lock_wait_s = 0.0
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether callers usually wait for the lock for over half of a switch interval."""
+        return self._lock_wait_s > sys.getswitchinterval() / 2
 
     def ask(self, message: Message, wait_s: float) -> Message | DynamoError | None:
         """Send ``message``, block for at most ``wait_s``, and return the reply or the error.
 
         Return None without sending anything if the link takes no more requests.
         """
-        link, caller, deadline = self._link, _Caller(), self._monotonic() + wait_s
+        link, caller, started_s = self._link, _Caller(), self._monotonic()
         with self._lock:
+            waited_s = self._monotonic() - started_s
+            self._lock_wait_s += (waited_s - self._lock_wait_s) / WAITS_AVERAGED
             if self._is_given_back or not link.answers:
                 return None
             self._callers += 1
             try:
                 link.request(message, wait_s=wait_s, on_reply=partial(self._on_reply, caller))
-                reply = self._wait(caller, deadline)
+                reply = self._wait(caller, started_s + wait_s)
                 if self._callers > 1 and not self._waking:
                     link.flush()
             except BaseException:

@@ -63,7 +63,8 @@ class World:
 
 
 @pytest.fixture
-def world(cluster_elsewhere):
+def world(cluster_elsewhere, monkeypatch):
+    monkeypatch.setattr(sys, "getswitchinterval", lambda: PLENTY_S)  # No link becomes congested.
     del cluster_elsewhere.nodes[1:]
     cluster_elsewhere.tell_ring()
     with ThreadPoolExecutor(8) as threads, sync.connect(*cluster_elsewhere.addresses) as store:
@@ -87,6 +88,14 @@ def test_a_large_reply_suspends_the_sharing(world, monkeypatch):
     world.node.script = lambda get: Fetched(encode_record(record), 0, [], False, 1)
     assert len(world.in_thread(world.bucket.get, "k", timeout=PLENTY_S).one()) == LARGE_VALUE_BYTES
     world.node.script = reply_to
+    assert not world.in_thread(world.shares)
+
+
+def test_long_waits_for_the_lock_suspend_the_sharing(world, monkeypatch):
+    world.hold()
+    assert world.in_thread(world.shares)
+    monkeypatch.setattr(sys, "getswitchinterval", lambda: 0.0)  # Any wait is now too long.
+    assert world.in_thread(world.shares)
     assert not world.in_thread(world.shares)
 
 
