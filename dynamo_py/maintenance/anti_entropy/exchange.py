@@ -107,10 +107,10 @@ PUSHES_MAX = 32
 """Maximum number of records being pushed to the peer concurrently."""
 PAGE_ROWS = 500
 """Number of rows requested in one `GetPage`, which takes the peer half a millisecond."""
-MERGES_MAX = 250
+MERGES_MAX = 125
 MERGED_BYTES_MAX = 1024 * 1024
 """Approximate limit on the bytes merged per throttle permit. `MERGES_MAX` limits the number of
-records. Together they keep one step to about two milliseconds."""
+records. Together they keep one step to a millisecond or two."""
 
 SMALL_RECORDS = 256
 """A replica with at most this many records sends all its record digests (2 KiB) instead of

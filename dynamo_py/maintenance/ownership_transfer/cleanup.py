@@ -26,8 +26,8 @@ from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.loop.signal import Signal
 
-REMOVED_ROWS = 400
-"""Number of records deleted per throttle permit, which takes about two milliseconds."""
+REMOVED_ROWS = 200
+"""Number of records deleted per throttle permit, which takes a millisecond or two."""
 CHECKED_PARTITIONS = 32
 """Number of partitions checked for leftover records per throttle permit."""
 RETRY_S = 1.0
