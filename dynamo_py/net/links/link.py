@@ -320,9 +320,10 @@ class LinkCore:
         is_alone = self._was_alone and not self._pending and not self._is_scheduled
         self._pending[request_id] = (now_s + wait_s, on_reply)
         if is_alone and isinstance(frame, bytes) and len(frame) < FLUSH_BYTES:
-            self._send_immediately(frame)
-        else:
-            self._send(frame)
+            frame = frame[self.connection.send_now(frame) :]
+            if not frame:
+                return
+        self._send(frame)
 
     def request_all(
         self, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
@@ -386,8 +387,8 @@ class LinkCore:
             return
         frames = encode_replies(small, self._timestamps.now())
         if self._was_alone and not self._is_scheduled:
-            self._send_immediately(frames)
-        else:
+            frames = frames[self.connection.send_now(frames) :]
+        if frames:
             self._send_reply(frames)
 
     def _reply_large(self, number: int, body: bytes, flags: int, request_id: int) -> None:
@@ -705,13 +706,6 @@ class LinkCore:
         if self.is_blocked:
             self.is_blocked = False
             self._flush()
-
-    def _send_immediately(self, frames: bytes) -> None:
-        """Send ``frames`` without queueing them, if the connection accepts them. The queue must be
-        empty."""
-        sent = self.connection.send_now(frames)
-        if sent < len(frames):
-            self._send(frames[sent:])
 
     def _send_reply(self, frame: bytes) -> None:
         self._send(frame)
