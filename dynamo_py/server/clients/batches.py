@@ -33,6 +33,7 @@ SMALL_BATCH_MAX = 32
 """Replaces `BATCH_MAX` while few requests are in flight. With all of them in one batch, this node
 would be idle while the other replicas and the client work."""
 FEW_IN_FLIGHT = 128
+"""The largest number of requests in flight at which `SMALL_BATCH_MAX` applies."""
 
 _BatchKind = tuple[type[Message], float | None]
 """The properties that all requests of a batch share: the message type and, for callers in this
