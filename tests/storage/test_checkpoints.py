@@ -153,7 +153,8 @@ async def test_a_step_has_as_many_rows_as_fit_into_its_time(
 async def write_steadily(engine: DrainedEngine, rows_per_s: int, seconds: int) -> list[int]:
     """Commit 100 times a second beside slow steps. Return the log's size after each commit."""
     sizes = []
-    async with running(engine, step_s=3 * STEP_S) as checkpoints:
+    # trio wakes tasks with equal deadlines in random order, so no step may end exactly at a commit.
+    async with running(engine, step_s=3 * STEP_S + 1e-6) as checkpoints:
         for _ in range(100 * seconds):
             await trio.sleep(0.01)
             engine.log_bytes += rows_per_s // 100 * engine.ROW_BYTES
