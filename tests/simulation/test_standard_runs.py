@@ -11,7 +11,7 @@ from dynamo_py.testing.logs import LOGGERS, silence_logs
 from dynamo_py.testing.report import StandardRun, replay_command
 from dynamo_py.testing.scenarios import SCENARIOS
 from dynamo_py.testing.standard import FAULT_KINDS, SMALL, TLS, run_standard
-from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
+from dynamo_py.wire.frames import Frame
 
 ALONE = [kind for kind in FAULT_KINDS if kind not in (TLS, SMALL, *SCENARIOS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
@@ -48,20 +48,19 @@ def quiet_nodes():
 
 @pytest.fixture(autouse=True)
 def one_answer_each(monkeypatch):
-    """Fails if a side of a link answers a request twice: who has asked would not notice."""
+    """Fail if a link receives two replies to one request, which the caller would not notice."""
     twice: list[int] = []
-    send_reply = LinkCore._send_reply
+    receive_reply = LinkCore._receive_reply
 
-    def send(link: LinkCore, reply: bytes) -> None:
-        (frame,) = FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX).feed(reply)
+    def receive(link: LinkCore, frame: Frame) -> None:
         answered = vars(link).setdefault("answered", set())
         for request_id in (frame.request_id, *frame.other_ids):
             if request_id in answered:
                 twice.append(request_id)
             answered.add(request_id)
-        send_reply(link, reply)
+        receive_reply(link, frame)
 
-    monkeypatch.setattr(LinkCore, "_send_reply", send)
+    monkeypatch.setattr(LinkCore, "_receive_reply", receive)
     yield
     assert twice == []
 
