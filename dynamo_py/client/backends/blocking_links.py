@@ -27,7 +27,7 @@ from dynamo_py.client.backends.blocking_sockets import (
     shake_hands,
     shut_down,
 )
-from dynamo_py.client.backends.in_threads import first_result, in_background
+from dynamo_py.client.backends.in_threads import InterruptibleEvent, first_result, in_background
 from dynamo_py.client.backends.shared_links import SharedLink
 from dynamo_py.client.backends.waits import Wait
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -188,7 +188,7 @@ class Pool:
         `dynamo_py.net.links.outgoing_links.OutgoingLinks`.
         """
         self.monotonic = environment.clock.monotonic
-        self.closing = threading.Event()
+        self.closing = InterruptibleEvent()
         self._random = environment.random
         self._look_up = look_up
         self._connect = connect
@@ -348,9 +348,7 @@ class Pool:
         ):
             return self.dial(address, wait_s, ends_s=self.monotonic() + wait_s)
         if not (destination.is_dialing or destination.pause_s):
-            destination.start_attempt()  # Do this first, because the thread may finish immediately.
-            if not in_background(partial(self._redial, address)):
-                destination.is_dialing = False
+            self._start_redial(address, destination)
         raise no_connection(address, destination.reason or "connecting")
 
     def give_back(self, address: str, link: BlockingLink) -> None:
@@ -400,8 +398,8 @@ class Pool:
         ``ends_s`` is the deadline for both together.
         """
         destination = self._destination(address)
-        destination.start_attempt()
         try:
+            destination.start_attempt()
             look_up_s = min(LOOK_UP_S, ends_s - self.monotonic())
             found = self._look_up(address, look_up_s, self.monotonic)
             ends_s = min(self.monotonic() + wait_s, ends_s)
@@ -448,6 +446,15 @@ class Pool:
             incoming = shake_hands(connected, handshake, left_s, self.monotonic)
             on_failure.pop_all()
         return BlockingLink(Socket(connected, endpoint, handshake.session), incoming, self._owner)
+
+    def _start_redial(self, address: str, destination: _Destination) -> None:
+        thread = None
+        try:
+            destination.start_attempt()  # Do this first, because the thread may finish immediately.
+            thread = in_background(partial(self._redial, address))
+        finally:  # Also after Ctrl-C. Otherwise, no call would ever reconnect to this address.
+            if thread is None:
+                destination.is_dialing = False
 
     def _redial(self, address: str) -> None:
         """Reconnect to ``address``. This runs in a background thread."""

@@ -7,6 +7,7 @@ Their names are therefore looked up on each use.
 from __future__ import annotations
 
 import queue
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -20,15 +21,58 @@ from dynamo_py.net.tls.exit import BackgroundThread
 T = TypeVar("T")
 
 
+class InterruptibleEvent:
+    """Like `threading.Event`, but stays usable if an exception such as Ctrl-C interrupts a method.
+
+    `threading.Event` acquires and releases its lock in Python code. An interruption can leave that
+    lock held, and every later ``wait`` or ``set`` then blocks forever. Here, each waiting thread
+    has its own lock.
+    """
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._waiters: set[threading.Lock] = set()
+
+    def is_set(self) -> bool:
+        """Return whether the event is set."""
+        return self._is_set
+
+    def set(self) -> None:
+        """Set the event, and wake all waiting threads."""
+        self._is_set = True
+        for waiter in self._waiters.copy():
+            with suppress(RuntimeError):  # Another call has already released it.
+                waiter.release()
+
+    def clear(self) -> None:
+        """Reset the event, so that `wait` blocks again."""
+        self._is_set = False
+
+    def wait(self, timeout_s: float) -> bool:
+        """Block until the event is set or ``timeout_s`` has passed. Return whether it is set."""
+        waiter = threading.Lock()
+        waiter.acquire()
+        try:
+            self._waiters.add(waiter)  # Before the check, so that a concurrent `set` is not missed.
+            if not self._is_set and timeout_s > 0:
+                waiter.acquire(True, min(timeout_s, threading.TIMEOUT_MAX))
+        finally:
+            self._waiters.discard(waiter)
+        return self._is_set
+
+
 def in_background(work: Callable[[], None]) -> threading.Thread | None:
     """Run ``work`` in a new daemon thread, and return the thread.
 
     If the program is already exiting or cannot start another thread, do nothing and return None.
     """
-    thread = BackgroundThread(work)
+    thread, already_handled = BackgroundThread(work), sys.exception()
     try:
         thread.start()
-    except RuntimeError:
+    except RuntimeError as error:
+        # `start` waits for a `threading.Event`, which can turn an interruption into this error.
+        if error.__context__ is not None and error.__context__ is not already_handled:
+            raise error.__context__ from None
         return None
     return thread
 
@@ -46,7 +90,7 @@ def first_result(
     them. Results that arrive too late are passed to ``drop``.
     """
     ended: queue.SimpleQueue[Callable[[], T]] = queue.SimpleQueue()
-    is_over = threading.Event()
+    is_over = InterruptibleEvent()
     ends_s = monotonic() + wait_s
     trying = HappyEyeballs(attempts, monotonic)
     try:
@@ -71,7 +115,7 @@ def first_result(
 def _run(
     attempt: Callable[[], T],
     ended: queue.SimpleQueue[Callable[[], T]],
-    is_over: threading.Event,
+    is_over: InterruptibleEvent,
     drop: Callable[[T], None],
 ) -> None:
     """Run ``attempt``, and put a function into ``ended`` that returns its result or raises."""

@@ -32,7 +32,7 @@ from typing import Any, TypeVar
 from dynamo_py.client.arguments import ClientSecurity
 from dynamo_py.client.backends.blocking_links import Call, Pool, current_call
 from dynamo_py.client.backends.blocking_sockets import Connect, LookUp, connect_tcp, look_up
-from dynamo_py.client.backends.in_threads import in_background
+from dynamo_py.client.backends.in_threads import InterruptibleEvent, in_background
 from dynamo_py.client.backends.waits import Moment, ReplyWait, Wait, run_all, run_until, wait_for
 from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.node_stats import of_all_threads
@@ -69,7 +69,7 @@ class _Wakeup:
     """A `Wakeup` for a thread. Waiting blocks the whole call."""
 
     def __init__(self) -> None:
-        self._event = threading.Event()
+        self._event = InterruptibleEvent()
 
     def set(self) -> None:
         self._event.set()
@@ -260,7 +260,7 @@ class ThreadedRequests(RemoteRequests):
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
         """Run `Requests.repeat` in a new thread. Raises `RuntimeError` if none can be started."""
-        stopped = threading.Event()
+        stopped = InterruptibleEvent()
 
         def run(next_s: float | None) -> None:
             while next_s is not None and not stopped.wait(next_s):

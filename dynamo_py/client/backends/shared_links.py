@@ -149,8 +149,10 @@ class SharedLink:
         self._wake(caller)
 
     def _wake(self, caller: _Caller) -> None:
-        wake_up = self._sleeping.pop(caller, None)
+        wake_up = self._sleeping.get(caller)
         if wake_up is not None:
+            # An interruption can follow any call, so `pop` could leave `_waking` too low forever.
+            del self._sleeping[caller]
             self._waking += 1
             wake_up.release()
 

@@ -8,11 +8,11 @@ and then resumes the coroutine.
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from types import coroutine
 from typing import TypeVar
 
+from dynamo_py.client.backends.in_threads import InterruptibleEvent
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.messages import Message
 
@@ -65,7 +65,7 @@ class Moment(Wait):
     __slots__ = ("_closing", "_monotonic", "_until")
 
     def __init__(
-        self, monotonic: Callable[[], float], until: float, closing: threading.Event
+        self, monotonic: Callable[[], float], until: float, closing: InterruptibleEvent
     ) -> None:
         """The wait ends immediately if ``closing`` is set."""
         self._monotonic = monotonic

@@ -6,6 +6,7 @@ import math
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from random import Random
 
 import pytest
@@ -18,8 +19,11 @@ from dynamo_py.client.backends.shared_links import SharedLink
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable, WrongState
 from dynamo_py.wire.client.values import Fetched, Put, Stored
+from tests.helpers.interruptions import is_interrupted
 
 PLENTY_S = 60.0
+SWITCH_INTERVAL_S = sys.getswitchinterval()
+"""The real interval. The `world` fixture replaces the function that reports it."""
 
 
 def reply_to(message) -> Stored | Fetched:
@@ -138,12 +142,11 @@ def test_each_thread_gets_its_own_replies_while_links_are_cut(world):
             assert world.bucket.get(key, timeout=PLENTY_S).replied == (key,)
 
     world.node.script = script
-    interval_s = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)  # Switch threads in the middle of their steps.
     try:
         list(world.threads.map(work, range(8)))
     finally:
-        sys.setswitchinterval(interval_s)
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
 
 
 def test_a_thread_retries_if_its_reply_is_lost_in_an_interrupted_thread(world, monkeypatch):
@@ -175,6 +178,35 @@ def test_the_other_threads_retry_if_a_thread_is_interrupted_while_it_leaves(worl
     with pytest.raises(SystemExit):
         world.in_thread(world.bucket.put, "k", b"v", timeout=PLENTY_S)
     assert held.result(PLENTY_S / 10).acked == ("held",)
+
+
+@pytest.mark.parametrize("point", range(3))
+def test_a_link_still_sends_after_an_interrupted_hand_over(world, monkeypatch, point):
+    is_reading, may_answer, has_woken = (threading.Event() for _ in range(3))
+
+    def script(message):
+        world.node.script = world.script
+        is_reading.set()
+        may_answer.wait(PLENTY_S)
+        return reply_to(message)
+
+    def sleep(shared, caller, wait_s) -> None:
+        may_answer.set()
+        real_sleep(shared, caller, wait_s)
+        has_woken.set()
+
+    real_sleep, world.node.script = SharedLink._sleep, script
+    monkeypatch.setattr(SharedLink, "_sleep", sleep)
+    put = partial(world.bucket.put, "k", b"v", timeout=PLENTY_S / 6)
+    reader = world.threads.submit(
+        is_interrupted, put, point, within="._wake", called_by="SharedLink._hand_over"
+    )
+    assert is_reading.wait(PLENTY_S)
+    world.hold()
+    assert reader.result(PLENTY_S)
+    assert has_woken.wait(PLENTY_S)
+    assert world.in_thread(put).acked == ("k",)
+    assert world.node.links[-1] is world.held_link
 
 
 def test_threads_that_fail_together_raise_separate_exceptions(world, monkeypatch):
