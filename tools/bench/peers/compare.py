@@ -44,8 +44,11 @@ IN_PYTHON = {
 OPERATIONS = ("put", "get")
 SWAPS = Load("Python", "16 threads", "swap")
 """The compare-and-set load, which uses the store's strong buckets and etcd's transactions."""
+DIRECT_READS = Load("C", "one at a time, direct read", "get")
+"""Lone gets as the store's Python client sends them: to two replicas, without a coordinator. The
+other systems have no such request, and repeat their ordinary lone gets."""
 CLOSED_LOOPS = {
-    "c": [Load("C", way, operation) for way in IN_C for operation in OPERATIONS],
+    "c": [*(Load("C", way, operation) for way in IN_C for operation in OPERATIONS), DIRECT_READS],
     "python": [
         *(Load("Python", way, operation) for way in IN_PYTHON for operation in OPERATIONS),
         SWAPS,
@@ -121,6 +124,9 @@ class Subject:
         )
 
     async def _answer(self, load: Load, turn: int) -> LoadResult:
+        if load == DIRECT_READS:
+            is_direct = self.system.name == "store"
+            return await self._generate("get", direct=int(is_direct), **self._times, seed=turn)
         if load.client == "C":
             return await self._generate(load.operation, **IN_C[load.way], **self._times, seed=turn)
         way, concurrency = IN_PYTHON[load.way]

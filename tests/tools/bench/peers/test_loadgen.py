@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import socket
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -15,7 +16,7 @@ import trio
 
 from bench.peers import loadgen
 from dyn_cli.framework.failures import Refused
-from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
+from dynamo_py.wire.client.values import Copy, Fetched, Get, GetCopy, Put, Stored
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import REPLY, FrameDecoder, encode_frame
 from dynamo_py.wire.handshake import CLIENT, Identity, answer
@@ -82,6 +83,24 @@ class FakeStore:
                 stored = [put.value for put in self.puts if put.key == message.key]
                 return Fetched(stored[-1] if stored else None, 0, ["n1", "n2"], False, 2)
         raise AssertionError(message)
+
+
+class FakeReplica(FakeStore):
+    """Also answers direct reads, with the given digests, and counts the requests by type."""
+
+    def __init__(self, digest: int = 2**63, placement_digest: int = 7) -> None:
+        super().__init__()
+        self._digest = digest
+        self._placement_digest = placement_digest
+        self.counts: Counter[type[Message]] = Counter()
+
+    def _answer(self, message: Message) -> Message:
+        self.counts[type(message)] += 1
+        if not isinstance(message, GetCopy):
+            return super()._answer(message)
+        values = {put.key: put.value for put in self.puts}
+        record = values.get(message.key) if message.with_record else None
+        return Copy(record, self._digest, 0, "n1", self._placement_digest)
 
 
 class FakeValkey:
@@ -302,3 +321,32 @@ def test_a_missing_compiler_is_reported(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(Refused, match="no C compiler"):
         loadgen.built(tmp_path / "none")
+
+
+@pytest.mark.parametrize(
+    ("first_digests", "second_digests", "coordinated"),
+    [((2**63, 7), (2**63, 7), 0), ((1, 7), (2, 7), 10), ((1, 7), (1, 8), 10), ((1, 0), (1, 0), 10)],
+)
+async def test_a_direct_read_asks_a_coordinator_unless_two_replicas_agree(
+    program, first_digests, second_digests, coordinated
+):
+    first, second = FakeReplica(*first_digests), FakeReplica(*second_digests)
+    async with served(first) as one, served(second) as other:
+        for address in (one, other):
+            await fill(program, "store", address)
+        got = await loadgen.run(program, "store", "get", [one, other], records=10, fill=1, direct=1)
+    assert (got.operations, got.failed) == (10, 0)
+    assert first.counts[GetCopy] == second.counts[GetCopy] == 10
+    assert first.counts[Get] + second.counts[Get] == coordinated
+
+
+async def test_a_direct_read_that_does_not_return_the_value_has_failed(program):
+    async with served(FakeReplica()) as one, served(FakeReplica()) as other:
+        got = await loadgen.run(program, "store", "get", [one, other], records=10, fill=1, direct=1)
+    assert (got.operations, got.failed) == (0, 10)
+
+
+async def test_a_direct_read_needs_two_targets(program):
+    async with served(FakeReplica()) as address:
+        with pytest.raises(Refused, match="at least two targets"):
+            await loadgen.run(program, "store", "get", [address], direct=1)

@@ -12,6 +12,7 @@
  *   --value-bytes 100
  *   --fill 1             write or read each record once, then exit
  *   --contexts FILE      store only: keeps each record's context for the next run
+ *   --direct 1           store only: one get at a time, as a direct read from two of the targets
  *   --trust FILE         use TLS, and trust the certificates in this file (see transport.c)
  *   --credential TEXT    store only: `user:password` or `token:…`
  *
@@ -45,7 +46,7 @@ static const protocol *const protocols[] = {&store_protocol, &etcd_protocol, &va
 static const protocol *spoken;
 
 const char *contexts_path, *trusted_path, *credential;
-int is_put = 0, connections = 1, in_flight = 0, records = 10000, value_bytes = 100;
+int is_put = 0, is_direct = 0, connections = 1, in_flight = 0, records = 10000, value_bytes = 100;
 char *value;
 
 static int is_filling = 0, targets = 0;
@@ -56,6 +57,8 @@ static struct sockaddr_in target[TARGETS_MAX];
 static uint64_t generator = 88172645463325252u, seed = 1;
 
 static connection *all;
+static int sockets; /* the length of `all`: `connections`, or one per target with --direct */
+static request *slots;
 static size_t buffer_bytes;
 static char *is_busy; /* indexed by record */
 static int next_record = 0, open_requests = 0, is_measuring = 0, is_over = 0;
@@ -94,6 +97,8 @@ void die_of(const char *call) {
 }
 
 /* ---- sending and receiving ---- */
+
+connection *connection_to(int number) { return all + number % sockets; }
 
 void append(connection *c, const void *bytes, size_t n) {
     if (c->filled + n > buffer_bytes) die("the requests are too long");
@@ -296,6 +301,7 @@ static void read_option(const char *name, char *given) {
     else if (!strcmp(name, "--records")) records = atoi(given);
     else if (!strcmp(name, "--value-bytes")) value_bytes = atoi(given);
     else if (!strcmp(name, "--fill")) is_filling = atoi(given);
+    else if (!strcmp(name, "--direct")) is_direct = atoi(given);
     else if (!strcmp(name, "--seed")) seed = strtoull(given, NULL, 10);
     else if (!strcmp(name, "--contexts")) contexts_path = given;
     else if (!strcmp(name, "--trust")) trusted_path = given;
@@ -321,6 +327,9 @@ static void read_arguments(int count, char **arguments) {
     if (records < 2 * in_flight && !is_filling) die("--records is at least twice --in-flight");
     if (records < 1) die("--records is at least 1");
     if (rate < 0 || (rate && is_filling)) die("--rate is positive, and cannot be used with --fill");
+    if (is_direct && (spoken != &store_protocol || is_put || in_flight > 1 || targets < 2))
+        die("--direct needs `store get`, one request in flight and at least two targets");
+    sockets = is_direct ? targets : connections;
     if (credential && !trusted_path) die("--credential needs --trust");
     if (seconds > SECONDS_MAX) seconds = SECONDS_MAX;
     if (is_filling) warm_up_s = 0, seconds = SECONDS_MAX;
@@ -336,7 +345,8 @@ static void *zeroed(size_t count, size_t size) {
 }
 
 static void open_connection(connection *c, int number, int poll) {
-    c->requests = zeroed((size_t)(in_flight / connections), sizeof *c->requests);
+    /* The connections of a direct read share its slot. */
+    c->requests = is_direct ? slots : slots + number * (in_flight / connections);
     c->in = zeroed(1, buffer_bytes);
     c->out = zeroed(1, buffer_bytes);
     connect_to(c, &target[number % targets]);
@@ -347,14 +357,14 @@ static void open_connection(connection *c, int number, int poll) {
 }
 
 static void close_all(int poll) {
-    for (int i = 0; i < connections; i++) {
+    for (int i = 0; i < sockets; i++) {
         disconnect(all + i);
-        free(all[i].requests);
         free(all[i].in);
         free(all[i].out);
     }
     close(poll);
     free(all);
+    free(slots);
     free(is_busy);
     free(value);
     free(latencies);
@@ -412,8 +422,9 @@ int main(int count, char **arguments) {
     generator ^= seed * 2654435761u; /* seed only now, because all runs must use the same values */
     latencies = zeroed(capacity, sizeof *latencies);
     is_busy = zeroed((size_t)records, 1);
-    all = zeroed((size_t)connections, sizeof *all);
-    for (int i = 0; i < connections; i++) open_connection(all + i, i, poll);
+    slots = zeroed((size_t)in_flight, sizeof *slots);
+    all = zeroed((size_t)sockets, sizeof *all);
+    for (int i = 0; i < sockets; i++) open_connection(all + i, i, poll);
 
     if (rate) start_open_loop(poll);
     else start_closed_loop();

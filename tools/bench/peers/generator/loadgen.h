@@ -48,7 +48,7 @@ extern const protocol store_protocol, etcd_protocol, valkey_protocol;
 
 /* The command-line options. If `is_put` is 0, the operation is get. */
 extern const char *contexts_path, *trusted_path, *credential;
-extern int is_put, connections, in_flight, records, value_bytes;
+extern int is_put, is_direct, connections, in_flight, records, value_bytes;
 
 /* The value for the request that is being built. */
 extern char *value;
@@ -61,6 +61,9 @@ _Noreturn void die_of(const char *call);
 /* Opens a blocking connection, which uses TLS if `trusted_path` is set. */
 void connect_to(connection *, const struct sockaddr_in *server);
 void disconnect(connection *);
+
+/* With --direct, returns the connection to the target with this number, modulo their count. */
+connection *connection_to(int number);
 
 /* These return the number of bytes, 0 if the connection is closed, or WOULD_BLOCK. */
 ssize_t receive_some(connection *, void *bytes, size_t n);

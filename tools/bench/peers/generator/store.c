@@ -2,6 +2,10 @@
  *
  * Each put passes the context from the record's previous put, so that it replaces the old value.
  * --contexts FILE saves the contexts, so that one run can fill the store and later runs update it.
+ *
+ * With --direct, a get is a direct read, like a lone get of the Python client: it asks two nodes for
+ * their replicas, and asks a coordinator only if they differ. The generator does not know the ring,
+ * so every target should be a primary of every key.
  */
 #define _GNU_SOURCE
 #include "loadgen.h"
@@ -18,10 +22,14 @@
 #define BUCKET "bench-c"
 #define WAIT_MS 5000
 #define HEAD_BYTES 30
+#define COPIES 2 /* number of replicas that a direct read compares */
 #define CONTEXT_BYTES_MAX 1022
 #define CREDENTIAL_BYTES_MAX 255
 
-enum message { HELLO = 1, WELCOME = 2, FAILURE = 3, PUT = 10, STORED = 11, GET = 12, FETCHED = 13 };
+enum message {
+    HELLO = 1, WELCOME = 2, FAILURE = 3,
+    PUT = 10, STORED = 11, GET = 12, FETCHED = 13, GET_COPY = 34, COPY = 35
+};
 
 typedef struct {
     uint16_t length;
@@ -30,6 +38,14 @@ typedef struct {
 
 static context *contexts; /* indexed by record */
 static uint64_t write_id[2];
+
+/* The direct read in flight. Its request's `parts` counts the replies. */
+static struct {
+    uint32_t id;
+    char key[KEY_BYTES];
+    uint64_t digest[COPIES], placement_digest[COPIES];
+    int has_value;
+} direct;
 
 static void prepare(void) {
     if (credential && strlen(credential) > CREDENTIAL_BYTES_MAX) die("--credential is too long");
@@ -146,14 +162,18 @@ static void shake_hands(connection *c) {
     if (welcome[4] != WELCOME) die("the node refuses this client");
 }
 
-static void ask(connection *c, request *r, const char *key) {
-    static const uint8_t quorum[] = {0x93, 0, 0, 0}; /* the bucket's default: a majority */
+static void put_routing_key(connection *c, const char *key) {
     char routing_key[sizeof BUCKET + KEY_BYTES] = BUCKET;
     memcpy(routing_key + sizeof BUCKET, key, KEY_BYTES);
+    put_bytes(c, routing_key, sizeof routing_key);
+}
+
+static void ask_coordinator(connection *c, request *r, const char *key) {
+    static const uint8_t quorum[] = {0x93, 0, 0, 0}; /* the bucket's default: a majority */
     r->id = ++c->last_id;
     size_t offset = start_frame(c, is_put ? PUT : GET, r->id);
     append_8(c, is_put ? 0x97 : 0x93);
-    put_bytes(c, routing_key, sizeof routing_key);
+    put_routing_key(c, key);
     if (is_put) {
         const context *seen = contexts + r->record;
         write_id[0]++;
@@ -165,6 +185,52 @@ static void ask(connection *c, request *r, const char *key) {
     append(c, quorum, sizeof quorum);
     append_8(c, 0); /* no ring digest, because any node may receive the request */
     end_frame(c, offset);
+}
+
+/* The key chooses the replicas, as it does on the ring. Only the first one returns the record. */
+static void ask_replicas(request *r, const char *key) {
+    r->id = ++direct.id;
+    direct.has_value = 0;
+    memcpy(direct.key, key, KEY_BYTES);
+    for (int i = 0; i < COPIES; i++) {
+        connection *c = connection_to(r->record + i);
+        c->last_id = r->id;
+        size_t offset = start_frame(c, GET_COPY, r->id);
+        append_8(c, 0x93);
+        put_routing_key(c, key);
+        append_8(c, 0);                    /* no ring digest */
+        append_8(c, i == 0 ? 0xc3 : 0xc2); /* with_record */
+        end_frame(c, offset);
+        flush_all(c);
+    }
+}
+
+static void ask(connection *c, request *r, const char *key) {
+    if (is_direct) ask_replicas(r, key);
+    else ask_coordinator(c, r, key);
+}
+
+/* Ends the direct read if both replicas have replied and agree. */
+static void take_copy(connection *c, request *r, enum message message, reader reply) {
+    int part = r->parts++;
+    direct.placement_digest[part] = 0; /* a failure does not count towards the quorum */
+    if (message == COPY) {
+        direct.has_value |= has_value(r, reply.at, (size_t)(reply.end - reply.at));
+        next_item(&reply);
+        skip(&reply); /* record */
+        direct.digest[part] = next_item(&reply).size;
+        for (int field = 0; field < 2; field++) skip(&reply); /* now_ms, node */
+        direct.placement_digest[part] = next_item(&reply).size;
+    }
+    if (r->parts < COPIES) return;
+    if (direct.digest[0] == direct.digest[1] && direct.placement_digest[0] &&
+        direct.placement_digest[0] == direct.placement_digest[1]) {
+        if (!direct.has_value) fail(r, "wrong value", 11);
+        ended(c, r);
+    } else {
+        ask_coordinator(c, r, direct.key);
+        direct.id = r->id;
+    }
 }
 
 /* Saves the new context, and checks that the put replaced the old value without leaving
@@ -187,6 +253,10 @@ static size_t answer(connection *c, const uint8_t *bytes, size_t n) {
     if (length < HEAD_BYTES) die("a frame is too short");
     request *r = request_of(c, read_32(bytes + 6));
     const uint8_t *body = bytes + HEAD_BYTES;
+    if (is_direct && r->parts < COPIES) {
+        take_copy(c, r, bytes[4], (reader){body, bytes + length});
+        return length;
+    }
     if (bytes[4] == STORED && is_put) take_stored(r, (reader){body, bytes + length});
     else if (bytes[4] != FETCHED || !has_value(r, body, length - HEAD_BYTES))
         fail(r, body, length - HEAD_BYTES);
