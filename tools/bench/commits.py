@@ -28,6 +28,7 @@ from dyn_cli.dev.temporary import temporary_cluster, until_signal, wait_until
 from dyn_cli.framework.failures import ExitStatus, Failed, Refused
 from dyn_cli.framework.output import counted
 from dynamo_py.client.connecting import connect
+from dynamo_py.storage.checkpoints import CHECKPOINT_LOG_BYTES
 from dynamo_py.storage.row_cache import CACHE_BYTES_MAX
 
 BASELINE = re.compile(r"The\s+baseline\s+is\s+commit\s+`([0-9a-f]{7,40})`\.")
@@ -35,6 +36,8 @@ BASELINE = re.compile(r"The\s+baseline\s+is\s+commit\s+`([0-9a-f]{7,40})`\.")
 OPERATIONS = ("get", "put")
 WARM_UP_S = 0.3
 FILL_IN_FLIGHT = 512
+FILL_LOG_S_MAX = 100.0
+"""Maximum time for the puts that fill the commit log once."""
 IDLE_CORES_MAX = 0.1
 """A cluster that uses at most this many cores for `IDLE_S` has finished its background work."""
 IDLE_S = 0.1
@@ -59,8 +62,15 @@ class ComparedLoad(NamedTuple):
     setup: Setup
     connections: int
     in_flight: int
-    put_duration_factor: int = 1
-    """How many times longer the puts run, so that each measurement includes a checkpoint."""
+    includes_checkpoint: bool = False
+    """Whether each measurement of puts writes enough to start a checkpoint, regardless of time."""
+
+    def limits(self, operation: str, seconds: float) -> dict[str, float]:
+        """Return the generator's options that end one measurement."""
+        if operation == "put" and self.includes_checkpoint:
+            puts = CHECKPOINT_LOG_BYTES // self.setup.value_bytes + 1
+            return {"operations": puts, "seconds": FILL_LOG_S_MAX}
+        return {"seconds": seconds}
 
 
 UNCACHED = Setup(records=2 * CACHE_BYTES_MAX // 1000, value_bytes=1000)
@@ -71,7 +81,7 @@ SCENARIOS = {
     "alone": ComparedLoad("one at a time", Setup(), 1, 1),
     "secure": ComparedLoad("64 in flight, TLS and users", Setup(is_secure=True), 1, 64),
     "uncached": ComparedLoad(
-        "64 in flight, beyond the cache", UNCACHED, 1, 64, put_duration_factor=4
+        "64 in flight, beyond the cache", UNCACHED, 1, 64, includes_checkpoint=True
     ),
 }
 
@@ -172,8 +182,8 @@ class Side:
             connections=scenario.connections,
             in_flight=scenario.in_flight,
             warm_up=WARM_UP_S,
-            seconds=seconds * (scenario.put_duration_factor if operation == "put" else 1),
             seed=seed,
+            **scenario.limits(operation, seconds),
         )
         memory_bytes = self._usage().memory_bytes
         await self._wait_idle()

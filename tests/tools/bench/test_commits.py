@@ -23,6 +23,7 @@ from bench.commits import (
 from bench.peers import loadgen
 from bench.peers.page import PERFORMANCE, ROOT
 from dyn_cli.framework.failures import Refused
+from dynamo_py.storage.checkpoints import CHECKPOINT_LOG_BYTES
 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 
@@ -79,6 +80,14 @@ def test_only_the_rows_with_tls_need_openssl(tmp_path, monkeypatch, capsys):
     assert "install libssl-dev" in capsys.readouterr().err
     with pytest.raises(Refused, match="install libssl-dev"):
         prepared([SCENARIOS["secure"]], tmp_path)
+
+
+def test_the_puts_beyond_the_cache_fill_the_commit_log_regardless_of_the_duration():
+    uncached = SCENARIOS["uncached"]
+    limits = uncached.limits("put", 0.1)
+    assert limits == uncached.limits("put", 25)
+    assert limits["operations"] * uncached.setup.value_bytes >= CHECKPOINT_LOG_BYTES
+    assert uncached.limits("get", 2) == SCENARIOS["alone"].limits("put", 2) == {"seconds": 2}
 
 
 def test_ratios_are_taken_within_each_turn():
