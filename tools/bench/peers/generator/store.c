@@ -247,20 +247,30 @@ static void take_stored(request *r, reader reply) {
     if (next_item(&reply).size != 1) fail(r, "siblings", 8);
 }
 
-static size_t answer(connection *c, const uint8_t *bytes, size_t n) {
-    if (n < HEAD_BYTES || n < 4 + (size_t)read_32(bytes)) return 0;
-    size_t length = 4 + (size_t)read_32(bytes);
-    if (length < HEAD_BYTES) die("a frame is too short");
-    request *r = request_of(c, read_32(bytes + 6));
+static void take_reply(connection *c, uint32_t id, const uint8_t *bytes, size_t length) {
+    request *r = request_of(c, id);
     const uint8_t *body = bytes + HEAD_BYTES;
     if (is_direct && r->parts < COPIES) {
         take_copy(c, r, bytes[4], (reader){body, bytes + length});
-        return length;
+        return;
     }
     if (bytes[4] == STORED && is_put) take_stored(r, (reader){body, bytes + length});
     else if (bytes[4] != FETCHED || !has_value(r, body, length - HEAD_BYTES))
         fail(r, body, length - HEAD_BYTES);
     ended(c, r);
+}
+
+/* A node combines equal rejections into one frame, whose trailer lists the other requests. */
+static size_t answer(connection *c, const uint8_t *bytes, size_t n) {
+    enum { HAS_OTHER_IDS = 8 };
+    if (n < HEAD_BYTES || n < 4 + (size_t)read_32(bytes)) return 0;
+    size_t length = 4 + (size_t)read_32(bytes);
+    size_t others = bytes[5] & HAS_OTHER_IDS ? read_32(bytes + length - 4) & 0xffff : 0;
+    size_t trailer = others ? 4 * others + 2 : 0;
+    if (length < HEAD_BYTES + trailer) die("a frame is too short");
+    size_t end = length - trailer;
+    take_reply(c, read_32(bytes + 6), bytes, end);
+    for (size_t i = 0; i < others; i++) take_reply(c, read_32(bytes + end + 4 * i), bytes, end);
     return length;
 }
 
