@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from dynamo_py import supported as _supported  # noqa: F401  # First: it refuses other systems.
 from dynamo_py.errors import (
     ConditionFailed,
+    CursorExpired,
     Damaged,
     DeadlineExceeded,
     DiskFull,
@@ -44,6 +45,7 @@ from dynamo_py.errors import (
 if TYPE_CHECKING:
     from dynamo_py import carts, resolve
     from dynamo_py.client.bucket import Bucket, Store
+    from dynamo_py.client.changes.changes import Change
     from dynamo_py.client.connecting import connect
     from dynamo_py.client.properties import BucketProperties
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
@@ -60,6 +62,7 @@ _MODULES = {
     "ValueCodec": "client.values.codecs",
     "Bucket": "client.bucket",
     "Store": "client.bucket",
+    "Change": "client.changes.changes",
     "connect": "client.connecting",
     "BucketProperties": "client.properties",
     "Context": "client.results",
@@ -91,8 +94,10 @@ __all__ = [
     "DELETE",
     "Bucket",
     "BucketProperties",
+    "Change",
     "ConditionFailed",
     "Context",
+    "CursorExpired",
     "Damaged",
     "DeadlineExceeded",
     "Deletion",

@@ -369,6 +369,21 @@ class LockLost(WrongState):
     """You no longer hold the lock: it was deleted, or it expired and another program took it."""
 
 
+class CursorExpired(WrongState):
+    """A change feed cannot resume from this cursor without missing changes.
+
+    Discard the state that you have built from the feed, and start again without a cursor.
+    """
+
+
+def cursor_expired(reason: str) -> CursorExpired:
+    """Return the error for a cursor that has expired because of ``reason``."""
+    return CursorExpired(
+        f"the cursor has expired, because {reason}: discard your copy of the data and start again"
+        " without a cursor (cursor=None), or use the cursor 'now' to skip the missed changes"
+    )
+
+
 class NodeRemoved(WrongState):
     """This node has left its cluster or was removed from it, and cannot return.
 

@@ -35,6 +35,7 @@ SECTIONS = {
         "Deletion",
         "ValueCodec",
         "client.scans.scanned.Scanned",
+        "client.changes.changes.Changes",
         "client.locks.Lease",
     ),
     "Counters, sets and maps": (
@@ -48,7 +49,7 @@ SECTIONS = {
         "client.data_types.Flag",
         "client.data_types.MapField",
     ),
-    "Results": ("Fetched", "Stored", "Updated", "Sibling", "Context", "Hinted"),
+    "Results": ("Fetched", "Change", "Stored", "Updated", "Sibling", "Context", "Hinted"),
     "Errors": (
         "DynamoError",
         "QuorumNotMet",
@@ -67,6 +68,7 @@ SECTIONS = {
         "WriteExpired",
         "WrongState",
         "ConditionFailed",
+        "CursorExpired",
         "Locked",
         "LockLost",
         "ProtocolError",

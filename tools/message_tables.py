@@ -20,6 +20,7 @@ from types import ModuleType
 from msgspec import NODEFAULT, inspect
 
 from dynamo_py.wire import messages
+from dynamo_py.wire.client import changes
 from dynamo_py.wire.codec import TOPICS
 from dynamo_py.wire.messages import (
     DECLARED,
@@ -44,6 +45,8 @@ NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
     (inspect.IntType(), "int"),
     (inspect.IntType(ge=0), "uint"),
     (inspect.IntType(ge=0, le=2**53), "span"),
+    (inspect.IntType(ge=0, le=2**62), "stamp"),
+    (inspect.BytesType(max_length=512), "bitmap"),
     (inspect.BytesType(), "bytes"),
     (inspect.BytesType(min_length=16, max_length=16), "id"),
     (inspect.BytesType(max_length=16), "id or empty"),
@@ -139,7 +142,9 @@ def _type(field: inspect.Field) -> str:
     if field.default is NODEFAULT:
         return name
     default = field.default
-    empty = default in ("", b"") or default == []
+    if type(default).__module__ == changes.__name__:  # JSON cannot show their bytes.
+        return f"{name}, by default with the defaults of its fields"
+    empty = default in ("", b"", (), [])
     return (
         f"{name}, default {'nil' if default is None else 'empty' if empty else json.dumps(default)}"
     )
@@ -151,7 +156,7 @@ def type_name(kind: inspect.Type) -> str:
         case inspect.UnionType():
             (other,) = (each for each in kind.types if not isinstance(each, inspect.NoneType))
             return f"{type_name(other)} or nil"
-        case inspect.ListType():
+        case inspect.ListType() | inspect.VarTupleType():
             return f"list of {type_name(kind.item_type)}"
         case inspect.TupleType():
             return f"[{', '.join(map(type_name, kind.item_types))}]"

@@ -24,6 +24,7 @@ from dynamo_py.client.admin import Admin
 from dynamo_py.client.arguments import checked_access
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.bucket import Bucket
+from dynamo_py.client.changes.changes import Change, Changes
 from dynamo_py.client.foreign_names import OPENING, answers, suggests_keywords
 from dynamo_py.client.properties import BucketProperties
 from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
@@ -32,6 +33,7 @@ from dynamo_py.client.updates.update import DELETE, Deletion
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.errors import (
     ConditionFailed,
+    CursorExpired,
     Damaged,
     DeadlineExceeded,
     DiskFull,
@@ -65,8 +67,11 @@ __all__ = [
     "Admin",
     "Bucket",
     "BucketProperties",
+    "Change",
+    "Changes",
     "ConditionFailed",
     "Context",
+    "CursorExpired",
     "Damaged",
     "DeadlineExceeded",
     "Deletion",

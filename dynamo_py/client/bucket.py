@@ -18,6 +18,8 @@ import msgspec
 from dynamo_py.causality.data_types import DataType
 from dynamo_py.client import strong
 from dynamo_py.client.admin import Admin
+from dynamo_py.client.changes.changes import Changes, feed_timeout_s
+from dynamo_py.client.changes.reader import FeedReader
 from dynamo_py.client.data_types import Counter, MapOf, SetOf, TypedKey
 from dynamo_py.client.foreign_names import (
     BUCKET_SUGGESTIONS,
@@ -864,6 +866,37 @@ class Bucket(Generic[V]):
     def _scanned(self, found: Found) -> Fetched:
         reply = wire.Fetched(found.record, found.now_ms, [], found.degraded, 0)
         return self._fetched(key_of(found), reply)
+
+    def changes(
+        self,
+        cursor: str | None = None,
+        prefix: Key = "",
+        follow: bool = True,
+        *,
+        timeout: float | None = None,
+    ) -> Changes[V]:
+        """Iterate over the keys that change: ``async for change in bucket.changes():``.
+
+        Each `Change` has the key's current state, as from `get`. A deleted key has no values. The
+        last state of every key arrives at least once, and never an older state after a newer one.
+        Intermediate states may be skipped, and different keys arrive in no particular order.
+
+        - ``cursor``: None starts with all existing keys, and ``"now"`` skips them. The ``cursor``
+          of an earlier change resumes after that change, or raises `CursorExpired` if it is too
+          old.
+        - ``prefix``: report only the keys that start with it.
+        - ``follow``: wait for further changes. Otherwise, the iteration ends when it has caught up.
+        - ``timeout``: how long the cluster or some of its keys may be unavailable before an error
+          is raised. The default is no limit with ``follow``, and otherwise 10 seconds.
+        """
+        reader = FeedReader(
+            self._requests,
+            scan_range(self._prefix, prefix).prefix,
+            cursor,
+            follow=follow,
+            timeout_s=feed_timeout_s(timeout, follow=follow),
+        )
+        return Changes(reader, self._fetched)
 
     async def count(
         self,

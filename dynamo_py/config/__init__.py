@@ -226,6 +226,16 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     forget_after_s: Annotated[float, Bounds(0, 31_536_000), AT_RUNTIME, "--forget-after"] = 60.0
     """Minimum number of seconds to keep a tombstone, the record of a deleted key. It must be longer
     than the time for which any client retries one request."""
+    change_log_s: Annotated[float, Bounds(1, 31_536_000), AT_RUNTIME, "--change-log-age"] = (
+        604_800.0
+    )
+    """Number of seconds for which the change log keeps an entry. It must be longer than any reader
+    of a change feed pauses, and than the time between two incremental backups."""
+    change_log_bytes: Annotated[int, Bounds(1024**2, words="at least {}"), AT_RUNTIME] = (
+        128 * 1024**2
+    )
+    """Maximum size in bytes of this node's change log, beyond which its oldest entries are deleted
+    early. An entry takes at most the length of its key plus 10 bytes."""
     log_level: Annotated[Level, AT_RUNTIME] = "info"
     """Lowest severity of the messages that are logged."""
     log_format: Annotated[Format, AT_RUNTIME] = "text"

@@ -44,6 +44,8 @@ METRIC_TEXTS = {
     "exchanges_total": "Pairs of replicas that differed and were repaired.",
     "foreground_baseline_seconds": "p99 latency of client requests without background work.",
     "foreground_p99_seconds": "p99 latency of client requests.",
+    "change_log_bytes": "Size of the change log, in bytes.",
+    "change_readers_waiting": "Readers of a change feed that wait at this node for a change.",
     "hint_bytes": "Size of the hints (writes stored for other nodes), in bytes.",
     "hint_delivery_failures_total": "Hint deliveries that had to be retried.",
     "hints": "Hints (writes stored for other nodes) that are waiting for delivery.",

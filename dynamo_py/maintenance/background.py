@@ -21,6 +21,8 @@ from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.maintenance.anti_entropy.scheduler import ExchangeScheduler
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
+from dynamo_py.maintenance.change_log.handover import LogHandover
+from dynamo_py.maintenance.change_log.trimming import LogTrimmer
 from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
 from dynamo_py.maintenance.index_builder import IndexBuilder
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
@@ -85,11 +87,9 @@ class Background:
         self.hint_delivery = HintDelivery(
             replica, peers, throttle, self._view, publish_targets=membership.publish_hint_targets
         )
-        self._handover = handover = ProposalHandover(proposals, peers, self._view)
-        self.receiver = TransferReceiver(self.anti_entropy, copies.store, handover)
-        self.cleanup = Cleanup(self.anti_entropy, self.receiver, handover)
+        self._construct_handovers(proposals, in_sync_replicas, peers)
+        self.log_trimmer = self._log_trimmer(config, clock)
         self.regrouping = Regrouping(copies, throttle, self._view)
-        self.bootstrap = Bootstrap(in_sync_replicas, self.anti_entropy, self.receiver, handover)
         self.exchange_scheduler = ExchangeScheduler(
             self.anti_entropy, self.bootstrap, interval_s=config.exchange_interval_s
         )
@@ -108,9 +108,34 @@ class Background:
             in_sync_replicas,
             membership,
             peers,
-            restart_bootstrap=self.bootstrap.restart_all,
+            restart_bootstrap=self._on_rollback,
             discard=partial(discard_all, copies, proposals, membership.state.partitions),
         )
+
+    def _construct_handovers(
+        self, proposals: Proposals, in_sync_replicas: InSyncReplicas, peers: Peers
+    ) -> None:
+        """Construct the parts that fill new replicas and delete old ones."""
+        copies, exchanges = self._copies, self.anti_entropy
+        self._handover = handover = ProposalHandover(proposals, peers, self._view)
+        logs = LogHandover(copies.change_log, peers, self._view, self.throttle.permit)
+        self.receiver = TransferReceiver(exchanges, copies.store, handover, logs)
+        self.cleanup = Cleanup(exchanges, self.receiver, handover)
+        self.bootstrap = Bootstrap(in_sync_replicas, exchanges, self.receiver, handover, logs)
+
+    def _log_trimmer(self, config: NodeConfig, clock: Clock) -> LogTrimmer:
+        return LogTrimmer(
+            self._copies.change_log,
+            config,
+            self._membership.state.partitions,
+            permit=self.throttle.permit,
+            wall_ms=clock.wall_ms,
+            is_disk_full=lambda: self._copies.store.disk.is_full,
+        )
+
+    def _on_rollback(self) -> None:
+        self._copies.change_log.stop_all()
+        self.bootstrap.restart_all()
 
     def _is_empty(self) -> bool:
         return self._copies.is_empty() and self._handover.is_empty()
@@ -151,6 +176,7 @@ class Background:
             ("cleanup", self.cleanup.run),
             ("regrouping", self.regrouping.run),
             ("index builder", self.index_builder.run),
+            ("change log trimming", self.log_trimmer.run),
         )
         async with trio.open_nursery() as nursery:
             run = supervisor.supervise
@@ -160,7 +186,8 @@ class Background:
                 nursery.start_soon(run, name, loop)
 
     def configure(self, config: NodeConfig) -> None:
-        """Apply a new anti-entropy interval and a new minimum age for collecting tombstones."""
+        """Apply new settings for anti-entropy, tombstone collection and the change log."""
+        self.log_trimmer.config = config
         self.exchange_scheduler.set_interval(config.exchange_interval_s)
         self.tombstone_collector.set_age(config.forget_after_s)
 
@@ -217,6 +244,7 @@ class Background:
             **self.exchange_scheduler.metrics(),
             **self.hint_delivery.metrics(),
             **self.tombstone_collector.metrics(),
+            "change_log_bytes": self._copies.change_log.entries.size_bytes,
         }
 
     def _check(self) -> None:

@@ -11,6 +11,8 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
+from dynamo_py.feed.coordinator import FeedCoordinator
+from dynamo_py.feed.watches import WaitingReaders
 from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
 from dynamo_py.node.connections import Connections
 from dynamo_py.observability.histogram import Histogram
@@ -86,6 +88,8 @@ class ClientService:
             activity=activity,
             access_control=connections.access_control,
             finder=FindCoordinator(peers, coordinator, dependencies.phases),
+            feed=FeedCoordinator(peers, coordinator),
+            waiting_readers=WaitingReaders(peers, timers, lambda: membership.view),
         )
 
     def listen(self, nursery: trio.Nursery) -> None:

@@ -259,6 +259,7 @@ class Node:
         self.writes.lanes.observe_time(self.clock.wall_ms())
         self.has_cluster = True
         self.connections.join(self.membership, self._second_cluster)
+        self.copies.change_log.follow(self.in_sync_replicas)
         self.background.bootstrap.start_missing()
         self.membership.observe(self._on_view)
         self.membership.on_placement.subscribe(self.background.on_placement)
@@ -338,6 +339,7 @@ class Node:
             self.background,
             dependencies.peers,
             view,
+            timers=self.timers,
             progress=self.progress,
             is_durable=self.config.durability == "commit",
         )

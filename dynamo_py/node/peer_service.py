@@ -12,6 +12,8 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import NodeUnavailable
+from dynamo_py.feed.requests import LogRequests
+from dynamo_py.feed.watches import LogWatches
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.tombstones.barrier import Barriers
@@ -23,6 +25,7 @@ from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.admin.config_requests import RunningConfig
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.server.peers.peer_requests import PeerRequests
@@ -48,11 +51,13 @@ def replica_requests(
     peers: Peers,
     view: Callable[[], ClusterView],
     *,
+    timers: Timers,
     progress: OwnProgress,
     is_durable: bool,
 ) -> ReplicaRequests:
     """Return the handlers of all requests that read or change the replicas on this node."""
     replica, trees = copies.replica, copies.trees
+    watches = LogWatches(copies.change_log, timers, view)
     return ReplicaRequests(
         replica,
         in_sync_replicas,
@@ -78,6 +83,7 @@ def replica_requests(
         ),
         ballots=acceptors,
         index=copies.index,
+        logs=LogRequests(copies, in_sync_replicas, proposals, watches, view),
     )
 
 

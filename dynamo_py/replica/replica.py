@@ -99,6 +99,10 @@ class Replica:
         self.on_strong: Subscribers[[int, bytes, bytes | None, bytes | None]] = Subscribers()
         """Called after the record of a key in a strong bucket has changed. The arguments are the
         partition, the key, and the encoded record before and after the change."""
+        self.on_stored: Subscribers[[Sequence[RecordChange]]] = Subscribers()
+        """Called with the records that a write or a merge has changed."""
+        self.on_purged: Subscribers[[RecordChange]] = Subscribers()
+        """Called after tombstone collection has removed a whole record."""
         self.mirror = WriteMirror()
         self.records = RecordMaker(
             minter,
@@ -303,6 +307,7 @@ class Replica:
             on_commit = mirrored.on_commit
         rows = self._rows_of(changed)
         self._store.submit(rows, on_commit, durable=durable)
+        self.on_stored(changed)
         if mirrored:
             # Send only now, so that a write that the store rejects is not mirrored.
             mirrored.send()
@@ -346,6 +351,7 @@ class Replica:
         self._store.submit(self._rows_of(changes), _ignore)
         if after is None:
             self._minter.forget(key)
+            self.on_purged(changes[0])
         self._report(changes)
         return True
 

@@ -9,6 +9,7 @@ from typing import Protocol
 from dynamo_py.causality import HybridClock, Minter, decode_record
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
+from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
@@ -85,6 +86,7 @@ class StoredCopies:
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
+        self.change_log = self._open_change_log(clock)
         self.replica.records.is_alone = True  # Until the node learns of another member.
         if config.peer_listen is None:
             # A node with a peer port may only seem alone, because its disk was rolled back.
@@ -94,6 +96,13 @@ class StoredCopies:
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms
         )
+
+    def _open_change_log(self, clock: HybridClock) -> ChangeLog:
+        log = ChangeLog(self.store, hybrid_now=clock.now, wall_ms=self._wall_ms)
+        self.store.number_batches(log.entries.rows_for_batch)
+        self.replica.on_stored.subscribe(log.add)
+        self.replica.on_purged.subscribe(log.add_purged)
+        return log
 
     def is_empty(self) -> bool:
         """Return whether the node has no records and no hints, either committed or pending."""
@@ -110,6 +119,7 @@ class StoredCopies:
         """Rebuild the derived state from the store, because the state in memory may be wrong."""
         self.replica.commit_failed()
         self.index.parts.load()
+        self.change_log.reload()
         self.trees.mark_all_dirty()
         self.lease_ages.reset()
 

@@ -23,6 +23,7 @@ import msgspec
 
 from dynamo_py.errors import Damaged, DynamoError, StorageError
 from dynamo_py.replica.store import OnCommit, RowStore
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, Space
 
 _KEY = b"complete"
@@ -43,6 +44,10 @@ class InSyncReplicas:
         """The partitions whose replicas have no remaining sources."""
         self.is_suspended = False
         """Whether all replicas are treated as not in sync, regardless of their stored status."""
+        self.on_in_sync: Subscribers[[int]] = Subscribers()
+        """Called with a partition whenever its replica starts to count towards read quorums."""
+        self.on_dropped: Subscribers[[int]] = Subscribers()
+        """Called with a partition when this node is no longer one of its primaries."""
         for partition in range(partitions):
             sources = _stored_sources(store, partition)
             if sources is not None:
@@ -54,6 +59,8 @@ class InSyncReplicas:
             self._in_sync.discard(partition)
         else:
             self._in_sync.add(partition)
+            if not self.is_suspended:
+                self.on_in_sync(partition)
 
     def voting(self) -> Set[int]:
         """Return the partitions for which `is_voting` is true. Do not keep the result."""
@@ -90,6 +97,8 @@ class InSyncReplicas:
     def resume(self) -> None:
         """Undo `suspend`, so that fully bootstrapped replicas count towards read quorums again."""
         self.is_suspended = False
+        for partition in sorted(self._in_sync):
+            self.on_in_sync(partition)
 
     def hold(self, partition: int, sources: Iterable[bytes]) -> None:
         """Register a replica of ``partition`` that has to bootstrap from ``sources``.
@@ -120,6 +129,7 @@ class InSyncReplicas:
         """Record that this node no longer has a replica of ``partition``."""
         self._in_sync.discard(partition)
         if self._remaining_sources.pop(partition, None) is not None:
+            self.on_dropped(partition)
             self._store_or_skip(RowChange(Space.META, partition, _KEY, None))
 
     def _store_or_skip(self, change: RowChange) -> None:

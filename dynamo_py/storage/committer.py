@@ -62,6 +62,8 @@ so a thread writes it."""
 SYNC_INTERVAL_S = 1.0
 """With ``durability=interval``, the maximum time that an applied batch waits for its fsync."""
 
+BatchRows = Callable[[int], Sequence[RowChange]]
+
 
 class CommitterStatistics(msgspec.Struct, frozen=True):
     """Commit counters since the node started, and the amount of data that is currently pending."""
@@ -107,7 +109,7 @@ class Committer(VisibleRows):
         self._phases = phases
         self._on_failure = on_failure
         self._sync_interval_s = sync_interval_s if engine.durability == "interval" else math.inf
-        self._number_row: Callable[[int], RowChange] | None = None
+        self._batch_rows: list[BatchRows] = []
         self._bytes_max = PENDING_BYTES_MAX
         self._checkpoints = Checkpoints(engine, offload, on_failure=self._on_failed_checkpoint)
         self._failed_checkpoint: StorageError | None = None
@@ -199,9 +201,9 @@ class Committer(VisibleRows):
     def _write(
         self, batch: PendingBatch, is_synced: bool, end: Callable[[Exception | None], None]
     ) -> None:
-        if self._number_row is not None and batch.changes:
-            row = self._number_row(self.engine.sequence + 1)
-            batch.changes[row.space, row.partition, row.key] = row
+        for rows_of in self._batch_rows if batch.changes else ():
+            for row in rows_of(self.engine.sequence + 1):
+                batch.changes[row.space, row.partition, row.key] = row
         changes, engine, sync_file = list(batch.changes.values()), self.engine, self._sync_file
         if not changes and not is_synced:
             end(None)
@@ -384,9 +386,10 @@ class Committer(VisibleRows):
         """Start moving the committed rows from the log into the tables now, instead of later."""
         self._checkpoints.start_now()
 
-    def number_batches(self, row_of: Callable[[int], RowChange]) -> None:
-        """Add a row to every later batch, which ``row_of`` creates from the batch's number."""
-        self._number_row = row_of
+    def number_batches(self, rows_of: BatchRows) -> None:
+        """Add rows to every later batch, which ``rows_of`` creates from the batch's number."""
+        if rows_of not in self._batch_rows:
+            self._batch_rows.append(rows_of)
 
     async def drain(self, *, durable: bool = False) -> None:
         """Wait until everything submitted so far is committed, and raise the error if that fails.

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Self
 from dynamo_py.client.arguments import checked_access
 from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
+from dynamo_py.client.changes.changes import Change
 from dynamo_py.client.foreign_names import OPENING, suggests_keywords
 from dynamo_py.client.properties import BucketProperties
 from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
@@ -27,6 +28,7 @@ from dynamo_py.client.updates.update import DELETE, Deletion
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.errors import (
     ConditionFailed,
+    CursorExpired,
     Damaged,
     DeadlineExceeded,
     DiskFull,
@@ -50,7 +52,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.sync import calls
-from dynamo_py.sync.calls import Admin, Bucket, Scanned
+from dynamo_py.sync.calls import Admin, Bucket, Changes, Scanned
 
 if TYPE_CHECKING:
     import ssl
@@ -62,8 +64,11 @@ __all__ = [
     "Admin",
     "Bucket",
     "BucketProperties",
+    "Change",
+    "Changes",
     "ConditionFailed",
     "Context",
+    "CursorExpired",
     "Damaged",
     "DeadlineExceeded",
     "Deletion",

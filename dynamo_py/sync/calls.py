@@ -16,6 +16,8 @@ from dynamo_py.client.backends.on_threads import Runner, original
 from dynamo_py.client.bucket import Bucket as AsyncBucket
 from dynamo_py.client.bucket import Key, Values
 from dynamo_py.client.bucket import Store as AsyncStore
+from dynamo_py.client.changes.changes import Change
+from dynamo_py.client.changes.changes import Changes as AsyncChanges
 from dynamo_py.client.data_types import Counter as AsyncCounter
 from dynamo_py.client.data_types import CounterField, Flag, MapField, Member, Register, SetField
 from dynamo_py.client.data_types import MapChange as AsyncMapChange
@@ -454,6 +456,56 @@ class Scanned(Generic[V_co]):
 
     def __next__(self) -> V_co:
         """Return the next key, or its `Fetched` if values were requested."""
+        try:
+            return self._runner.run(self._calls.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+
+class Changes(Generic[V_co]):
+    """An iterator over the changes to a bucket. Each item is a `Change`.
+
+    Any step may raise a `DynamoError`. Iterate again to continue after a retryable error, or after
+    a value that cannot be decoded. Use the iterator from one task or thread at a time. It holds no
+    resources, so it does not have to be closed.
+    """
+
+    def __init__(self, calls: AsyncChanges[V_co], runner: Runner) -> None:
+        self._calls = calls
+        self._runner = runner
+
+    @property
+    def cursor(self) -> str:
+        """The cursor that resumes after the last change returned.
+
+        Unlike the cursor of a `Change`, it also advances while no key changes. Save it regularly,
+        so that the cursor of a quiet bucket does not expire.
+        """
+        return self._calls.cursor
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether the feed has returned all changes that it found when it last asked the nodes."""
+        return self._calls.caught_up
+
+    def start(self) -> None:
+        """Contact the cluster now, instead of at the first step of the iteration.
+
+        This fixes the meaning of ``cursor="now"``, and raises `CursorExpired` if the cursor is too
+        old. In `dynamo_py.sync`, `Bucket.changes` does it for you.
+        """
+        return self._runner.run(self._calls.start())
+
+    def poll(self, wait: float = 0.0) -> Change[V_co] | None:
+        """Return the next change, or None if there is none within about ``wait`` seconds."""
+        return self._runner.run(self._calls.poll(wait))
+
+    def __iter__(self) -> Changes[V_co]:
+        """Return the iterator itself."""
+        return self
+
+    def __next__(self) -> Change[V_co]:
+        """Return the next change, and wait for it if the feed follows the bucket."""
         try:
             return self._runner.run(self._calls.__anext__())
         except StopAsyncIteration:
@@ -1197,6 +1249,34 @@ class Bucket(Generic[V]):
             ),
             self._runner,
         )
+
+    def changes(
+        self,
+        cursor: str | None = None,
+        prefix: Key = "",
+        follow: bool = True,
+        *,
+        timeout: float | None = None,
+    ) -> Changes[V]:
+        """Iterate over the keys that change: ``for change in bucket.changes():``.
+
+        Each `Change` has the key's current state, as from `get`. A deleted key has no values. The
+        last state of every key arrives at least once, and never an older state after a newer one.
+        Intermediate states may be skipped, and different keys arrive in no particular order.
+
+        - ``cursor``: None starts with all existing keys, and ``"now"`` skips them. The ``cursor``
+          of an earlier change resumes after that change, or raises `CursorExpired` if it is too
+          old.
+        - ``prefix``: report only the keys that start with it.
+        - ``follow``: wait for further changes. Otherwise, the iteration ends when it has caught up.
+        - ``timeout``: how long the cluster or some of its keys may be unavailable before an error
+          is raised. The default is no limit with ``follow``, and otherwise 10 seconds.
+        """
+        started = Changes(
+            self._calls.changes(cursor, prefix, follow, timeout=timeout), self._runner
+        )
+        started.start()
+        return started
 
     def count(
         self,

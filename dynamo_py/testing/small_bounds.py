@@ -18,6 +18,8 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "client.scans.scanning": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
     "coordinator.multi_key.find": {"LIMIT_MAX": 2, "SCANNED_KEYS": 2, "READ_TOGETHER": 1},
     "coordinator.scan": {"LIMIT_MAX": 2, "READ_AHEAD_ROWS": 3},
+    "feed.listing": {"SORTED_ENTRIES": 3, "SCANNED_ROWS": 2, "PAGE_KEYS_MAX": 8},
+    "feed.requests": {"SORTED_ENTRIES": 8, "READ_KEYS": 2},
     "maintenance.anti_entropy.exchange": {
         "SMALL_RECORDS": 1,
         "KNOWN_MAX": 3,
@@ -33,6 +35,8 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "maintenance.recovery.discard": {"PAGE_ROWS": 3},
     "maintenance.tombstones.collector": {"KEYS_MAX": 2},
     "replica.trees.hash_tree": {"STEP_BYTES": 1024},
+    "replica.change_log.entries": {"JOURNAL_BYTES_MAX": 2000, "JOURNAL_SLOTS": 32, "READ_ROWS": 2},
+    "replica.change_log.rows": {"PACKED_ENTRIES": 2},
     "replica.hints": {"COUNT_ROWS": 2},
     "replica.index.index": {"ENTRIES_MAX": 1, "OVERSIZED_KEYS_MAX": 4, "OVERSIZED_BYTES_MAX": 400},
     "replica.trees.range_digests": {"RANGE_KEYS": 2, "LARGE_REPLICA_KEYS": 6, "RANGES_MAX": 3},

@@ -26,6 +26,7 @@ from dynamo_py.wire.client import (
     activity,
     backups,
     buckets,
+    changes,
     cluster,
     fencing,
     finding,
@@ -60,6 +61,7 @@ from dynamo_py.wire.messages import DECLARED, Message, Traced
 from dynamo_py.wire.peer import (
     anti_entropy,
     ballots,
+    change_log,
     index,
     membership,
     replicas,
@@ -71,8 +73,9 @@ from dynamo_py.wire.peer.replicas import ReplicaPuts
 PROTOCOL_VERSION = 1
 
 TOPICS = (
-    *(values, finding, buckets, cluster, members, settings, activity, users, backups, fencing),
-    *(replicas, index, ballots, membership, anti_entropy, tombstones, transfers),
+    *(values, finding, changes, buckets),
+    *(cluster, members, settings, activity, users, backups, fencing),
+    *(replicas, index, change_log, ballots, membership, anti_entropy, tombstones, transfers),
 )
 """The modules that declare messages, in the order in which the manual lists them."""
 

@@ -62,6 +62,8 @@ LEVEL_WITH_EXPIRE = 3
 """The first level at which nodes can change a value's expiry time without a new write."""
 LEVEL_WITH_CONDITIONS = 3
 """The first level at which members index nested fields, compounds, decimals and times in JSON."""
+LEVEL_WITH_CHANGES = 3
+"""The first level at which members keep a change log."""
 UNKNOWN_LEVEL = -1
 """The placeholder level for a member that has not been up since this node started."""
 

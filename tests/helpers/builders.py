@@ -94,6 +94,7 @@ def build_replica_requests(*args: Any, **given: Any) -> ReplicaRequests:
         "transfers": None,
         "ballots": None,
         "index": None,
+        "logs": None,
     }
     return ReplicaRequests(*args, **stand_ins | given)
 

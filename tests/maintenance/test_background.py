@@ -15,6 +15,7 @@ from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.observability.unexpected_errors import raise_again
+from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.tombstones.collection_candidates import CollectionCandidates
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
@@ -23,6 +24,7 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.client.cluster import Transfers
 from dynamo_py.wire.peer.transfers import CopyPartition
+from feeds import NO_LOGS
 from indexes import empty_index
 from proposals import NO_PROPOSALS
 from single_steps import merge_one
@@ -62,6 +64,7 @@ class World:
             trees=self.trees,
             candidates=CollectionCandidates(wall_ms=lambda: 0, after_ms=0),
             index=empty_index(store),
+            change_log=ChangeLog(store, hybrid_now=int, wall_ms=int),
             is_empty=lambda: False,
             inspections=SimpleNamespace(),
             on_sorted=Subscribers(),
@@ -82,6 +85,7 @@ class World:
             on_unexpected=raise_again,
         )
         self.in_sync_replicas.resume()
+        self.background.receiver._logs = NO_LOGS
 
     async def fill(self, target: bytes) -> None:
         replica = self.home.replica

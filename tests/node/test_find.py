@@ -139,7 +139,7 @@ async def test_an_index_is_rebuilt_where_a_release_without_it_has_written(cluste
         await wait_indexed(cluster)
         node = cluster["n1"]
         node.copies.replica._derive = lambda *change: ()
-        node.copies.store._number_row = None
+        node.copies.store._batch_rows.clear()
         await bucket.overwrite("ann", {"city": "Rome"})
     await cluster.stop("n1")
     await cluster.start("n1")

@@ -146,7 +146,7 @@ def type_of(kind: msgspec.inspect.Type) -> Any:
     match kind:
         case msgspec.inspect.UnionType():
             return ["or", *sorted(map(type_of, kind.types), key=str)]
-        case msgspec.inspect.ListType():
+        case msgspec.inspect.ListType() | msgspec.inspect.VarTupleType():
             return ["list", type_of(kind.item_type)]
         case msgspec.inspect.TupleType():
             return ["part", *map(type_of, kind.item_types)]

@@ -12,6 +12,7 @@ import trio.testing
 from builders import build_activity_meter
 from dynamo_py.coordinator.batch import OnOutcomes
 from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.feed.watches import WaitingReaders
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.loop.timers import Timers
@@ -154,6 +155,8 @@ class Door:
             activity=build_activity_meter(trio.current_time),
             access_control=None,
             finder=cast(Any, None),
+            feed=cast(Any, None),
+            waiting_readers=WaitingReaders(*[cast(Any, None)] * 3),
         )
 
     async def _administer(self, message, deadline, user):

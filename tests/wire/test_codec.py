@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from msgspec import inspect
 
 from dynamo_py.errors import ProtocolError
+from dynamo_py.wire.client.changes import FeedPosition, SweepOffset
 from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.client.values import Get, Put, Quorum, ScanPage
 from dynamo_py.wire.codec import NUMBERS, TABLE, decode_body, encode_body
@@ -65,6 +66,8 @@ def value_of(kind: inspect.Type, random: Random) -> object:
             return value_of(random.choice(kind.types), random)
         case inspect.ListType():
             return [value_of(kind.item_type, random) for _ in range(random.randrange(4))]
+        case inspect.VarTupleType():
+            return tuple(value_of(kind.item_type, random) for _ in range(random.randrange(4)))
         case inspect.TupleType():
             return tuple(value_of(each, random) for each in kind.item_types)
         case inspect.DictType():
@@ -220,8 +223,8 @@ def test_a_field_of_another_type_is_refused_not_converted():
                 continue
             value = getattr(decoded, field)
             assert not isinstance(sample, msgspec.msgpack.Ext)
-            if field == "quorum":
-                assert (sample, value) == ([], Quorum())
+            if isinstance(value, Quorum | FeedPosition | SweepOffset):  # All fields have defaults.
+                assert (sample, value) == ([], type(value)())
             else:
                 assert (field, type(value), value) == (field, type(sample), sample)
 

@@ -132,6 +132,7 @@ nav:
           - Anti-entropy: docs/design/anti-entropy.md
           - Recovery: docs/design/recovery.md
           - Tombstone collection: docs/design/tombstones.md
+          - The change feed: docs/design/change-feed.md
           - Throttling background work: docs/design/throttle.md
           - Users and permissions: docs/design/users.md
           - The simulator: docs/design/simulation.md

@@ -55,6 +55,7 @@ from dynamo_py.net.links.latencies import SLOW_S
 from dynamo_py.net.links.link import OnNthReply, OnReply
 from dynamo_py.wire.client.backups import RestoreUsers
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
+from dynamo_py.wire.client.changes import AwaitChanges, ExpireCursors, ReadChanges
 from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.finding import Find
@@ -854,6 +855,7 @@ def _attempt_s(timeout_s: float, left_s: float) -> float:
 def _is_too_old(error: DynamoError, message: Message) -> bool:
     """Return whether ``error`` means that the node's release is too old to know ``message``."""
     is_new = isinstance(message, Find | GetTokenBound | RaiseTokens | RestoreUsers)
+    is_new |= isinstance(message, ReadChanges | AwaitChanges | ExpireCursors)
     return is_new and isinstance(error, ProtocolError)
 
 

@@ -25,6 +25,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
@@ -94,7 +95,11 @@ class TransferReceiver:
     """Copies the partitions that are being transferred to this node, and answers their senders."""
 
     def __init__(
-        self, anti_entropy: AntiEntropy, store: RowStore, proposals: ProposalHandover
+        self,
+        anti_entropy: AntiEntropy,
+        store: RowStore,
+        proposals: ProposalHandover,
+        logs: LogHandover,
     ) -> None:
         self._anti_entropy = anti_entropy
         self._trees = anti_entropy.tree_builder.trees
@@ -102,6 +107,7 @@ class TransferReceiver:
         self._monotonic = anti_entropy.clock.monotonic
         self._store = store
         self._proposals = proposals
+        self._logs = logs
         self._copies: dict[int, _IncomingPartition] = {}
         self._confirmed: dict[int, int] = {}
         """For each confirmed partition, the digest of the placement under which its replica is in
@@ -180,6 +186,8 @@ class TransferReceiver:
         self._confirmed.clear()
         self._confirming.clear()
         copies = list(self._copies.values())
+        for partition in self._copies:
+            self._logs.end(partition)
         self._copies.clear()
         for copy in copies:
             copy.is_copied = False
@@ -244,6 +252,7 @@ class TransferReceiver:
             is_over = is_primary or now_s - copy.requested_s > KEEP_S
             if is_over and not copy.is_in_flight and partition not in self._confirming:
                 del self._copies[partition]
+                self._logs.end(partition)
                 self._confirmed.pop(partition, None)  # From now on, `Cleanup` may delete the data.
                 is_any_abandoned |= not is_primary
         if is_any_abandoned:
@@ -263,6 +272,7 @@ class TransferReceiver:
     async def _copy(self, partition: int, copy: _IncomingPartition) -> None:
         try:
             await self._anti_entropy.exchange(partition, copy.sender)
+            await self._logs.copy(partition, copy.sender)
             copy.is_copied = True
         except DynamoError as error:
             copy.problem = error.message
@@ -299,6 +309,7 @@ class TransferReceiver:
         )
         if outcome.failed:
             raise NodeUnavailable("some records could not be copied")
+        await self._logs.take_over(request.partition, request.giver)
         # Sync regardless of the durability setting, because the sender will delete its replica.
         await commit(self._store, (), durable=True)
         if self._confirming.get(request.partition) is not request:

@@ -26,6 +26,7 @@ from dynamo_py.cluster.changes.majorities import must_catch_up
 from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.observability.log import get_logger
@@ -51,6 +52,7 @@ class Bootstrap:
         anti_entropy: AntiEntropy,
         receiver: TransferReceiver,
         proposals: ProposalHandover,
+        logs: LogHandover,
     ) -> None:
         """``receiver`` knows which replicas an ownership transfer has already copied completely."""
         self._in_sync_replicas = in_sync_replicas
@@ -58,6 +60,7 @@ class Bootstrap:
         self._view = anti_entropy.view
         self._receiver = receiver
         self._proposals = proposals
+        self._logs = logs
         self._work = Signal()
 
     def on_placement(self, before: Placement) -> None:
@@ -183,6 +186,7 @@ class Bootstrap:
             for partition in self._in_sync_replicas.incomplete()
             if source in (sources := self._in_sync_replicas.sources(partition))
         }
+        await self._logs.follow_clock(source)
         taken = await self._proposals.take_over(source, wanted.keys())
         wanted = {partition: wanted[partition] for partition in taken}
         roots = await self._anti_entropy.compare_roots(source, list(wanted))

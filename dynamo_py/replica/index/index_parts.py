@@ -69,7 +69,7 @@ class IndexParts:
         store: RowStore,
         *,
         has_fields: bool,
-        number_batches: Callable[[Callable[[int], RowChange]], None],
+        number_batches: Callable[[Callable[[int], list[RowChange]]], None],
     ) -> None:
         """``has_fields`` is True if the store may already hold values with named fields.
 
@@ -201,8 +201,8 @@ def _parse_part_id(name: str) -> PartId:
     return bucket, field
 
 
-def _batch_number_row(batch: int) -> RowChange:
-    return RowChange(Space.META, 0, _BATCH, _encode(batch))
+def _batch_number_row(batch: int) -> list[RowChange]:
+    return [RowChange(Space.META, 0, _BATCH, _encode(batch))]
 
 
 def _stored(store: RowStore, key: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T | None:

@@ -11,7 +11,7 @@ from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.server.access.access_control import AccessControl
-from dynamo_py.server.admin.all_members import report_of_all, stats_of_all
+from dynamo_py.server.admin.all_members import ask_members, report_of_all, stats_of_all
 from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.server.admin.cluster_status import ClusterStatus
 from dynamo_py.server.admin.config_requests import ConfigRequests
@@ -24,6 +24,7 @@ from dynamo_py.server.admin.user_requests import UserRequests
 from dynamo_py.server.dispatch import OF_CLIENTS, ClientHandlers, one_table
 from dynamo_py.wire.client.activity import GetActivity
 from dynamo_py.wire.client.buckets import CountKeys, SetBucket
+from dynamo_py.wire.client.changes import ExpireCursors
 from dynamo_py.wire.client.cluster import (
     Explain,
     Explanation,
@@ -40,7 +41,7 @@ from dynamo_py.wire.client.cluster import (
 from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.users import ChangeGrant
 from dynamo_py.wire.key_requests import ABOUT_KEYS
-from dynamo_py.wire.messages import Message, Request
+from dynamo_py.wire.messages import Done, Message, Request
 from dynamo_py.wire.rights import ADMIN_OF_ALL
 
 DRAIN_S = 5.0
@@ -88,6 +89,7 @@ class Administration:
             **dict.fromkeys((GetHints, GetSync, GetActivity, GetTransfers), self._report),
             Explain: self._explain,
             DrainNode: self._drain,
+            ExpireCursors: self._expire_cursors,
             CountKeys: KeyCounting(lambda: membership.view, peers, wall_ms=wall_ms).count,
         }
         self._handlers = one_table(
@@ -144,6 +146,12 @@ class Administration:
         view, trail = self._membership.view, self._slow.find(asked.key)
         slow = [] if trail is None else trail.lines(view.name_of)
         return await explain(self._peers, view, asked.key, slow, self._wall_ms())
+
+    async def _expire_cursors(self, asked: ExpireCursors) -> Done:
+        # A member may miss this, because any one primary's mark is enough to reject a cursor.
+        view = self._membership.view
+        await ask_members(self._peers, view, view.up, asked)
+        return Done()
 
     async def _drain(self, asked: DrainNode) -> Message:
         """Drain this node if the request names it, and otherwise forward it to the named member."""

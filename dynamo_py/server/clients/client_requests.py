@@ -19,6 +19,8 @@ from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError, InvalidRequest, without_frames
+from dynamo_py.feed.coordinator import FeedCoordinator
+from dynamo_py.feed.watches import WaitingReaders
 from dynamo_py.net.admission import OPERATORS_SHARE, Admission, RequestKind
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import OnReply, Refusal
@@ -34,6 +36,7 @@ from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.tasks import Administer, ClientTasks
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.server.dispatch import TRACED, without_trace
+from dynamo_py.wire.client.changes import AwaitChanges
 from dynamo_py.wire.client.values import AskRoom, Copy, Get, GetCopy, Put, Quorum
 from dynamo_py.wire.codec import NUMBERS, decode_body
 from dynamo_py.wire.failures import to_message
@@ -78,6 +81,8 @@ class ClientRequests:
         activity: ActivityMeter,
         access_control: AccessControl | None,
         finder: FindCoordinator,
+        feed: FeedCoordinator,
+        waiting_readers: WaitingReaders,
     ) -> None:
         """``administration`` answers all requests that are not about stored values.
 
@@ -90,6 +95,7 @@ class ClientRequests:
         self._phases = node.phases
         self._coordinator = node.coordinator
         self._locks = locks
+        self._waiting_readers = waiting_readers
         self._monotonic = node.monotonic
         self._activity = activity
         self._admission = Admission(requests_max)
@@ -103,7 +109,12 @@ class ClientRequests:
         )
         self.latencies = self._replies.latencies
         self._tasks = ClientTasks(
-            node, self._open_jobs, self._replies, finder=finder, administration=administration
+            node,
+            self._open_jobs,
+            self._replies,
+            finder=finder,
+            feed=feed,
+            administration=administration,
         )
         self._workers = self._tasks.workers
         self._batches = ClientBatches(node, self._open_jobs, self._replies, self._tasks)
@@ -118,6 +129,7 @@ class ClientRequests:
     async def finish(self) -> None:
         """Reject all new requests, and wait until the requests in flight have been answered."""
         self._admission.stopping = "this node is stopping: ask another one"
+        self._waiting_readers.wake_all()
         await self._open_jobs.wait_idle()
 
     def set_requests_max(self, requests_max: int) -> None:
@@ -132,6 +144,7 @@ class ClientRequests:
         that called this method.
         """
         self._admission.drained = reason
+        self._waiting_readers.wake_all()
         with trio.move_on_after(CLOSE_S):
             while self._open_jobs.count > 1:  # noqa: ASYNC110  Once in the life of a node.
                 await trio.sleep(0.01)
@@ -358,7 +371,10 @@ class ClientRequests:
             self._batches.collect(jobs, local_timeout_s)
         else:
             for job in jobs:
-                self._tasks.start(job)
+                if isinstance(job.message, AwaitChanges):
+                    self._waiting_readers.wait(job.message, self._replies.callback(job))
+                else:
+                    self._tasks.start(job)
 
     def _without_held_back(
         self, jobs: list[ClientJob], local_timeout_s: float | None
@@ -419,6 +435,7 @@ class ClientRequests:
         """Return the metrics of client requests and of the coordinator, by name."""
         return {
             "requests_in_flight": self._open_jobs.count,
+            "change_readers_waiting": len(self._waiting_readers),
             "requests_shed_total": self._replies.shed + self.upload_quota.refused,
             "requests_answered_total": self._replies.answered,
             "requests_failed_total": self._activity.errors,

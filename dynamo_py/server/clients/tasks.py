@@ -18,11 +18,13 @@ from dynamo_py.errors import (
     with_final_outcome,
     without_frames,
 )
+from dynamo_py.feed.coordinator import FeedCoordinator
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode, SharedTicket
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.workers import Workers
 from dynamo_py.wire.client.backups import RestoreMany
+from dynamo_py.wire.client.changes import ReadChanges
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Scan, ScanPage, repeated
 from dynamo_py.wire.key_requests import AGED, COORDINATED
@@ -45,6 +47,7 @@ class ClientTasks:
         replies: ClientReplies,
         *,
         finder: FindCoordinator,
+        feed: FeedCoordinator,
         administration: Administer,
     ) -> None:
         self._coordinator = node.coordinator
@@ -52,6 +55,7 @@ class ClientTasks:
         self._replies = replies
         self._bulk_writer = BulkWriter(node.coordinator)
         self._finder = finder
+        self._feed = feed
         self._administration = administration
         self._monotonic = node.monotonic
         self._is_serving = node.is_serving
@@ -143,6 +147,8 @@ class ClientTasks:
                 return await self._scan(message, deadline)
             case Find():
                 return await self._finder.find(message, deadline=deadline)
+            case ReadChanges():
+                return await self._feed.read(message, deadline=deadline)
             case _:  # The admin handler also rejects messages that are not client requests.
                 return await self._administration(message, deadline, job.user)
 

@@ -28,6 +28,7 @@ from dynamo_py.errors import (
     StorageError,
     WrongState,
 )
+from dynamo_py.feed.requests import LogRequests
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.index.entries import key_of_entry
 from dynamo_py.replica.index.index import ENTRY_RECORDS_BYTES_MAX, Index, part_id_of
@@ -101,9 +102,10 @@ class ReplicaRequests:
         transfers: TransferRequests | None,
         ballots: AcceptorRequests | None,
         index: Index | None,
+        logs: LogRequests | None,
     ) -> None:
-        """``exchanges``, ``tombstones``, ``transfers``, ``ballots`` and ``index`` each handle one
-        family of requests. If one of them is None, its requests are rejected."""
+        """``exchanges``, ``tombstones``, ``transfers``, ``ballots``, ``index`` and ``logs`` each
+        handle one family of requests. If one of them is None, its requests are rejected."""
         self._replica = replica
         self._in_sync_replicas = in_sync_replicas
         self._view = view
@@ -124,7 +126,7 @@ class ReplicaRequests:
         if exchanges is not None:
             own |= {GetRoots: self._roots, GetLeaves: self._leaves}
         self._ballots = ballots
-        parts = (exchanges, tombstones, transfers, ballots)
+        parts = (exchanges, tombstones, transfers, ballots, logs)
         self.handlers = one_table(own, *(part.handlers for part in parts if part is not None))
         for kind, handler in self.handlers.items():
             if "placement_digest" in kind.__struct_fields__:

@@ -23,6 +23,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.wire.client.cluster import TransferFigures
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
+from feeds import NO_LOGS
 from proposals import NO_PROPOSALS
 from replica_pair import TrioClock
 from single_steps import merge_one
@@ -96,7 +97,7 @@ class Receiver:
         self.anti_entropy.tree_builder, self.anti_entropy.clock = tree_builder, TrioClock()
         self.anti_entropy.view = lambda: home.view
         self.receiver = TransferReceiver(
-            cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS
+            cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS, NO_LOGS
         )
         self.receiver.on_abandoned.subscribe(self._on_abandoned)
         self.answers: list[Any] = []

@@ -12,6 +12,7 @@ from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import RootComparison
 from dynamo_py.maintenance.recovery.bootstrap import PARTITIONS_MAX, RETRY_S, Bootstrap
 from dynamo_py.replica.voting import InSyncReplicas
+from feeds import NO_LOGS
 from proposals import NO_PROPOSALS
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
@@ -66,7 +67,7 @@ def start(make_home, nursery, autojump_clock):
         taken: set[tuple[int, int]] = set()
         receiver = SimpleNamespace(is_confirmed=lambda *copy: copy in taken)
         bootstrap = Bootstrap(
-            in_sync_replicas, cast(Any, anti_entropy), cast(Any, receiver), NO_PROPOSALS
+            in_sync_replicas, cast(Any, anti_entropy), cast(Any, receiver), NO_PROPOSALS, NO_LOGS
         )
         nursery.start_soon(bootstrap.run)
         return SimpleNamespace(

@@ -1,0 +1,1 @@
+"""`Bucket.changes`: the reader's side of the change feed."""

@@ -1,0 +1,227 @@
+"""Pulls the pages of a change feed, waits for more, and drops repeated states.
+
+Replicas store a write at slightly different times, so two sweeps can report the same key. A node
+that catches up after a restart even reports every key that it has missed. The reader therefore
+remembers a fingerprint of the states that it has returned recently.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import NamedTuple, TypeVar
+
+import mmh3
+import msgspec
+
+from dynamo_py.causality import EMPTY, decode_record
+from dynamo_py.client.changes.cursors import NOW, CursorCodec
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.errors import DynamoError, ProtocolError, QuorumNotMet, WrongState
+from dynamo_py.wire.client.changes import (
+    PAGE_BYTES_MAX,
+    PAGE_KEYS_MAX,
+    WAIT_MS_MAX,
+    AwaitChanges,
+    ChangePage,
+    FeedPosition,
+    ReadChanges,
+)
+from dynamo_py.wire.client.cluster import GetRing
+from dynamo_py.wire.messages import Message, Request
+
+SWEEP_S = 0.05
+"""Average time between the starts of two sweeps while keys keep changing. A sweep has a fixed
+cost, so a shorter time would lower the delay but slow the nodes down."""
+RETRY_S = 0.5
+"""Maximum pause after a failure, and before deferred partitions are tried again."""
+REQUEST_S = 15.0
+"""Timeout of one request. A single attempt gets 40 % of it, which is more than a node waits."""
+
+
+M = TypeVar("M", bound=Message)
+
+
+class ReaderLimits(NamedTuple):
+    """The bounds on one reader's memory."""
+
+    page_keys: int = PAGE_KEYS_MAX
+    page_bytes: int = PAGE_BYTES_MAX
+    remembered_keys: int = 100_000
+    """Maximum number of fingerprints, each of which takes about 120 bytes."""
+
+
+DEFAULT_LIMITS = ReaderLimits()
+
+
+class ChangedRecord(NamedTuple):
+    """One change, before its values are decoded."""
+
+    key: bytes
+    """The routing key."""
+    record: bytes | None
+    now_ms: int
+    cursor: str
+
+
+class _Fingerprints:
+    """The states of the most recently returned keys, in two generations."""
+
+    def __init__(self, count_max: int) -> None:
+        self._generation_max = count_max // 2
+        self._newer: dict[int, int] = {}
+        self._older: dict[int, int] = {}
+
+    def is_new(self, key: bytes, record: bytes | None, now_ms: int) -> bool:
+        """Remember the key's state, and return whether it differs from the previous state."""
+        # Version vectors are left out, because repair and trimming change them but no value.
+        decoded = EMPTY if record is None else decode_record(record)
+        values = decoded.values(now_ms)
+        is_hidden = len(decoded.siblings) > 1 and bool(values) and decoded.winner(now_ms) is None
+        name, state = mmh3.hash128(key), mmh3.hash128(msgspec.msgpack.encode((values, is_hidden)))
+        previous = self._newer.get(name) or self._older.get(name)
+        if len(self._newer) >= self._generation_max:
+            self._newer, self._older = {}, self._newer
+        self._newer[name] = state
+        return state != previous
+
+
+class FeedReader:
+    """Reads the changes to the routing keys with one prefix. Use it from one task at a time."""
+
+    def __init__(
+        self,
+        requests: Requests,
+        prefix: bytes,
+        cursor: str | None,
+        *,
+        follow: bool,
+        timeout_s: float,
+        limits: ReaderLimits = DEFAULT_LIMITS,
+    ) -> None:
+        """``timeout_s`` is the time for which the cluster or a partition may be unavailable."""
+        self._requests = requests
+        self._prefix = prefix
+        self._follow = follow
+        self._timeout_s = timeout_s
+        self._limits = limits
+        self._cursors = CursorCodec(requests.cluster_id, prefix)
+        self._skips_existing = cursor == NOW
+        is_new = cursor is None or self._skips_existing
+        self._position = FeedPosition() if is_new else self._cursors.decode(cursor)
+        self.cursor = NOW if self._skips_existing else self._cursors.encode(self._position)
+        """The cursor that resumes after the last change that `take` has returned."""
+        self._buffer: deque[ChangedRecord] = deque()
+        self._fingerprints = _Fingerprints(limits.remembered_keys)
+        self._is_started = False
+        self._swept_s: float | None = None
+        """The time at which this reader last started a sweep."""
+        self._is_idle = False
+        """Whether the current or last sweep has found no changes."""
+        self._stuck_s = 0.0
+        """The time spent in failed requests and in retries since the feed last made progress."""
+        self._problem = ""
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether all changes from before the start of this reader's last sweep were taken."""
+        position = self._position
+        is_swept = self._swept_s is not None and not position.until
+        return is_swept and not position.backlog.partitions and not self._buffer
+
+    def take(self) -> ChangedRecord | None:
+        """Return the next change that has already been fetched, or None."""
+        if not self._buffer:
+            return None
+        change = self._buffer.popleft()
+        self.cursor = change.cursor
+        return change
+
+    async def start(self) -> None:
+        """Fetch the first page, which fixes the start of a new feed and validates a cursor."""
+        if not self._is_started:
+            await self._read_page(self._timeout_s if self._timeout_s < math.inf else REQUEST_S)
+
+    async def fill(self, wait_s: float = math.inf) -> None:
+        """Fetch pages until there is a change to take, the feed has ended, or ``wait_s`` is over.
+
+        A sweep is finished even if that takes longer. The call can be repeated after any error.
+        """
+        monotonic = self._requests.monotonic
+        deadline = monotonic() + wait_s
+        while not self._buffer and (self._follow or not self.is_caught_up):
+            started_s, failure = monotonic(), None
+            try:
+                if self._swept_s is not None and not self._position.until:
+                    await self._wait(self._swept_s, max(0.0, deadline - started_s))
+                await self._read_page(min(self._timeout_s, REQUEST_S))
+            except DynamoError as error:
+                if not error.retryable:
+                    raise
+                failure = error
+                await self._requests.pause(RETRY_S)
+            self._check_progress(failure, monotonic() - started_s)
+            if monotonic() >= deadline and (failure or not self._position.until):
+                return
+
+    def _check_progress(self, failure: DynamoError | None, took_s: float) -> None:
+        """Raise an error if requests have failed, or partitions were deferred, for too long."""
+        if failure is None and not self._problem:
+            self._stuck_s = 0.0
+            return
+        self._stuck_s += took_s
+        if self._stuck_s >= self._timeout_s and (failure or not self._position.until):
+            self._stuck_s = 0.0
+            raise failure or QuorumNotMet(self._problem, required=0, outcome="not_applied")
+
+    async def _wait(self, swept_s: float, wait_s: float) -> None:
+        """Wait for up to ``wait_s`` until another sweep is worthwhile."""
+        requests, position = self._requests, self._position
+        if (early_s := swept_s + SWEEP_S - requests.monotonic()) > 0:
+            await requests.pause(min(wait_s, 2 * early_s))
+        limit_s = RETRY_S if position.backlog.partitions else WAIT_MS_MAX / 1000
+        if self._is_idle and (wait_ms := int(min(wait_s, limit_s) * 1000)):
+            self._is_idle = False  # If waiting is not possible, the next attempt reads instead.
+            waiting = AwaitChanges(self._prefix, position.since, wait_ms)
+            await self._ask(waiting, max(min(self._timeout_s, REQUEST_S), 3 * wait_ms / 1000))
+
+    async def _read_page(self, timeout_s: float) -> None:
+        limits, started_s = self._limits, self._requests.monotonic()
+        asked = ReadChanges(
+            self._prefix,
+            self._position,
+            self._skips_existing,
+            limits.page_keys,
+            limits.page_bytes,
+            self._requests.ring_digest,
+        )
+        page = await self._ask(asked, timeout_s)
+        if not self._position.until:
+            self._swept_s, self._is_idle = started_s, True
+        self._is_idle &= not page.offsets
+        self._position, self._is_started = page.next, True
+        if page.problem or not (page.next.until or page.next.backlog.partitions):
+            self._problem = page.problem
+        self._buffer_changes(page)
+
+    async def _ask(self, message: Request[M], timeout_s: float) -> M:
+        try:
+            return await ask_for(self._requests, message, timeout_s=timeout_s)
+        except ProtocolError as error:
+            if f"has no {type(message).__name__}" not in error.message:
+                raise
+        # Only a node of this release could tell which members are older, and none has answered.
+        ring = await ask_for(self._requests, GetRing(), timeout_s=TIMEOUT_S)
+        names = ", ".join(sorted(node.name for node in ring.nodes if node.state != "down"))
+        raise WrongState(f"change feeds need release 0.4 on every node: upgrade {names}")
+
+    def _buffer_changes(self, page: ChangePage) -> None:
+        encode, (since, until, _, backlog, next_backlog) = self._cursors.encode, page.base
+        for offset, record in zip(page.offsets, page.records, strict=True):
+            if self._fingerprints.is_new(offset.key, record, page.now_ms):
+                cursor = encode(FeedPosition(since, until, offset, backlog, next_backlog))
+                self._buffer.append(ChangedRecord(offset.key, record, page.now_ms, cursor))
+        if self._buffer:
+            self._buffer[-1] = self._buffer[-1]._replace(cursor=encode(page.next))
+        else:
+            self.cursor = encode(page.next)

@@ -1,0 +1,279 @@
+"""Reads one page of a change feed. These are the steps, in order:
+
+    _open      If no sweep is in progress, start one that ends at the latest of the nodes' clocks.
+    _list      Ask every primary which keys it has stored during the sweep's period.
+    _judge     Defer the partitions without a majority, and reject a cursor that is too old.
+    _keys      Merge the lists, as far as all of them reach.
+    _decide    Resolve pending proposals of strong keys, whose writes may have been acknowledged.
+    read       Read the state of each key from its replicas, and compute the next position.
+
+A node whose clock is behind advances it to the end of the sweep, so it cannot hold a cursor back.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from itertools import chain
+
+from dynamo_py.causality import decode_outline
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.bucket_kinds import check_members
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.retries import STARTS_MAX, PlacementChanged
+from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, cursor_expired
+from dynamo_py.feed.rounds import Rounds
+from dynamo_py.feed.states import read_states
+from dynamo_py.feed.sweep import (
+    LogState,
+    Sweep,
+    Verdict,
+    common_end,
+    is_before,
+    majority_of,
+    started,
+    verdict_of,
+)
+from dynamo_py.replica.tombstones.collection_candidates import is_gone_at
+from dynamo_py.ring import is_sorted
+from dynamo_py.storage.engine import KeyAddress
+from dynamo_py.wire.client.changes import (
+    PAGE_BYTES_MAX,
+    PAGE_KEYS_MAX,
+    ChangePage,
+    FeedPosition,
+    ReadChanges,
+    SweepOffset,
+)
+from dynamo_py.wire.client.values import Get, Quorum
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.levels import LEVEL_WITH_CHANGES
+from dynamo_py.wire.peer.change_log import ChangedKeys, GetLogTime, ListChanges, ListingEnd, LogTime
+
+
+def partitions_with(view: ClusterView, prefix: bytes) -> range:
+    """Return the partitions that can hold keys with ``prefix``: one for a group, otherwise all."""
+    if is_sorted(prefix) and b"/" in prefix.partition(SEPARATOR)[2]:
+        partition = view.partition_of(prefix)
+        return range(partition, partition + 1)
+    return range(view.ring.partitions)
+
+
+def primaries_of(view: ClusterView, partitions: range) -> set[bytes]:
+    """Return the nodes that are a primary of any of ``partitions``."""
+    lists = view.placement.preference_lists[partitions.start : partitions.stop]
+    return {node for each in lists for node in each.primaries}
+
+
+class FeedCoordinator:
+    """Coordinates the `ReadChanges` requests that reach one node."""
+
+    def __init__(self, peers: PeerAsking, coordinator: Coordinator) -> None:
+        self._peers = peers
+        self._coordinator = coordinator
+
+    async def read(self, asked: ReadChanges, *, deadline: float) -> ChangePage:
+        """Return the next page. Raises `CursorExpired`, `QuorumNotMet` or `WrongState`."""
+        tries_left = STARTS_MAX
+        while True:
+            view = self._coordinator.view
+            check_members("change feeds", view, LEVEL_WITH_CHANGES)
+            rounds = Rounds(self._peers, view, partial(self._coordinator.left_s, deadline))
+            try:
+                return await _PageReader(asked, rounds, self._coordinator, deadline).read()
+            except PlacementChanged:
+                tries_left -= 1
+                if not tries_left:
+                    raise
+
+
+class _PageReader:
+    """One attempt to read a page, under one view of the cluster."""
+
+    _sweep: Sweep
+
+    def __init__(
+        self, asked: ReadChanges, rounds: Rounds, coordinator: Coordinator, deadline: float
+    ) -> None:
+        self._asked = asked
+        self._rounds, self._view = rounds, rounds.view
+        self._coordinator = coordinator
+        self._deadline = deadline
+        self._limit = max(1, min(asked.limit, PAGE_KEYS_MAX))
+        self._partitions = partitions_with(self._view, asked.prefix)
+        """The partitions that the sweep has not finished."""
+        self._lists: dict[bytes, ChangedKeys] = {}
+        self._states: dict[tuple[int, bytes], LogState] = {}
+        """The logs that are not complete although their node has answered."""
+        self._deferred: set[int] = set()
+        self._expired: set[int] = set()
+
+    async def read(self) -> ChangePage:
+        """Run all steps, and return the page."""
+        sweep = self._sweep = Sweep(await self._open())
+        first = max(self._partitions.start, sweep.position.offset.partition)
+        self._partitions = range(first, self._partitions.stop)
+        self._lists = await self._list()
+        self._judge()
+        end = common_end(each.end for each in self._lists.values())
+        keys = self._keys(end)
+        await self._decide(keys[: self._limit])
+        size_bytes = max(1, min(self._asked.size_bytes, PAGE_BYTES_MAX))
+        states = await read_states(self._rounds, keys[: self._limit], size_bytes)
+        self._deferred |= states.failed
+        offsets = [sweep.offset_after(end, *address) for address in keys[: len(states.records)]]
+        following = None if end is None else sweep.offset_at(end)
+        if len(offsets) < len(keys):
+            following = offsets[-1]
+        return self._page(offsets, states.records, following)
+
+    async def _open(self) -> FeedPosition:
+        asked, position = self._asked, self._asked.position
+        if position.until:
+            if not 0 < position.since <= position.until >= position.offset.ceiling:
+                raise InvalidRequest("position: pass a position from an earlier page")
+            return position
+        nodes = primaries_of(self._view, self._partitions)
+        times = await self._rounds.ask(dict.fromkeys(nodes, GetLogTime()), LogTime)
+        until = max((each.now for each in times.values()), default=0)
+        if until <= position.since:
+            if self._rounds.silent:
+                raise self._no_majority()
+            raise cursor_expired("it is ahead of the cluster, whose data may be an old copy")
+        if position.since:
+            return FeedPosition(position.since, until, backlog=position.backlog)
+        return started(until, () if asked.skips_existing else self._partitions)
+
+    async def _list(self) -> dict[bytes, ChangedKeys]:
+        sweep = self._sweep
+        wanted: defaultdict[bytes, list[tuple[int, int, int]]] = defaultdict(list)
+        for partition in self._partitions:
+            route = self._view.route(partition)
+            for node in route.primaries:
+                wanted[node].append(
+                    (partition, route.placement_digest, sweep.since(partition, node))
+                )
+        request = partial(
+            ListChanges,
+            prefix=self._asked.prefix,
+            unscanned=sorted(sweep.unscanned),
+            oldest=sweep.oldest,
+            until=sweep.position.until,
+            advances=not self._asked.position.until,
+            offset=sweep.position.offset,
+            limit=self._limit,
+        )
+        requests = {node: request(partitions=its) for node, its in wanted.items()}
+        return await self._rounds.ask(requests, ChangedKeys)
+
+    def _judge(self) -> None:
+        asked = self._asked
+        for node, listed in self._lists.items():
+            if listed.restored > asked.position.since > 0 and not asked.for_backup:
+                raise cursor_expired("a backup has been restored to its keys since")
+            self._states |= {(partition, node): LogState.LATE for partition in listed.late}
+            self._states |= {(partition, node): LogState.TRIMMED for partition in listed.trimmed}
+            self._states |= {(partition, node): LogState.UNKNOWN for partition in listed.unfit}
+        for partition in self._partitions if self._states or self._rounds.silent else ():
+            verdict = verdict_of(list(self._logs(partition).values()), is_strict=asked.for_backup)
+            if verdict is not Verdict.READ:
+                (self._deferred if verdict is Verdict.DEFER else self._expired).add(partition)
+        # A feed that skips the existing keys needs a majority's promise to log all later writes.
+        is_unpromised = self._expired or (self._deferred and asked.skips_existing)
+        if is_unpromised and not asked.position.since:
+            raise self._no_majority()
+        if self._expired and not asked.for_backup:
+            raise cursor_expired(
+                "the nodes' change logs no longer reach back to it (see the settings change_log_s"
+                " and change_log_bytes)"
+            )
+
+    def _logs(self, partition: int) -> dict[bytes, LogState]:
+        """Return the state of each primary's log."""
+        return {
+            node: self._states.get((partition, node), LogState.COMPLETE)
+            if node in self._lists
+            else LogState.UNKNOWN
+            for node in self._view.route(partition).primaries
+        }
+
+    def _keys(self, end: ListingEnd | None) -> list[KeyAddress]:
+        start, unread = self._sweep.position.offset, self._deferred | self._expired
+        listed = {key for each in self._lists.values() for key in chain(each.keys, each.undecided)}
+        return sorted(
+            (partition, key)
+            for partition, key in listed
+            if partition not in unread
+            and (partition, key) > (start.partition, start.key)
+            and is_before(end, partition, key)
+        )
+
+    async def _decide(self, keys: list[KeyAddress]) -> None:
+        proposed = {address for each in self._lists.values() for address in each.undecided}
+        if undecided := sorted(proposed.intersection(keys)):
+            gets = [Get(key, Quorum(), 0) for _, key in undecided]
+            halfway = self._deadline - self._coordinator.left_s(self._deadline) / 2
+            outcomes = await self._coordinator.get_all(gets, deadline=halfway)
+            for (partition, _), outcome in zip(undecided, outcomes, strict=True):
+                if isinstance(outcome, DynamoError):
+                    self._deferred.add(partition)
+
+    def _page(
+        self, offsets: list[SweepOffset], records: list[bytes | None], following: SweepOffset | None
+    ) -> ChangePage:
+        """Return the page with these keys, which resumes at ``following`` or ends the sweep."""
+        sweep, now_ms = self._sweep, self._coordinator.wall_ms()
+        stop = self._partitions.stop if following is None else following.partition + 1
+        visited = range(self._partitions.start, stop)
+        if following is not None and following.partition in self._deferred | self._expired:
+            following = SweepOffset(stop)
+        self._record_backlog(visited)
+        shown = [
+            (offset, record)
+            for offset, record in zip(offsets, records, strict=True)
+            if offset.partition not in self._deferred
+            and (
+                offset.partition not in sweep.unscanned or self._exists(offset.key, record, now_ms)
+            )
+        ]
+        return ChangePage(
+            [offset for offset, _ in shown],
+            [record for _, record in shown],
+            sweep.position_at(SweepOffset()),
+            sweep.position_at(following),
+            now_ms,
+            self._no_majority().message if self._deferred else "",
+            sorted(self._expired.intersection(visited)),
+        )
+
+    def _record_backlog(self, visited: range) -> None:
+        sweep, silent = self._sweep, self._rounds.silent
+        for node in silent:
+            sweep.skip_node(node)
+        for partition in self._deferred.intersection(visited):
+            logs = self._logs(partition).items()
+            sweep.defer(partition, [node for node, log in logs if log is LogState.COMPLETE])
+        for partition in sweep.resumed_partitions:
+            if partition in visited and partition not in self._deferred:
+                sweep.record_read(partition, silent & set(self._view.route(partition).primaries))
+
+    def _exists(self, key: bytes, encoded: bytes | None, now_ms: int) -> bool:
+        if encoded is None:
+            return False
+        record = decode_outline(encoded)
+        if len(record.siblings) > 1 and is_last_write_wins(
+            self._view.buckets.properties_of_key(key)
+        ):
+            return record.winner(now_ms) is not None
+        return not is_gone_at(record, now_ms)
+
+    def _no_majority(self) -> QuorumNotMet:
+        names = ", ".join(sorted(map(self._view.name_of, self._rounds.silent)))
+        reason = f"no answer from {names}" if names else "replicas are being moved or repaired"
+        return QuorumNotMet(
+            f"the change feed needs a majority of each partition's replicas ({reason}); try again",
+            required=majority_of(self._view.ring.replicas_in_force),
+            outcome="not_applied",
+        )

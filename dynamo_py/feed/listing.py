@@ -1,0 +1,87 @@
+"""Lists the keys that one node has stored during a period, with a bounded amount of work."""
+
+from __future__ import annotations
+
+from dynamo_py.replica.change_log.entries import EntryStore
+from dynamo_py.replica.replica import Replica
+from dynamo_py.storage.engine import KeyAddress, with_prefix
+from dynamo_py.wire.client.changes import PAGE_BYTES_MAX, PAGE_KEYS_MAX, SweepOffset
+from dynamo_py.wire.peer.change_log import ListChanges, ListingEnd
+
+SORTED_ENTRIES = 4096
+"""Approximate maximum number of one partition's entries that are sorted together."""
+WORK_MAX = 16_000
+"""Number of entries after which a listing ends. Reading them takes a few milliseconds."""
+SCAN_WORK = 250
+"""The cost of a scan of the store, in entries."""
+SCANNED_ROWS = 64
+"""Number of records that are read at a time to list existing keys."""
+
+
+class Listing:
+    """The reply to one `ListChanges` request, while it is being built."""
+
+    def __init__(self, entries: EntryStore, replica: Replica, asked: ListChanges) -> None:
+        self._entries = entries
+        self._replica = replica
+        self._asked = asked
+        self._unscanned = set(asked.unscanned)
+        self._limit = max(1, min(asked.limit, PAGE_KEYS_MAX))
+        self._work = self._scanned_bytes = 0
+        self.keys: list[KeyAddress] = []
+        self.end: ListingEnd | None = None
+        self.damaged: list[int] = []
+        """The partitions whose log has a damaged row in the period."""
+
+    def add(self, partition: int, since: int) -> None:
+        """List the next partition, unless the listing has ended."""
+        offset, is_scanned = self._asked.offset, partition in self._unscanned
+        if self.end is not None:
+            return
+        if partition != offset.partition:
+            if not is_scanned and not self._entries.has_entries(partition, since):
+                return
+            offset = SweepOffset(partition)
+        if self._is_full:
+            self.end = ListingEnd(partition, 0, b"")
+        elif is_scanned:
+            self._add_existing(offset)
+        else:
+            self._add_changed(offset, max(since, offset.floor))
+
+    @property
+    def _is_full(self) -> bool:
+        return (
+            len(self.keys) >= self._limit
+            or self._work >= WORK_MAX
+            or self._scanned_bytes >= PAGE_BYTES_MAX
+        )
+
+    def _add_changed(self, offset: SweepOffset, since: int) -> None:
+        partition, prefix, until = offset.partition, self._asked.prefix, self._asked.until
+        page = self._entries.read(partition, since, offset.ceiling or until, SORTED_ENTRIES)
+        self._work += len(page.entries)
+        if not self._entries.is_in_memory(partition, since):
+            self._work += SCAN_WORK
+        if page.lost:
+            self.damaged.append(partition)
+        keys = sorted(
+            {key for _, key in page.entries if key.startswith(prefix) and key > offset.key}
+        )
+        room, ceiling = self._limit - len(self.keys), page.until if page.until < until else 0
+        self.keys += [(partition, key) for key in keys[:room]]
+        if ceiling or len(keys) > room:
+            self.end = ListingEnd(partition, ceiling, keys[room - 1] if len(keys) > room else None)
+
+    def _add_existing(self, offset: SweepOffset) -> None:
+        partition, start, within = offset.partition, offset.key, with_prefix(self._asked.prefix)
+        while not self._is_full:
+            rows = min(SCANNED_ROWS, self._limit - len(self.keys))
+            page = self._replica.scan(partition, start, rows, within)
+            self.keys += [(partition, key) for key in (*dict(page.rows), *page.damaged_keys)]
+            self._work += SCAN_WORK
+            self._scanned_bytes += sum(len(record) for _, record in page.rows)
+            if page.next_start is None:
+                return
+            start = page.next_start
+        self.end = ListingEnd(partition, 0, start)

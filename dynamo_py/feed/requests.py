@@ -1,0 +1,162 @@
+"""Answers other nodes' requests about this node's change log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import Damaged, DiskFull, InvalidRequest, NodeUnavailable
+from dynamo_py.feed.listing import SORTED_ENTRIES, Listing
+from dynamo_py.feed.watches import LogWatches
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.storage.engine import FoundRecords, KeyAddress, with_prefix
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.wire.client.buckets import STRONG_KEYS
+from dynamo_py.wire.client.changes import PAGE_BYTES_MAX, ExpireCursors
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.peer.change_log import (
+    ChangedKeys,
+    GetLogEntries,
+    GetLogTime,
+    ListChanges,
+    LogEntries,
+    LogTime,
+    ReadStates,
+    StoredStates,
+    WatchLog,
+)
+from dynamo_py.wire.peer.replicas import OtherPlacement
+
+READ_KEYS = 64
+"""Number of records that are read from the store at a time."""
+
+
+class LogRequests:
+    """The handlers of all requests that read this node's change log."""
+
+    def __init__(
+        self,
+        copies: StoredCopies,
+        in_sync_replicas: InSyncReplicas,
+        proposals: Proposals,
+        watches: LogWatches,
+        view: Callable[[], ClusterView],
+    ) -> None:
+        self._log, self._replica, self._store = copies.change_log, copies.replica, copies.store
+        self._in_sync_replicas = in_sync_replicas
+        self._proposals = proposals
+        self._view = view
+        self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
+            GetLogTime: self._time,
+            ListChanges: self._list,
+            ReadStates: self._read_states,
+            WatchLog: watches.watch,
+            GetLogEntries: self._entries,
+            ExpireCursors: self._expire_cursors,
+        }
+
+    def _time(self, asked: GetLogTime, reply: OnReply) -> None:
+        reply(LogTime(self._log.clock.now()))
+
+    def _expire_cursors(self, asked: ExpireCursors, reply: OnReply) -> None:
+        self._log.mark_restored(asked.prefix, lambda error: reply(error or Done()))
+
+    def _list(self, asked: ListChanges, reply: OnReply) -> None:
+        if other := self._other_placement(asked.partitions):
+            reply(other)
+            return
+        if self._store.disk.why_broken:  # The batch that failed may reappear after a restart.
+            raise NodeUnavailable("this node's disk has failed")
+        if not asked.advances and asked.until > self._log.clock.now():
+            raise NodeUnavailable("the position is ahead of this node's change log")
+        listed = self._changed_keys(asked)
+        self._log.promise(asked.until, lambda error: reply(error or listed))
+
+    def _changed_keys(self, asked: ListChanges) -> ChangedKeys:
+        log, voting = self._log, self._in_sync_replicas.voting()
+        listing = Listing(log.entries, self._replica, asked)
+        unfit, late, trimmed = [], [], []
+        for partition, _, since in asked.partitions:
+            coverage = log.coverage.get(partition)
+            # A successor is not bound by the promises that this node makes during a handover.
+            if (
+                coverage is None
+                or partition not in voting
+                or self._replica.mirror.covers(partition)
+            ):
+                unfit.append(partition)
+            elif log.entries.trimmed > since:
+                trimmed.append(partition)
+            elif coverage.start > since:
+                late.append(partition)
+            if coverage is not None:
+                wanted = min(since, asked.oldest) if coverage.taken_over > since else since
+                listing.add(partition, wanted)
+        late += listing.damaged
+        undecided, restored = self._undecided(asked), log.last_restore(asked.prefix)
+        return ChangedKeys(listing.keys, listing.end, undecided, unfit, late, trimmed, restored)
+
+    def _undecided(self, asked: ListChanges) -> list[KeyAddress]:
+        if SEPARATOR in asked.prefix and not asked.prefix.startswith(STRONG_KEYS):
+            return []
+        within, unscanned = with_prefix(asked.prefix), set(asked.unscanned)
+        return [
+            (partition, key)
+            for partition, _, since in asked.partitions
+            if since < asked.until or partition in unscanned
+            for key, _ in self._proposals.among(within, partition)
+        ]
+
+    def _read_states(self, asked: ReadStates, reply: OnReply) -> None:
+        if other := self._other_placement(asked.placements):
+            reply(other)
+            return
+        records: list[bytes | None] = []
+        found: FoundRecords = {}
+        damaged, left_bytes = [], min(asked.size_bytes, PAGE_BYTES_MAX)
+        for at, address in enumerate(asked.keys):
+            if at % READ_KEYS == 0:
+                found = self._store.get_records(asked.keys[at : at + READ_KEYS])
+            try:
+                record = found[address] if address in found else self._replica.get(*address)
+            except Damaged:
+                record = None
+                damaged.append(at)
+            records.append(record)
+            left_bytes -= len(record or b"")
+            if left_bytes <= 0:
+                break
+        voting = self._in_sync_replicas.voting()
+        unfit = [partition for partition, _ in asked.placements if partition not in voting]
+        self._reply_when_committed(StoredStates(records, damaged, unfit), reply)
+
+    def _entries(self, asked: GetLogEntries, reply: OnReply) -> None:
+        log, now = self._log, self._log.clock.now()
+        coverage = log.coverage.get(asked.partition)
+        if coverage is None:
+            reply(LogEntries([], now, has_more=False, start=now))
+            return
+        start = max(coverage.start, log.entries.trimmed)
+        page = log.entries.read(asked.partition, max(asked.after, start), now, SORTED_ENTRIES)
+        reply(LogEntries(page.entries, page.until, page.until < now, max(start, page.lost)))
+
+    def _reply_when_committed(self, answer: Message, reply: OnReply) -> None:
+        """Delay a reply until the records in it can no longer be lost in a crash."""
+        try:
+            self._store.submit((), lambda error: reply(error or answer))
+        except DiskFull:  # The store has dropped its pending records, and can still be read.
+            reply(answer)
+
+    def _other_placement(self, placements: Iterable[tuple[int, ...]]) -> OtherPlacement | None:
+        """Compare each partition's digest with this node's. Both are at the start of each tuple."""
+        placement = self._view().placement
+        for each in placements:
+            if each[0] >= placement.partitions:
+                raise InvalidRequest(f"there is no partition {each[0]}")
+            if each[1] != placement.digest(each[0]):
+                return OtherPlacement(placement.deciding_entries(each[0]))
+        return None

@@ -1,0 +1,68 @@
+"""Sends one request to each of several nodes, and waits for all but a minority of slow nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.retries import PlacementChanged
+from dynamo_py.errors import DynamoError
+from dynamo_py.feed.sweep import majority_of
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.replicas import OtherPlacement
+
+STRAGGLER_S = 0.25
+"""How long to wait for the remaining nodes once every partition has a majority of replies."""
+ROUND_SHARE = 0.5
+"""The fraction of a page's remaining time that one round may take."""
+
+M = TypeVar("M", bound=Message)
+
+
+class Rounds:
+    """The rounds of requests for one page. A node that fails one round is not asked again."""
+
+    def __init__(self, peers: PeerAsking, view: ClusterView, left_s: Callable[[], float]) -> None:
+        self._peers = peers
+        self.view = view
+        self._left_s = left_s
+        self.silent: set[bytes] = set()
+        """The nodes that were needed, but are down or have not answered."""
+
+    async def ask(self, requests: Mapping[bytes, Message], kind: type[M]) -> dict[bytes, M]:
+        """Send each node its request, and return the replies. Raises `PlacementChanged`."""
+        view, wait_s = self.view, self._left_s() * ROUND_SHARE
+        self.silent |= requests.keys() - view.up
+        pending = requests.keys() - self.silent
+        replies: dict[bytes, Message | DynamoError] = {}
+        changed = Signal()
+
+        def on_reply(node: bytes, reply: Message | DynamoError) -> None:
+            if node in pending:
+                pending.remove(node)
+                replies[node] = reply
+                if not isinstance(reply, kind):
+                    self.silent.add(node)
+                changed.set()
+
+        for node in sorted(pending, key=lambda node: (node == view.me, node)):
+            answer = partial(on_reply, node)
+            self._peers.ask(view, node, requests[node], wait_s=wait_s, on_reply=answer)
+        replicas = view.ring.replicas_in_force
+        with trio.move_on_after(wait_s):
+            while pending and len(pending) + len(self.silent) > replicas - majority_of(replicas):
+                await changed.wait()
+            with trio.move_on_after(STRAGGLER_S):
+                while pending:
+                    await changed.wait()
+        self.silent |= pending
+        pending.clear()
+        if any(isinstance(reply, OtherPlacement) for reply in replies.values()):
+            raise PlacementChanged(outcome="not_applied")
+        return {node: reply for node, reply in replies.items() if isinstance(reply, kind)}

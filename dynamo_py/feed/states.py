@@ -1,0 +1,129 @@
+"""Reads the current state of changed keys, so that no later read can return an older state.
+
+An ordinary get may return a write that only one replica has, and the next get may miss that
+replica. A feed would then show an older state after a newer one. So if fewer than a majority of the
+replicas have a key's merged record, it is written back before it is shown (Attiya et al. 1995).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from dynamo_py.causality import decode_record, encode_record
+from dynamo_py.causality.siblings import merge_all
+from dynamo_py.errors import Damaged
+from dynamo_py.feed.rounds import Rounds
+from dynamo_py.feed.sweep import majority_of
+from dynamo_py.storage.engine import KeyAddress
+from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
+from dynamo_py.wire.peer.change_log import ReadStates, StoredStates
+from dynamo_py.wire.peer.replicas import ReplicaAcks, ReplicaPut, ReplicaPuts
+
+
+class States(NamedTuple):
+    """The states of the first keys that were requested."""
+
+    records: list[bytes | None]
+    failed: set[int]
+    """The partitions that had no majority. Their records must not be shown."""
+
+
+class _Unsettled(NamedTuple):
+    """A merged record that is not on a majority yet."""
+
+    put: ReplicaPut
+    behind: list[bytes]
+    """The in-sync replicas that lack the record."""
+    missing: int
+    """The number of these replicas that have to store it."""
+
+
+async def read_states(rounds: Rounds, keys: Sequence[KeyAddress], size_bytes: int) -> States:
+    """Return the records of ``keys``, or of as many of the first keys as fit ``size_bytes``."""
+    view = rounds.view
+    wanted: defaultdict[bytes, list[KeyAddress]] = defaultdict(list)
+    for address in keys:
+        for node in view.route(address[0]).primaries:
+            wanted[node].append(address)
+    requests = {
+        node: ReadStates(its, [(at, view.placement.digest(at)) for at in dict(its)], size_bytes)
+        for node, its in wanted.items()
+    }
+    replies = await rounds.ask(requests, StoredStates)
+    merger = _Merger(rounds, wanted, replies)
+    records: list[bytes | None] = []
+    for address in keys:
+        if records and (address in merger.ends or size_bytes <= 0):
+            break
+        records.append(merger.record_of(address))
+        size_bytes -= len(records[-1] or b"")
+    return States(records, merger.failed | await _write_back(rounds, merger.unsettled))
+
+
+class _Merger:
+    """Merges the replicas' records, and collects the results that a majority does not have."""
+
+    def __init__(
+        self,
+        rounds: Rounds,
+        wanted: dict[bytes, list[KeyAddress]],
+        replies: dict[bytes, StoredStates],
+    ) -> None:
+        self._view = rounds.view
+        self._copies: defaultdict[KeyAddress, dict[bytes, bytes | None]] = defaultdict(dict)
+        self._unfit: defaultdict[int, set[bytes]] = defaultdict(set)
+        self._damaged: list[KeyAddress] = []
+        self.ends: set[KeyAddress] = set()
+        """The first key that did not fit into each reply."""
+        self.failed: set[int] = set()
+        self.unsettled: list[_Unsettled] = []
+        for node, reply in replies.items():
+            keys = wanted[node]
+            for address, record in zip(keys, reply.records, strict=False):
+                self._copies[address][node] = record
+            for at in reply.damaged:
+                del self._copies[keys[at]][node]
+                self._damaged.append(keys[at])
+            for partition in reply.unfit:
+                self._unfit[partition].add(node)
+            self.ends.update(keys[len(reply.records) :][:1])
+
+    def record_of(self, address: KeyAddress) -> bytes | None:
+        """Return the merged record of a key. Raises `Damaged` if all its replicas are damaged."""
+        partition, key = address
+        copies, route = self._copies[address], self._view.route(partition)
+        in_sync = copies.keys() - self._unfit[partition] if self._unfit else copies.keys()
+        majority = majority_of(len(route.primaries))
+        if len(in_sync) < majority:
+            if self._damaged.count(address) == len(route.primaries):
+                name = text_or_bytes(key.partition(SEPARATOR)[2])
+                raise Damaged(f"every replica of {name!r} is damaged: write the key again")
+            self.failed.add(partition)
+            return None
+        first, *others = copies.values()
+        if others.count(first) == len(others):
+            return first
+        decoded = {node: decode_record(copy) for node, copy in copies.items() if copy is not None}
+        merged = merge_all(decoded.values())
+        encoded = encode_record(merged)
+        behind = sorted(node for node in in_sync if decoded.get(node) != merged)
+        if (missing := majority - len(in_sync) + len(behind)) > 0:
+            put = ReplicaPut(partition, key, route.placement_digest, encoded, is_repair=True)
+            self.unsettled.append(_Unsettled(put, behind, missing))
+        return encoded
+
+
+async def _write_back(rounds: Rounds, unsettled: Sequence[_Unsettled]) -> set[int]:
+    """Send the records to the replicas that lack them. Return the partitions where that failed."""
+    if not unsettled:
+        return set()
+    puts: defaultdict[bytes, list[ReplicaPut]] = defaultdict(list)
+    for each in unsettled:
+        for node in each.behind:
+            puts[node].append(each.put)
+    acks = await rounds.ask({node: ReplicaPuts(its) for node, its in puts.items()}, ReplicaAcks)
+    return {
+        each.put.partition for each in unsettled if len(acks.keys() & each.behind) < each.missing
+    }

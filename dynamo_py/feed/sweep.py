@@ -1,0 +1,181 @@
+"""The bookkeeping of one page of a sweep. This module is pure.
+
+A single timestamp is enough for a cursor only while the same replicas answer. Suppose that a write
+reaches replica A during a sweep that reads B and C, reaches B during a sweep that reads A and C,
+and reaches C during a sweep that reads A and B. Each sweep has read a majority, yet none has seen
+the write. A sweep therefore reads the logs of *all* primaries, and records in a `Backlog` how far
+it has read each node that did not answer.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from enum import Enum, auto
+
+from dynamo_py.wire.client.changes import BACKLOG_TIMES_MAX, Backlog, FeedPosition, SweepOffset
+from dynamo_py.wire.peer.change_log import ListingEnd
+
+
+class LogState(Enum):
+    """The state of one primary's log of a partition, for the period that a reader needs."""
+
+    COMPLETE = auto()
+    LATE = auto()
+    """The replica is in sync, but its log started later."""
+    TRIMMED = auto()
+    UNKNOWN = auto()
+    """The node has not answered, or its replica is not in sync."""
+
+
+class Verdict(Enum):
+    """The decision about one partition in a sweep."""
+
+    READ = auto()
+    DEFER = auto()
+    EXPIRED = auto()
+
+
+def majority_of(primaries: int) -> int:
+    """Return the size of the smallest majority."""
+    return primaries // 2 + 1
+
+
+def verdict_of(states: Sequence[LogState], *, is_strict: bool) -> Verdict:
+    """Decide whether a partition can be read, given the state of each primary's log.
+
+    The complete logs should overlap every majority, because they then list every acknowledged
+    write. If all other replicas are new, one complete log is enough, because repair brings every
+    change to its replica eventually. A backup cannot wait for that, so it sets ``is_strict``.
+    """
+    count, majority = Counter(states), majority_of(len(states))
+    complete, unknown = count[LogState.COMPLETE], count[LogState.UNKNOWN]
+    overlapping = len(states) - majority + 1
+    if complete >= overlapping and len(states) - unknown >= majority:
+        return Verdict.READ
+    if is_strict and len(states) - unknown >= majority:
+        return Verdict.EXPIRED  # Copying the partition is better than waiting for another log.
+    required = overlapping if is_strict or count[LogState.TRIMMED] else 1
+    if complete + unknown < required:
+        return Verdict.EXPIRED
+    return Verdict.DEFER if unknown else Verdict.READ
+
+
+def common_end(ends: Iterable[ListingEnd | None]) -> ListingEnd | None:
+    """Return the point up to which all listings are complete, or None if none ended early."""
+    early = [end for end in ends if end is not None]
+    if not early:
+        return None
+    partition = min(end.partition for end in early)
+    first = [end for end in early if end.partition == partition]
+    ceiling = min((end.ceiling for end in first if end.ceiling), default=0)
+    key = min((end.key for end in first if end.key is not None), default=None)
+    return ListingEnd(partition, ceiling, key)
+
+
+def is_before(end: ListingEnd | None, partition: int, key: bytes) -> bool:
+    """Return whether a key is within the listings that are complete up to ``end``."""
+    if end is None or partition < end.partition:
+        return True
+    return partition == end.partition and (end.key is None or key <= end.key)
+
+
+def started(until: int, unscanned: Iterable[int]) -> FeedPosition:
+    """Return the position of a new feed, whose first sweep lists the keys of ``unscanned``."""
+    return FeedPosition(until, until, backlog=Backlog(unscanned=_bitmap(unscanned)))
+
+
+class _OpenBacklog:
+    """The decoded form of a `Backlog`."""
+
+    def __init__(self, backlog: Backlog) -> None:
+        self.nodes = dict(backlog.nodes)
+        self.partitions = {
+            partition: since for since, each in backlog.partitions for partition in _members(each)
+        }
+        self.unscanned = set(_members(backlog.unscanned))
+
+    def encoded(self) -> Backlog:
+        # Resuming from an earlier time is safe, so the latest times are merged if there are many.
+        latest = max(sorted(set(self.partitions.values()))[:BACKLOG_TIMES_MAX], default=0)
+        by_time: defaultdict[int, list[int]] = defaultdict(list)
+        for partition, since in self.partitions.items():
+            by_time[min(since, latest)].append(partition)
+        partitions = tuple((since, _bitmap(each)) for since, each in sorted(by_time.items()))
+        return Backlog(tuple(sorted(self.nodes.items())), partitions, _bitmap(self.unscanned))
+
+
+class Sweep:
+    """A position within a sweep, and the backlog that the current page adds to it."""
+
+    def __init__(self, position: FeedPosition) -> None:
+        self.position = position
+        self._backlog = _OpenBacklog(position.backlog)
+        self._next = _OpenBacklog(position.next_backlog)
+        self.unscanned = self._backlog.unscanned
+        """The partitions whose existing keys this sweep lists, instead of their changes."""
+        self.oldest = min((position.since, *self._backlog.nodes.values()))
+        """The earliest time up to which any node's log has been read."""
+
+    def since(self, partition: int, node: bytes) -> int:
+        """Return the time up to which a node's log of a partition has been read."""
+        since = self._backlog.partitions.get(partition, self.position.since)
+        return min(since, self._backlog.nodes.get(node, since))
+
+    def skip_node(self, node: bytes) -> None:
+        """Leave the log of a node that has not answered to the next sweep."""
+        self._next.nodes.setdefault(node, self._backlog.nodes.get(node, self.position.since))
+
+    def defer(self, partition: int, answered: Iterable[bytes]) -> None:
+        """Leave a partition to the next sweep. ``answered`` are its primaries with a usable log."""
+        times = [self.since(partition, node) for node in answered if node not in self._next.nodes]
+        own = self._backlog.partitions.get(partition, self.position.since)
+        self._next.partitions[partition] = min(
+            own, self._next.partitions.get(partition, own), *times
+        )
+        if partition in self.unscanned:
+            self._next.unscanned.add(partition)
+
+    def record_read(self, partition: int, silent: Iterable[bytes]) -> None:
+        """Record that a partition is being read without the primaries in ``silent``."""
+        since = self._backlog.partitions.get(partition)
+        if since is None:
+            return
+        for node in silent:
+            self._next.nodes[node] = min(since, self._next.nodes.get(node, since))
+        if partition in self.unscanned:
+            # An interrupted scan may have shown keys that have been deleted since.
+            self._next.partitions.setdefault(partition, since)
+
+    @property
+    def resumed_partitions(self) -> Iterable[int]:
+        """The partitions that an earlier sweep has deferred."""
+        return self._backlog.partitions.keys()
+
+    def offset_after(self, end: ListingEnd | None, partition: int, key: bytes) -> SweepOffset:
+        """Return the offset that resumes after a key of listings that reach ``end``."""
+        start = self.position.offset
+        floor = start.floor if partition == start.partition else 0
+        ceiling = end.ceiling if end is not None and partition == end.partition else 0
+        return SweepOffset(partition, floor, ceiling, key)
+
+    def offset_at(self, end: ListingEnd) -> SweepOffset:
+        """Return the offset that resumes after all keys up to ``end``."""
+        if end.key is None:
+            return SweepOffset(end.partition, floor=end.ceiling)
+        return self.offset_after(end, end.partition, end.key)
+
+    def position_at(self, offset: SweepOffset | None) -> FeedPosition:
+        """Return the position at ``offset``, or after the whole sweep if it is None."""
+        if offset is None:
+            return FeedPosition(self.position.until, backlog=self._next.encoded())
+        return self.position._replace(offset=offset, next_backlog=self._next.encoded())
+
+
+def _bitmap(partitions: Iterable[int]) -> bytes:
+    bits = sum(1 << partition for partition in partitions)
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+def _members(bitmap: bytes) -> list[int]:
+    return [8 * at + bit for at, byte in enumerate(bitmap) for bit in range(8) if byte >> bit & 1]

@@ -1,0 +1,1 @@
+"""Background work on the change log: trimming it, and moving it with its partition."""

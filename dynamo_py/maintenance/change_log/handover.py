@@ -1,0 +1,148 @@
+"""Copies a partition's change log to the node that takes the partition over.
+
+1. `LogHandover.copy` fetches most of the giver's entries while the records are being copied.
+2. `LogHandover.take_over` runs while the giver mirrors its writes to this node. It starts this
+   node's own log, fetches the remaining entries, and only then declares the log complete from the
+   start of the giver's log.
+
+So each change is either among the giver's entries, or is stored here after the own log has started.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+
+import msgspec
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import NodeUnavailable, ProtocolError
+from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.change_log.rows import Coverage, Entry
+from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime
+
+Permit = Callable[[], Awaitable[object]]
+
+
+class _Copied(msgspec.Struct):
+    """The period of a giver's log that is stored on this node."""
+
+    giver: bytes
+    start: int = 0
+    until: int = 0
+
+
+class LogHandover:
+    """Receives the change logs of the partitions that are transferred to this node."""
+
+    def __init__(
+        self, log: ChangeLog, peers: PeerAsking, view: Callable[[], ClusterView], permit: Permit
+    ) -> None:
+        self._log = log
+        self._peers = peers
+        self._view = view
+        self._permit = permit
+        self._copied: dict[int, _Copied] = {}
+        self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+        """One lock per partition, because two givers can transfer the same partition."""
+
+    async def follow_clock(self, source: bytes) -> None:
+        """Advance the log's clock to a bootstrap source's clock.
+
+        A new log then starts after all cursors that the source has issued, so it never claims to
+        cover one of them.
+        """
+        try:
+            reply = await ask(self._peers, self._view(), source, GetLogTime())
+        except ProtocolError:
+            return  # The source runs a release without a log.
+        self._log.clock.observe(reply.now)
+
+    async def copy(self, partition: int, giver: bytes) -> None:
+        """Fetch the entries that ``giver`` has so far. Raises `DynamoError`."""
+        async with self._locks[partition]:
+            if partition not in self._log.coverage and (
+                copied := await self._resume(partition, giver, self._permit)
+            ):
+                self._copied[partition] = copied
+
+    async def take_over(self, partition: int, giver: bytes) -> None:
+        """Continue the giver's log on this node. Raises `DynamoError`."""
+        log = self._log
+        async with self._locks[partition]:
+            if self._is_primary(partition):
+                return
+            log.stop(partition)  # An earlier attempt has missed the changes since it failed.
+            copied = await self._resume(partition, giver, trio.lowlevel.checkpoint)
+            if copied is None:
+                return
+            log.start(partition)
+            own = log.coverage[partition]
+            await self._fetch(partition, copied, trio.lowlevel.checkpoint)
+            if log.coverage.get(partition) is not own:
+                raise NodeUnavailable("the change log has been restarted meanwhile")
+            log.cover(partition, Coverage(min(copied.start, own.start), taken_over=own.start))
+            await flush(log)
+
+    def end(self, partition: int) -> None:
+        """Drop the state of a transfer that has finished or was abandoned."""
+        self._copied.pop(partition, None)
+        if not self._is_primary(partition):
+            self._log.stop(partition)
+
+    def _is_primary(self, partition: int) -> bool:
+        view = self._view()
+        return view.is_primary(partition, view.me)
+
+    async def _resume(self, partition: int, giver: bytes, permit: Permit) -> _Copied | None:
+        """Bring the copy of the giver's log up to date. Return None if there is none to use."""
+        copied = self._copied.pop(partition, None)  # After a failure, the copy starts again.
+        if copied is None or copied.giver != giver:
+            copied = _Copied(giver)
+            if not await self._clear(partition, permit):
+                return None
+        try:
+            await self._fetch(partition, copied, permit)
+        except ProtocolError:
+            return None  # The giver runs a release without a log.
+        return copied
+
+    async def _clear(self, partition: int, permit: Permit) -> bool:
+        """Delete the partition's old entries. Return False if its log has started meanwhile."""
+        entries, after, deleted = self._log.entries, b"", 0
+        while partition not in self._log.coverage:
+            entries.drop_unpacked(partition)
+            row = entries.first_row(partition, after)
+            if row is None:
+                return True
+            entries.delete(row)
+            after, deleted = row.key, deleted + 1
+            if deleted % STEP_ROWS == 0:
+                await flush(self._log)
+                await permit()
+        return False
+
+    async def _fetch(self, partition: int, copied: _Copied, permit: Permit) -> None:
+        while True:
+            asked = GetLogEntries(partition, copied.until)
+            page = await ask(self._peers, self._view(), copied.giver, asked)
+            self._log.clock.observe(page.until)
+            if page.entries:
+                self._store(partition, page.entries)
+                await flush(self._log)
+            copied.start, copied.until = max(copied.start, page.start), page.until
+            if not page.has_more:
+                return
+            await permit()
+
+    def _store(self, partition: int, entries: list[Entry]) -> None:
+        """Store the giver's entries. Those that overlap the own log get the current time."""
+        own = self._log.coverage.get(partition)
+        earlier = [entry for entry in entries if own is None or entry[0] <= own.start]
+        self._log.entries.pack(partition, earlier)
+        if later := [(partition, key) for _, key in entries[len(earlier) :]]:
+            self._log.entries.add(later)

@@ -1,0 +1,107 @@
+"""Deletes the oldest entries of the change log, to keep it within its age and size limits.
+
+The log knows nothing about its readers, so a reader that has stopped never delays trimming.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from dynamo_py.causality.hlc import timestamp_at
+from dynamo_py.config import NodeConfig
+from dynamo_py.replica.change_log.entries import StoredRow
+from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.commits import Commits
+
+CHECK_S = 10.0
+"""Interval at which the log is compared with its limits."""
+STEP_ROWS = 32
+"""Number of rows that are read or deleted per throttle permit."""
+FULL_DISK_BYTES_MAX = 1024 * 1024
+"""The size limit while the disk is full, because accepting writes matters more than old cursors."""
+
+
+async def flush(log: ChangeLog) -> None:
+    """Wait until the log's pending rows are on disk. Store errors propagate."""
+    commits = Commits()
+    log.flush(commits.add())
+    await commits.wait()
+
+
+class LogTrimmer:
+    """The background loop that trims one node's change log."""
+
+    def __init__(
+        self,
+        log: ChangeLog,
+        config: NodeConfig,
+        partitions: int,
+        *,
+        permit: Callable[[], Awaitable[object]],
+        wall_ms: Callable[[], int],
+        is_disk_full: Callable[[], bool],
+    ) -> None:
+        self._log, self._entries = log, log.entries
+        self.config = config
+        self._partitions = partitions
+        self._permit = permit
+        self._wall_ms = wall_ms
+        self._is_disk_full = is_disk_full
+
+    async def run(self) -> None:
+        """Trim the log regularly, until cancelled."""
+        while True:
+            await trio.sleep(CHECK_S)
+            await self.trim()
+
+    async def trim(self) -> None:
+        """Delete the oldest rows of all partitions until the log is within its limits."""
+        entries = self._entries
+        is_changed = entries.trim_journal(timestamp_at(self._kept_from_ms))
+        if entries.packed_bytes and self._is_due(entries.oldest_ms):
+            entries.oldest_ms = math.inf  # Rows that are packed in the meantime lower it again.
+            oldest_ms: float = 0
+            try:
+                oldest_ms = await self._delete_oldest(await self._first_rows())
+            finally:
+                entries.oldest_ms = min(entries.oldest_ms, oldest_ms)
+            is_changed = True
+        if is_changed:
+            await flush(self._log)
+
+    async def _first_rows(self) -> list[tuple[StoredRow, int]]:
+        """Return a heap with the oldest row of each partition."""
+        heap: list[tuple[StoredRow, int]] = []
+        for partition in range(self._partitions):
+            if partition % STEP_ROWS == 0:
+                await self._permit()
+            if (row := self._entries.first_row(partition)) is not None:
+                heapq.heappush(heap, (row, partition))
+        return heap
+
+    async def _delete_oldest(self, heap: list[tuple[StoredRow, int]]) -> float:
+        """Delete rows in time order while they are due. Return the time of the next row."""
+        entries, deleted = self._entries, 0
+        while heap and self._is_due(heap[0][0].stored_ms):
+            row, partition = heapq.heappop(heap)
+            if entries.delete(row):
+                entries.trimmed = max(entries.trimmed, row.last)
+            if (following := entries.first_row(partition, row.key)) is not None:
+                heapq.heappush(heap, (following, partition))
+            deleted += 1
+            if deleted % STEP_ROWS == 0:
+                await flush(self._log)
+                await self._permit()
+        return heap[0][0].stored_ms if heap else math.inf
+
+    @property
+    def _kept_from_ms(self) -> int:
+        return self._wall_ms() - int(self.config.change_log_s * 1000)
+
+    def _is_due(self, stored_ms: float) -> bool:
+        bytes_max = FULL_DISK_BYTES_MAX if self._is_disk_full() else self.config.change_log_bytes
+        return stored_ms < self._kept_from_ms or self._entries.size_bytes > bytes_max

@@ -1,0 +1,1 @@
+"""The change log, which records which keys this node has stored, and when."""

@@ -1,0 +1,269 @@
+"""Stores the entries of a node's change log, and reads them by partition and time.
+
+Readers need the entries by partition, but a row per partition and commit would double the cost of
+a put. Each entry is therefore written twice:
+
+1. `EntryStore.add` keeps it in memory, in its partition's list of *unpacked* entries.
+2. The next commit includes one *journal* row with all new entries. The journal is read only to
+   rebuild those lists after a restart.
+3. When the journal is full, the partition with the oldest unpacked entry is *packed* into a
+   compressed row. Journal rows whose entries have all been packed are deleted.
+
+All rows reach the store through `EntryStore.rows_for_batch`. So they are committed in order, and
+an entry is never committed later than its record.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.replica.change_log import rows
+from dynamo_py.replica.change_log.clock import LogClock
+from dynamo_py.replica.change_log.rows import JOURNAL, Entry, JournalRow, PackedRow, Submission
+from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.engine import KeyAddress, RowChange, with_prefix
+
+JOURNAL_BYTES_MAX = 512 * 1024
+"""Size of the journal from which partitions are packed. A larger journal gives larger packed rows,
+which cost less per entry, but it takes more memory and makes a start slower."""
+JOURNAL_ROW_BYTES = 100
+"""The size that each journal row counts for, in addition to its value."""
+JOURNAL_SLOTS = 8192
+"""Number of keys that journal rows use in turn. Reusing keys saves work in checkpoints. It is more
+than `JOURNAL_BYTES_MAX` / `JOURNAL_ROW_BYTES`, so a slot is free before it is used again."""
+LOADED_ROWS, READ_ROWS = 500, 8
+"""Number of journal rows, and of packed rows, that are read from the store at a time."""
+
+
+class _Journaled(NamedTuple):
+    last: int
+    """The timestamp of the row's last entry."""
+    key: bytes
+    size_bytes: int
+
+
+class StoredRow(NamedTuple):
+    """A packed row, without its entries."""
+
+    last: int
+    key: bytes
+    size_bytes: int
+    stored_ms: int
+
+
+class LogPage(NamedTuple):
+    """Consecutive entries of one partition."""
+
+    entries: list[Entry]
+    until: int
+    """The time up to which the entries are complete."""
+    lost: int = 0
+    """The time of the last entry of a damaged row among them, or 0."""
+
+
+class EntryStore:
+    """The entries of all partitions. Use it only from the event loop's thread."""
+
+    def __init__(self, store: RowStore, clock: LogClock, wall_ms: Callable[[], int]) -> None:
+        """Call `load` before any other method."""
+        self._store = store
+        self._clock = clock
+        self._wall_ms = wall_ms
+        self._packer = rows.Packer()
+        self._unjournaled: list[Submission] = []
+        self.trimmed = 0
+        """The time up to which entries may have been deleted."""
+
+    def load(self, *, sequence: int | None) -> bool:
+        """Read the journal. Return False, and discard the journal, if entries may be missing.
+
+        That is the case if a row is damaged, or if the newest row is not from batch ``sequence``.
+        """
+        self._queued: dict[bytes, bytes | None] = {}
+        self._journal: deque[_Journaled] = deque()
+        self._journal_bytes = self._slot = 0
+        self._unpacked: defaultdict[int, list[Entry]] = defaultdict(list)
+        """The unpacked entries. The partitions are ordered by their oldest entry."""
+        self._packed_until: dict[int, int] = {}
+        """A cache of `_last_packed`."""
+        self.oldest_ms: float = 0
+        """A lower bound on the `PackedRow.stored_ms` of each partition's first row."""
+        stored = dict(rows.scan_rows(self._store, with_prefix(JOURNAL), LOADED_ROWS))
+        found = [(rows.decode_journal(value), key, value) for key, value in stored.items() if value]
+        found.sort(key=lambda each: each[0].sequence)
+        newest = found[-1][0] if found else JournalRow(0, 0, 0, 0, [])
+        self._clock.observe(newest.clock_floor)
+        self.trimmed, self.packed_bytes = max(self.trimmed, newest.trimmed), newest.packed_bytes
+        if len(found) < len(stored) or sequence not in (None, newest.sequence):
+            self._queued = dict.fromkeys(stored)
+            return False
+        for row, key, value in found:
+            if row.submissions:
+                self._count_journal_row(row, key, value)
+                self._reload(row.submissions)
+        self._reload(self._unjournaled)
+        return True
+
+    def _reload(self, submissions: Sequence[Submission]) -> None:
+        for timestamp, addresses in submissions:
+            for partition, key in addresses:
+                if timestamp > self._last_packed(partition):
+                    self._unpacked[partition].append((timestamp, key))
+
+    @property
+    def size_bytes(self) -> int:
+        """The approximate disk space of the log."""
+        return self.packed_bytes + self._journal_bytes
+
+    # --- writing ----------------------------------------------------------------------------------
+
+    def add(self, addresses: list[KeyAddress]) -> None:
+        """Log that the keys at ``addresses`` have changed now."""
+        timestamp, unpacked = self._clock.now(), self._unpacked
+        for partition, key in addresses:
+            unpacked[partition].append((timestamp, key))
+        self._unjournaled.append((timestamp, addresses))
+
+    def queue(self, key: bytes, value: bytes | None) -> None:
+        """Store or delete a row of the log with the next commit."""
+        self._queued[key] = value
+
+    def rows_for_batch(self, sequence: int) -> list[RowChange]:
+        """Return the rows to commit with the batch that has the number ``sequence``."""
+        while self._journal_bytes > JOURNAL_BYTES_MAX:
+            self._pack_oldest()
+        submissions, self._unjournaled = self._unjournaled, []
+        row = JournalRow(sequence, self._clock.floor, self.trimmed, self.packed_bytes, submissions)
+        key, value = JOURNAL, rows.encode(row)
+        if submissions:
+            key = rows.numbered_key(JOURNAL, self._slot)
+            self._count_journal_row(row, key, value)
+        queued, self._queued = self._queued, {}
+        queued[key] = value
+        return [rows.log_row(*each) for each in queued.items()]
+
+    def _count_journal_row(self, row: JournalRow, key: bytes, value: bytes) -> None:
+        size_bytes = len(value) + JOURNAL_ROW_BYTES
+        self._journal.append(_Journaled(row.submissions[-1][0], key, size_bytes))
+        self._journal_bytes += size_bytes
+        self._slot = (rows.number_in(key) + 1) % JOURNAL_SLOTS
+
+    def _pack_oldest(self) -> None:
+        """Take one step towards deleting the oldest journal row."""
+        partition = next(iter(self._unpacked), None)
+        if partition is not None and self._unpacked[partition][0][0] <= self._journal[0].last:
+            self.pack(partition, self._unpacked.pop(partition))
+        else:
+            oldest = self._journal.popleft()
+            self._journal_bytes -= oldest.size_bytes
+            self._queued[oldest.key] = None
+
+    def pack(self, partition: int, entries: Sequence[Entry]) -> None:
+        """Store entries in packed rows. Their period must not overlap any other entries."""
+        now_ms = self._wall_ms()
+        for part in rows.in_rows(entries):
+            last = part[-1][0]
+            row = PackedRow(min(now_ms, milliseconds(last)), part)
+            value = self._queued[rows.packed_key(partition, last)] = self._packer.pack(row)
+            self.packed_bytes += len(value) + rows.ROW_OVERHEAD_BYTES
+            self.oldest_ms = min(self.oldest_ms, row.stored_ms)
+            self._packed_until[partition] = max(self._last_packed(partition), last)
+
+    # --- deleting ---------------------------------------------------------------------------------
+
+    def trim_journal(self, until: int) -> bool:
+        """Delete the journal rows up to the time ``until``. Return whether there were any."""
+        if not self._journal or self._journal[0].last > until:
+            return False
+        while self._journal and self._journal[0].last <= until:
+            oldest = self._journal.popleft()
+            self._journal_bytes -= oldest.size_bytes
+            self._queued[oldest.key] = None
+            self.trimmed = max(self.trimmed, oldest.last)
+        left = (
+            (each, _between(its, self.trimmed, math.inf)) for each, its in self._unpacked.items()
+        )
+        kept = sorted((each for each in left if each[1]), key=lambda each: each[1][0])
+        self._unpacked = defaultdict(list, kept)
+        return True
+
+    def first_row(self, partition: int, after: bytes = b"") -> StoredRow | None:
+        """Return the partition's oldest packed row that is not being deleted, after a row's key."""
+        within = rows.packed_range(partition).after(after)
+        for key, value in rows.scan_rows(self._store, within, 1):
+            if key in self._queued:
+                continue
+            last = rows.last_in(key)
+            if value is None:
+                return StoredRow(last, key, 0, milliseconds(last))
+            size_bytes = len(value) + rows.ROW_OVERHEAD_BYTES
+            return StoredRow(last, key, size_bytes, self._packer.unpack(value).stored_ms)
+        return None
+
+    def delete(self, row: StoredRow) -> bool:
+        """Delete a packed row with the next commit. Return False if it is already gone."""
+        if row.key in self._queued or not any(rows.scan_rows(self._store, with_prefix(row.key), 1)):
+            return False
+        self._queued[row.key] = None
+        self.packed_bytes = max(0, self.packed_bytes - row.size_bytes)
+        return True
+
+    def drop_unpacked(self, partition: int) -> None:
+        """Discard the unpacked entries of a partition whose log is about to be replaced."""
+        self._unpacked.pop(partition, None)
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def is_in_memory(self, partition: int, since: int) -> bool:
+        """Return whether all of the partition's entries after ``since`` are unpacked."""
+        return self._last_packed(partition) <= since
+
+    def has_entries(self, partition: int, since: int) -> bool:
+        """Return whether the partition may have entries after ``since``."""
+        unpacked = self._unpacked.get(partition)
+        return (unpacked[-1][0] if unpacked else self._last_packed(partition)) > since
+
+    def read(self, partition: int, since: int, until: int, limit: int) -> LogPage:
+        """Return the entries after ``since`` and up to ``until``, or about the first ``limit``."""
+        found: list[Entry] = []
+        lost = 0
+        for last, entries in self._parts(partition, since):
+            if entries is None:
+                lost = last
+            else:
+                found += _between(entries, since, until)
+            if last >= until:
+                break
+            if len(found) >= limit:
+                return LogPage(found, last, lost)
+        return LogPage(found, until, lost)
+
+    def _parts(self, partition: int, since: int) -> Iterator[tuple[int, list[Entry] | None]]:
+        """Yield runs of entries in time order, each with its last timestamp. None means damaged."""
+        if not self.is_in_memory(partition, since):
+            within = rows.packed_range(partition).after(rows.packed_key(partition, since))
+            for key, value in rows.scan_rows(self._store, within, READ_ROWS):
+                yield rows.last_in(key), self._packer.unpack(value).entries if value else None
+        for part in rows.in_rows(_between(self._unpacked.get(partition, []), since, math.inf)):
+            yield part[-1][0], part
+
+    def _last_packed(self, partition: int) -> int:
+        """Return an upper bound on the timestamps in the partition's packed rows."""
+        last = self._packed_until.get(partition)
+        if last is None:
+            within = replace(rows.packed_range(partition), is_reversed=True)
+            keys = (key for key, _ in rows.scan_rows(self._store, within, 1))
+            last = self._packed_until[partition] = next(map(rows.last_in, keys), 0)
+        return last
+
+
+def _between(entries: list[Entry], since: int, until: float) -> list[Entry]:
+    """Return the entries after ``since`` and up to ``until``."""
+    return entries[bisect_left(entries, (since + 1,)) : bisect_left(entries, (until + 1,))]

@@ -1,0 +1,163 @@
+"""A node's change log: decides which changes are logged, and tracks the periods that it covers.
+
+An entry has the time at which *this node* stored the change, not the time of the write. Otherwise a
+change that arrives late, as a hint or a repair, would appear behind the readers.
+
+A partition is logged from the moment that its replica is in sync, or is confirmed in an ownership
+transfer. Copying a partition to a new primary therefore causes no entries. Each batch stores its
+number in the log. If a release without a log has written in between, the numbers differ at the
+next start, and the logs of all partitions start again. See docs/design/change-feed.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from dynamo_py.causality import decode_outline
+from dynamo_py.errors import StorageError
+from dynamo_py.replica.change_log import rows
+from dynamo_py.replica.change_log.clock import LogClock
+from dynamo_py.replica.change_log.entries import LOADED_ROWS, EntryStore
+from dynamo_py.replica.change_log.rows import COVERAGE, RESTORES, Coverage
+from dynamo_py.replica.changes import RecordChange
+from dynamo_py.replica.store import OnCommit, RowStore
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.subscribers import Subscribers
+from dynamo_py.storage.engine import KeyAddress, with_prefix
+
+RESTORES_MAX = 256
+"""Maximum number of prefixes whose last restore is remembered. A reader that misses a restore
+still sees all restored keys as changes."""
+RESTORED_PREFIX_BYTES_MAX = 512
+"""Length to which these prefixes are shortened."""
+_UNUSED_ROW = rows.log_row(b"-", None)
+"""A change without any effect. The store skips a batch that has no changes of its own."""
+
+
+class ChangeLog:
+    """The change logs of all partitions on one node."""
+
+    def __init__(
+        self, store: RowStore, *, hybrid_now: Callable[[], int], wall_ms: Callable[[], int]
+    ) -> None:
+        """The caller must add the rows from `EntryStore.rows_for_batch` to every later batch."""
+        self._store = store
+        self.clock = LogClock(hybrid_now)
+        self.entries = EntryStore(store, self.clock, wall_ms)
+        self.on_logged: Subscribers[[Sequence[KeyAddress]]] = Subscribers()
+        """Called with the addresses of the keys that have just been logged."""
+        self._stored_floor = 0
+        """The time up to which the clock's promise is on disk."""
+        stored = rows.scan_rows(store, with_prefix(COVERAGE), LOADED_ROWS)
+        self.coverage = {
+            rows.number_in(key): rows.decode_coverage(value) for key, value in stored if value
+        }
+        """The coverage of each partition that is being logged. Do not change it directly."""
+        self._ever_logged = set(self.coverage)
+        restores = dict(rows.scan_rows(store, with_prefix(RESTORES), 1)).get(RESTORES)
+        self._restores = rows.decode_restores(restores) if restores else {}
+        if not self.entries.load(sequence=store.sequence):
+            self.stop_all()
+
+    def reload(self) -> None:
+        """Recover from a failed commit, which may have lost any of the log's latest rows."""
+        is_complete = self.entries.load(sequence=None)
+        for partition in sorted(self._ever_logged):
+            coverage = self.coverage.get(partition)
+            if coverage is not None and not is_complete:
+                coverage = Coverage(self.clock.now())
+            self.cover(partition, coverage)
+
+    # --- logging ----------------------------------------------------------------------------------
+
+    def add(self, changes: Sequence[RecordChange]) -> None:
+        """Log records that have just been submitted to the store."""
+        logged = self.coverage
+        addresses = [(each.partition, each.key) for each in changes if each.partition in logged]
+        if addresses:
+            self.entries.add(addresses)
+            self.on_logged(addresses)
+
+    def add_purged(self, change: RecordChange) -> None:
+        """Log a purged record if it had an expired value. A delete has already been logged."""
+        assert change.before is not None
+        if any(each.value is not None for each in decode_outline(change.before).siblings):
+            self.add([change])
+
+    def flush(self, on_commit: OnCommit) -> None:
+        """Write the log's pending rows to disk. Store errors propagate."""
+        floor = self.clock.floor
+
+        def on_stored(error: StorageError | None) -> None:
+            if error is None:
+                self._stored_floor = max(self._stored_floor, floor)
+            on_commit(error)
+
+        self._store.submit((_UNUSED_ROW,), on_stored, durable=True)
+
+    def promise(self, until: int, on_commit: OnCommit) -> None:
+        """Call ``on_commit`` once no restart can produce an entry at or before ``until``."""
+        self.clock.observe(until)
+        if until <= self._stored_floor:
+            on_commit(None)
+        else:
+            self.clock.extend_promise()
+            self.flush(on_commit)
+
+    # --- coverage ---------------------------------------------------------------------------------
+
+    def follow(self, replicas: InSyncReplicas) -> None:
+        """Log each partition from the time that it is in sync until this node gives it away."""
+        for partition in sorted(self.coverage.keys() - set(replicas.held())):
+            self.stop(partition)
+        for partition in sorted(replicas.voting()):
+            self.start(partition)
+        replicas.on_in_sync.subscribe(self.start)
+        replicas.on_dropped.subscribe(self.stop)
+
+    def start(self, partition: int) -> None:
+        """Log the partition from now on, unless it is already being logged."""
+        if partition not in self.coverage:
+            self.cover(partition, Coverage(self.clock.now()))
+
+    def stop(self, partition: int) -> None:
+        """Stop logging the partition. Its entries stay until they are trimmed."""
+        if partition in self.coverage:
+            self.cover(partition, None)
+
+    def stop_all(self) -> None:
+        """Stop logging all partitions, because the log has a gap."""
+        for partition in list(self.coverage):
+            self.stop(partition)
+
+    def cover(self, partition: int, coverage: Coverage | None) -> None:
+        """Set or remove the coverage of a partition. It is stored with the next commit."""
+        if coverage is None:
+            self.coverage.pop(partition, None)
+        else:
+            self.coverage[partition] = coverage
+            self._ever_logged.add(partition)
+        self._stored_floor = 0  # The next reader relies on this row, so it has to cause a commit.
+        value = None if coverage is None else rows.encode(coverage)
+        self.entries.queue(rows.numbered_key(COVERAGE, partition), value)
+
+    # --- restores ---------------------------------------------------------------------------------
+
+    def mark_restored(self, prefix: bytes, on_commit: OnCommit) -> None:
+        """Record that a backup is being restored to the keys with ``prefix``."""
+        prefix = prefix[:RESTORED_PREFIX_BYTES_MAX]
+        self._restores.pop(prefix, None)
+        self._restores[prefix] = self.clock.now()
+        if len(self._restores) > RESTORES_MAX:
+            del self._restores[next(iter(self._restores))]
+        self.entries.queue(RESTORES, rows.encode(self._restores))
+        self.flush(on_commit)
+
+    def last_restore(self, prefix: bytes) -> int:
+        """Return the time of the last restore that overlaps ``prefix``, or 0."""
+        times = (
+            timestamp
+            for restored, timestamp in self._restores.items()
+            if restored.startswith(prefix) or prefix.startswith(restored)
+        )
+        return max(times, default=0)

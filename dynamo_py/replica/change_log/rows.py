@@ -1,0 +1,140 @@
+"""The stored form of the change log (format 1): rows in a reserved partition of `Space.META`.
+
+    key                           value
+    c + partition                 `Coverage` of the partition's log
+    j                             `JournalRow` of the latest batch that changed no record
+    j + slot                      `JournalRow` of a batch that changed records
+    r                             the time of the last restore, by prefix
+    p + partition + timestamp     `PackedRow`, compressed with zstd, whose last entry has that time
+
+Values are MessagePack, and numbers in keys are big-endian. Earlier releases never read these rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
+import zstandard
+
+from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.engine import KeyRange, RowChange, Space, with_prefix
+
+CHANGES: Final = -3
+"""The partition number under which `Space.META` stores the log. The ring never uses it."""
+COVERAGE, JOURNAL, RESTORES, PACKED = b"c", b"j", b"r", b"p"
+ROW_OVERHEAD_BYTES = 32
+"""Approximate disk space of a packed row, in addition to its value."""
+PACKED_ENTRIES = 1024
+"""Number of entries at which a packed row ends, as soon as the timestamp changes."""
+
+Entry: TypeAlias = tuple[int, bytes]
+"""The time at which this node stored a change, and the routing key."""
+Submission: TypeAlias = tuple[int, list[tuple[int, bytes]]]
+"""A timestamp, and the partition and key of each change that was stored at that time."""
+
+
+class Coverage(NamedTuple):
+    """The period for which a partition's log is complete."""
+
+    start: int
+    """The time after which every change is in the log, unless it has been trimmed."""
+    taken_over: int = 0
+    """The time up to which the entries were copied from another node, or 0."""
+
+
+class JournalRow(msgspec.Struct, array_like=True, gc=False):
+    """The changes of one batch, and the state of the log after it."""
+
+    sequence: int
+    """The number of the batch."""
+    clock_floor: int
+    trimmed: int
+    """The time up to which entries may have been deleted."""
+    packed_bytes: int
+    submissions: list[Submission]
+
+
+class PackedRow(msgspec.Struct, array_like=True, gc=False):
+    """Consecutive entries of one partition."""
+
+    stored_ms: int
+    """The wall time from which the row ages. Timestamps are ahead of it if a clock was wrong."""
+    entries: list[Entry]
+
+
+encode = msgspec.msgpack.Encoder().encode
+decode_coverage = msgspec.msgpack.Decoder(Coverage).decode
+decode_journal = msgspec.msgpack.Decoder(JournalRow).decode
+decode_restores = msgspec.msgpack.Decoder(dict[bytes, int]).decode
+_decode_packed = msgspec.msgpack.Decoder(PackedRow).decode
+
+
+class Packer:
+    """Encodes and decodes packed rows. Each node has its own, because zstd is not thread-safe."""
+
+    def __init__(self) -> None:
+        self._compress = zstandard.ZstdCompressor(level=1).compress
+        self._decompress = zstandard.ZstdDecompressor().decompress
+
+    def pack(self, row: PackedRow) -> bytes:
+        """Return the stored form of ``row``."""
+        return self._compress(encode(row))
+
+    def unpack(self, value: bytes) -> PackedRow:
+        """Return the row that `pack` has encoded."""
+        return _decode_packed(self._decompress(value))
+
+
+def in_rows(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+    """Split entries in time order into rows, keeping entries with the same timestamp together."""
+    first = 0
+    while first < len(entries):
+        end = first + PACKED_ENTRIES
+        while end < len(entries) and entries[end][0] == entries[end - 1][0]:
+            end += 1
+        yield list(entries[first:end])
+        first = end
+
+
+def log_row(key: bytes, value: bytes | None) -> RowChange:
+    """Return the change that stores a row of the log, or deletes it if ``value`` is None."""
+    return RowChange(Space.META, CHANGES, key, value)
+
+
+def numbered_key(kind: bytes, number: int) -> bytes:
+    """Return the key for a partition or a journal slot."""
+    return kind + number.to_bytes(2, "big")
+
+
+def number_in(key: bytes) -> int:
+    """Return the partition or the journal slot of a row."""
+    return int.from_bytes(key[1:3], "big")
+
+
+def packed_key(partition: int, last: int) -> bytes:
+    """Return the key of the packed row whose last entry has the timestamp ``last``."""
+    return numbered_key(PACKED, partition) + last.to_bytes(8, "big")
+
+
+def last_in(key: bytes) -> int:
+    """Return the timestamp of the last entry of a packed row."""
+    return int.from_bytes(key[3:], "big")
+
+
+def packed_range(partition: int) -> KeyRange:
+    """Return the keys of a partition's packed rows."""
+    return with_prefix(numbered_key(PACKED, partition))
+
+
+def scan_rows(
+    store: RowStore, within: KeyRange, page_rows: int
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the log's rows in a range, in scan order, with None as the value of a damaged row."""
+    start: bytes | None = b""
+    while start is not None:
+        page = store.scan(Space.META, CHANGES, start, page_rows, within)
+        rows = [*page.rows, *((key, None) for key in page.damaged_keys)]
+        yield from sorted(rows, reverse=within.is_reversed)
+        start = page.next_start

@@ -1,0 +1,140 @@
+"""The change feed.
+
+A reader repeats `ReadChanges` with the position from each reply. All times in a position are
+timestamps of the nodes' change logs. A set of partitions is a little-endian bitmap.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta
+
+from dynamo_py.wire.messages import (
+    AboutKeys,
+    Counter,
+    Done,
+    Message,
+    NodeId,
+    Request,
+    Span,
+    message,
+    request,
+)
+from dynamo_py.wire.rights import read_of, write_of
+
+PAGE_KEYS_MAX: Final = 500
+"""Maximum number of changes in a page."""
+PAGE_BYTES_MAX: Final = 1024 * 1024
+"""Total size of records at which a page ends. A page always has room for one record."""
+WAIT_MS_MAX: Final = 5000
+"""Maximum time for which a node holds an `AwaitChanges` request."""
+BACKLOG_TIMES_MAX: Final = 16
+"""Maximum number of different times from which the partitions of a `Backlog` resume."""
+
+Stamp = Annotated[int, Meta(ge=0, le=2**62)]
+Bitmap = Annotated[bytes, Meta(max_length=512)]
+
+
+class SweepOffset(NamedTuple):
+    """The progress of a sweep, which visits the partitions in order."""
+
+    partition: Counter = 0
+    """The current partition. All lower partitions are done."""
+    floor: Stamp = 0
+    """The time up to which the current partition is done, or 0."""
+    ceiling: Stamp = 0
+    """If the partition has too many changes to sort them together, the time up to which they are
+    being read. Otherwise 0."""
+    key: bytes = b""
+    """The last routing key that is done between ``floor`` and ``ceiling``."""
+
+
+class Backlog(NamedTuple):
+    """The logs and partitions that a sweep could not read. It is normally empty."""
+
+    nodes: tuple[tuple[NodeId, Stamp], ...] = ()
+    """Each node that did not answer, with the time up to which its log has been read."""
+    partitions: Annotated[tuple[tuple[Stamp, Bitmap], ...], Meta(max_length=BACKLOG_TIMES_MAX)] = ()
+    """The partitions that had no majority, by the time up to which they have been read."""
+    unscanned: Bitmap = b""
+    """The partitions whose existing keys have not been listed yet."""
+
+
+class FeedPosition(NamedTuple):
+    """A reader's position in the feed."""
+
+    since: Stamp = 0
+    """The time up to which all changes have been read, apart from ``backlog``. 0 starts a feed."""
+    until: Stamp = 0
+    """The time up to which the current sweep reads, or 0 between two sweeps."""
+    offset: SweepOffset = SweepOffset()
+    """The progress of the current sweep."""
+    backlog: Backlog = Backlog()
+    """The work that earlier sweeps have left to this sweep."""
+    next_backlog: Backlog = Backlog()
+    """The work that this sweep leaves to the next."""
+
+
+@message(151, since=3)
+class ChangePage(Message, frozen=True):
+    """The reply to `ReadChanges`. The sweep is complete if ``next.until`` is 0."""
+
+    offsets: list[SweepOffset]
+    """One offset per change. Its ``key`` is the routing key that has changed."""
+    records: list[bytes | None]
+    """The record of each key, which a majority has stored, or None if the key has no record."""
+    base: FeedPosition
+    """With a change's offset in place of its own, the position that resumes after that change."""
+    next: FeedPosition
+    """The position that resumes after the whole page."""
+    now_ms: Counter
+    """The time for deciding which values have expired, in milliseconds since 1970."""
+    problem: str = ""
+    """The reason why some partitions were left to the next sweep, or empty."""
+    expired: list[Counter] = []
+    """If the request set ``for_backup``, the partitions that were skipped because their logs do not
+    reach back far enough."""
+
+
+@request(150, needs=read_of("prefix"), about_keys=AboutKeys("range"), since=3)
+class ReadChanges(Request[ChangePage], frozen=True):
+    """Read the next page of changed keys, with their current records.
+
+    It fails with ``CursorExpired`` if the logs no longer reach back to the position.
+    """
+
+    prefix: bytes
+    """The prefix that the returned routing keys must have. Use the same prefix for all pages."""
+    position: FeedPosition = FeedPosition()
+    """A position from an earlier `ChangePage`, or the default to start a feed."""
+    skips_existing: bool = False
+    """Whether a new feed starts at the current time, instead of with all existing keys."""
+    limit: Counter = PAGE_KEYS_MAX
+    """The maximum number of changes to return. A node limits it to 500."""
+    size_bytes: Counter = PAGE_BYTES_MAX
+    """The total size of records at which the page ends. A node limits it to 1 MiB."""
+    ring: int = 0
+    """The `Ring.digest` that the client knows, or 0 if it uses no ring."""
+    for_backup: bool = False
+    """Whether to list partitions in ``expired`` instead of failing, and to ignore restores."""
+
+
+@request(152, needs=read_of("prefix"), about_keys=AboutKeys("range", is_routed=False), since=3)
+class AwaitChanges(Request[Done], frozen=True):
+    """Wait until a key may have changed, or until ``wait_ms`` has passed."""
+
+    prefix: bytes
+    """The prefix of the routing keys to watch."""
+    since: Stamp
+    """The ``since`` of the reader's position."""
+    wait_ms: Span
+    """The maximum time to wait, in milliseconds. A node limits it to 5,000."""
+
+
+@request(153, needs=write_of("prefix"), nodes_ask=True, since=3)
+class ExpireCursors(Request[Done], frozen=True):
+    """Invalidate the existing positions of all feeds that overlap a prefix, as a restore does."""
+
+    prefix: bytes
+    """The prefix of the routing keys that are being replaced."""

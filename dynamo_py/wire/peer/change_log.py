@@ -1,0 +1,141 @@
+"""Reading, watching and handing over change logs."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dynamo_py.wire.client.changes import Stamp, SweepOffset
+from dynamo_py.wire.messages import Counter, Done, Message, Request, Span, message, node_request
+
+
+@message(155, since=3)
+class LogTime(Message, frozen=True):
+    """The reply to `GetLogTime`."""
+
+    now: Stamp
+    """A timestamp that is higher than those of all entries in the node's change log."""
+
+
+@node_request(154, since=3)
+class GetLogTime(Request[LogTime], frozen=True):
+    """Request the current time of the receiving node's change log."""
+
+
+class ListingEnd(NamedTuple):
+    """The point at which a `ChangedKeys` reply ended early."""
+
+    partition: Counter
+    """The first partition that is not listed completely."""
+    ceiling: Stamp
+    """The time up to which that partition's log was read, or 0 if it was read to the end."""
+    key: bytes | None
+    """The last listed key of that partition, or None if all keys up to ``ceiling`` are listed."""
+
+
+@message(157, since=3)
+class ChangedKeys(Message, frozen=True):
+    """The reply to `ListChanges`."""
+
+    keys: list[tuple[Counter, bytes]]
+    """Pairs of a partition and a routing key."""
+    end: ListingEnd | None
+    """The point at which the list ends, or None if it is complete."""
+    undecided: list[tuple[Counter, bytes]]
+    """The strong keys with a pending proposal, which may already have been chosen."""
+    unfit: list[Counter]
+    """The partitions whose replica is not in sync, or is being handed over."""
+    late: list[Counter]
+    """The partitions whose log started after the requested time, or is damaged."""
+    trimmed: list[Counter]
+    """The partitions whose log has been trimmed beyond the requested time."""
+    restored: Stamp
+    """The time of the last `ExpireCursors` that overlaps the prefix, or 0."""
+
+
+@node_request(156, since=3)
+class ListChanges(Request[ChangedKeys], frozen=True):
+    """List the keys that the receiving node has stored during a period, by partition and key.
+
+    With its reply, the node promises that its later entries have timestamps after ``until``, even
+    if it restarts.
+    """
+
+    prefix: bytes
+    """The prefix that the listed routing keys must have."""
+    partitions: list[tuple[Counter, int, Stamp]]
+    """For each partition in ascending order: its number, its placement digest, and the time after
+    which to list its changes."""
+    unscanned: list[Counter]
+    """The partitions for which to list all stored keys instead."""
+    oldest: Stamp
+    """The earliest time in the reader's position. A log that the node has taken over since the
+    reader's last sweep is read from this time, because the reader may have skipped its owner."""
+    until: Stamp
+    """The end of the period, inclusive."""
+    advances: bool
+    """Whether ``until`` has just been read from a node's clock. Otherwise it comes from a client,
+    and a node whose clock is behind it rejects the request."""
+    offset: SweepOffset
+    """The point after which to resume."""
+    limit: Counter
+    """The maximum number of keys to list."""
+
+
+@message(159, since=3)
+class StoredStates(Message, frozen=True):
+    """The reply to `ReadStates`. It is sent once the records are committed."""
+
+    records: list[bytes | None]
+    """The record of each key, or None if it has none. The list ends early at ``size_bytes``."""
+    damaged: list[Counter]
+    """The zero-based indices of the records that failed their checksum."""
+    unfit: list[Counter]
+    """The partitions whose replica is not in sync."""
+
+
+@node_request(158, since=3)
+class ReadStates(Request[StoredStates], frozen=True):
+    """Read committed records from the receiving node's replicas, without hints or proposals."""
+
+    keys: list[tuple[Counter, bytes]]
+    """Pairs of a partition and a routing key."""
+    placements: list[tuple[Counter, int]]
+    """Each of these partitions with its placement digest."""
+    size_bytes: Counter
+    """The total size of records at which the reply ends."""
+
+
+@node_request(160, since=3)
+class WatchLog(Request[Done], frozen=True):
+    """Wait until the receiving node may have stored a key with a prefix, or until a timeout."""
+
+    prefix: bytes
+    """The prefix of the routing keys to watch."""
+    since: Stamp
+    """The time after which changes count."""
+    wait_ms: Span
+    """The maximum time to wait, in milliseconds."""
+
+
+@message(162, since=3)
+class LogEntries(Message, frozen=True):
+    """The reply to `GetLogEntries`."""
+
+    entries: list[tuple[Stamp, bytes]]
+    """Pairs of a timestamp and a routing key, in time order."""
+    until: Stamp
+    """The time up to which the entries are complete."""
+    has_more: bool
+    """Whether the log has entries after ``until``."""
+    start: Stamp
+    """The time after which the sender's log of this partition is complete."""
+
+
+@node_request(161, since=3)
+class GetLogEntries(Request[LogEntries], frozen=True):
+    """Request a page of one partition's change log, in order to take it over."""
+
+    partition: Counter
+    """The partition number."""
+    after: Stamp
+    """The ``until`` of the previous page, or 0 for the first page."""
