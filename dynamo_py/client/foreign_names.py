@@ -18,6 +18,7 @@ BUCKET_SUGGESTIONS = {
     "exists has contains": "get(key).exists",
     "fetch read get_item find_one": "get(key).one()",
     "keys scan_iter get_keys stream_keys list": "scan()",
+    "watch watch_prefix subscribe": "changes(prefix=...)",
     "items values": "scan(values=True)",
     "get_prefix query": 'scan("ann/", values=True)',
     "get_range zrange zrangebylex": "scan(start=..., stop=..., values=True)",

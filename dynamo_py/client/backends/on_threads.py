@@ -102,7 +102,7 @@ class ThreadedRequests(RemoteRequests):
         self._connect = connect
         self._ring: Ring | None = None
         self._refresh_at = math.inf
-        """The first call after this time starts a background fetch of the ring."""
+        """Any call that runs after this time starts a background fetch of the ring."""
         self._start(addresses, cluster, access)
         self._process = process_id()
         """The process that owns the connections, the random number generator and the locks."""
@@ -191,14 +191,16 @@ class ThreadedRequests(RemoteRequests):
         if self._process != process_id():
             self._restart_after_fork()
         if self.monotonic() >= self._refresh_at:
-            self._refresh_at = math.inf
-            in_background(self._refresh)
+            self._start_refresh()
         call = Call(self._pool, is_simple=is_simple)
         try:
             wait: Wait = task.send(None)
             while True:
                 try:
                     call.wait(wait)
+                    # A call that follows a change feed can outlast all the nodes that it knows.
+                    if self.monotonic() >= self._refresh_at:
+                        self._start_refresh()
                 except DynamoError:
                     raise
                 except BaseException as interruption:  # noqa: ASYNC103 - it is thrown in
@@ -283,6 +285,10 @@ class ThreadedRequests(RemoteRequests):
 
     def _on_stale_ring(self) -> None:
         self._refresh_at = min(self._refresh_at, self.monotonic() + REFRESH_S)
+
+    def _start_refresh(self) -> None:
+        self._refresh_at = math.inf
+        in_background(self._refresh)
 
     def _refresh(self) -> None:
         # The next call that fails to reach a node triggers another fetch.

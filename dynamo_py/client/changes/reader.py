@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import mmh3
 import msgspec
 
 from dynamo_py.causality import EMPTY, decode_record
 from dynamo_py.client.changes.cursors import NOW, CursorCodec
-from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.requests import TIMEOUT_S, Asker, ask_for
 from dynamo_py.errors import DynamoError, ProtocolError, QuorumNotMet, WrongState
 from dynamo_py.wire.client.changes import (
     PAGE_BYTES_MAX,
@@ -40,6 +40,28 @@ REQUEST_S = 15.0
 
 
 M = TypeVar("M", bound=Message)
+
+
+class FeedRequests(Asker, Protocol):
+    """The subset of a store's `Requests` that a `FeedReader` needs."""
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster, in hexadecimal."""
+        ...
+
+    @property
+    def ring_digest(self) -> int:
+        """The digest of the ring that is used to route requests, or 0 if no ring is used."""
+        ...
+
+    def monotonic(self) -> float:
+        """Return the time of a monotonic clock, in seconds."""
+        ...
+
+    async def pause(self, seconds_max: float) -> None:
+        """Sleep for a random time up to ``seconds_max``."""
+        ...
 
 
 class ReaderLimits(NamedTuple):
@@ -91,7 +113,7 @@ class FeedReader:
 
     def __init__(
         self,
-        requests: Requests,
+        requests: FeedRequests,
         prefix: bytes,
         cursor: str | None,
         *,
@@ -139,8 +161,18 @@ class FeedReader:
 
     async def start(self) -> None:
         """Fetch the first page, which fixes the start of a new feed and validates a cursor."""
-        if not self._is_started:
-            await self._read_page(self._timeout_s if self._timeout_s < math.inf else REQUEST_S)
+        monotonic = self._requests.monotonic
+        # A long timeout is split into requests, so that one silent node cannot use up much of it.
+        retry_s = self._timeout_s - REQUEST_S if self._timeout_s < math.inf else 0.0
+        retry_until_s = monotonic() + retry_s
+        while not self._is_started:
+            started_s = monotonic()
+            try:
+                await self._read_page(min(self._timeout_s, REQUEST_S))
+            except DynamoError as error:
+                if not error.retryable or started_s >= retry_until_s:
+                    raise
+                await self._requests.pause(RETRY_S)
 
     async def fill(self, wait_s: float = math.inf) -> None:
         """Fetch pages until there is a change to take, the feed has ended, or ``wait_s`` is over.

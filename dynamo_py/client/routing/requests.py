@@ -108,7 +108,15 @@ Step = Callable[[], Coroutine[Any, Any, float | None]]
 """One round of background work. Returns the seconds until the next round, or None to stop."""
 
 
-class RequestSender(Protocol):
+class Asker(Protocol):
+    """Sends single requests."""
+
+    async def ask(self, message: Message, *, timeout_s: float) -> Message:
+        """Send ``message`` and return the reply. Raises a `DynamoError` if the request fails."""
+        ...
+
+
+class RequestSender(Asker, Protocol):
     """The subset of `Requests` that scans need: sending requests, and locating partitions."""
 
     @property
@@ -127,10 +135,6 @@ class RequestSender(Protocol):
 
     def monotonic(self) -> float:
         """Return the time of a monotonic clock, in seconds."""
-        ...
-
-    async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        """Send ``message`` and return the reply. Raises a `DynamoError` if the request fails."""
         ...
 
     async def in_parallel(self, task: Task, count: int) -> None:
@@ -234,7 +238,7 @@ class Countdown:
         return TIMEOUT_S if self._deadline is None else max(0.0, self._deadline - self._monotonic())
 
 
-async def ask_for(requests: RequestSender, message: Request[M], *, timeout_s: float) -> M:
+async def ask_for(requests: Asker, message: Request[M], *, timeout_s: float) -> M:
     """Send ``message`` and return its reply. Raises `ProtocolError` if it has the wrong type."""
     kind = cast(type[M], DECLARED[type(message)].answer)
     return expected(kind, await requests.ask(message, timeout_s=timeout_s), message)
