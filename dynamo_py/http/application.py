@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dynamo_py.http.changes import ChangeRoutes
 from dynamo_py.http.console.browsing import Browser
 from dynamo_py.http.console.buckets import BucketPage
 from dynamo_py.http.console.cluster import ClusterPage
@@ -30,7 +31,7 @@ from dynamo_py.observability.tracing import recorder
 from dynamo_py.security.machine_names import machine_names
 
 RESOURCES: tuple[type[Resource], ...] = (
-    *(Root, Health, OpenApi, ExpiryRoutes),
+    *(Root, Health, OpenApi, ExpiryRoutes, ChangeRoutes),
     *(Objects, Lists, Indexes, Properties, BucketTypes, DataTypeRoutes, CounterRoutes),
     *(StaticFiles, ClusterPage, RequestsPage, Browser, BucketPage, ObjectPage, Members),
 )

@@ -32,7 +32,7 @@ from dynamo_py.http.protocol.exchange import (
 from dynamo_py.http.riak.found import RiakValue, found_in
 from dynamo_py.http.riak.names import key_of, text_of, view_of
 from dynamo_py.http.serving.node_api import NodeApi
-from dynamo_py.http.serving.parameters import timeout_s_of, whole_number
+from dynamo_py.http.serving.parameters import is_true, timeout_s_of, whole_number
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.buckets import BucketProperties
@@ -76,7 +76,7 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     ``bucket`` is the prefix that all routing keys of the bucket start with.
     """
     query = request.query
-    reverse, values = (_is_true(request, name) for name in ("reverse", "values"))
+    reverse, values = (is_true(query, name) for name in ("reverse", "values"))
     limit = None
     if "limit" in query and (limit := whole_number(query["limit"])) is None:
         raise HttpError(400, f"limit={query['limit'][:40]}: a whole number")
@@ -109,7 +109,7 @@ def finding_for(
     query, properties = request.query, view_of(node).buckets.properties_of_key(bucket)
     return Finding(
         _LocalRequester(node, request),
-        _find_in(query, bucket, properties, reverse=_is_true(request, "reverse")),
+        _find_in(query, bucket, properties, reverse=is_true(query, "reverse")),
         codec=properties.codec,
         show=show,
         limit=limit,
@@ -175,13 +175,6 @@ async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
     yield text + b"]," + msgspec.json.encode({"cursor": scan.cursor, **end})[1:]
 
 
-def _is_true(request: HttpRequest, name: str) -> bool:
-    wanted = request.query.get(name, "false")
-    if wanted not in ("true", "false"):
-        raise HttpError(400, f"{name}={wanted[:40]}: true or false")
-    return wanted == "true"
-
-
 # --- items ----------------------------------------------------------------------------------------
 
 
@@ -191,11 +184,11 @@ def _item(properties: BucketProperties, found: Found) -> dict[str, Any]:
     The item has a ``value``, or ``values`` if the key has siblings (a GET would return status 300).
     """
     key, reply = text_of(found.key), Fetched(found.record, found.now_ms, [], False, 0)
-    values = [_as_json(value) for value in found_in(reply, properties).values]
+    values = [json_value(value) for value in found_in(reply, properties).values]
     return {"key": key, "value": values[0]} if len(values) == 1 else {"key": key, "values": values}
 
 
-def _as_json(value: RiakValue) -> Any:
+def json_value(value: RiakValue) -> Any:
     """Convert a stored value for embedding in a JSON document.
 
     JSON and CBOR values are embedded as JSON, other text as a string, and binary data as base64.

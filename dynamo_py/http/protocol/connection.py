@@ -78,6 +78,9 @@ class HttpConnection:
 
     sweep_at_s = 0.0
     """The earliest monotonic time at which `sweep` could have something to do."""
+    chunk_bytes = 0
+    """The size of the latest chunk of a streamed response."""
+    _blocked_since_s: float | None = None
 
     def __init__(
         self,
@@ -159,6 +162,11 @@ class HttpConnection:
     def is_streaming(self) -> bool:
         """Whether a streamed response is in progress."""
         return self._streaming is not None
+
+    @property
+    def blocked_s(self) -> float:
+        """How long the current write has waited for the client to read, or 0."""
+        return 0.0 if self._blocked_since_s is None else self._monotonic() - self._blocked_since_s
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -275,6 +283,8 @@ class HttpConnection:
         assert not isinstance(body, bytes), "in pieces"
         takes_chunks, self._idle_s = current.takes_chunks, IDLE_S
         self._send(self._head(current, response, None))
+        if response.is_event_stream and self._has_client_ended:
+            self.close()
         with trio.CancelScope() as self._streaming:
             if self.is_closed:
                 return
@@ -282,6 +292,8 @@ class HttpConnection:
                 async for piece in body:
                     if piece:
                         self._send(chunk(piece) if takes_chunks else piece)
+                        self.chunk_bytes = len(piece)
+                        del piece  # Do not hold a second copy while a slow client reads.
                         await self._wait_written()
                 if takes_chunks:
                     self._send(LAST_CHUNK)
@@ -373,6 +385,7 @@ class HttpConnection:
             while self._outbound:
                 data = memoryview(self._outbound.popleft())
                 while data:
+                    self._blocked_since_s = self._monotonic()
                     with trio.fail_after(WRITE_S):
                         await self.connection.send_all(data[:WRITTEN_BYTES])
                     self._outbound_bytes -= len(data[:WRITTEN_BYTES])
@@ -380,6 +393,7 @@ class HttpConnection:
         except (NodeUnavailable, trio.TooSlowError):
             self.close()
         self._is_writing = self._is_scheduled = False
+        self._blocked_since_s = None
         self._end_if_refused()
         self._written.set()
         if self._is_ending:

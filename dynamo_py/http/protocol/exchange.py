@@ -9,6 +9,7 @@ import msgspec
 
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.observability.printable import printable
+from dynamo_py.wire.handshake import Login
 
 T = TypeVar("T")
 
@@ -39,6 +40,8 @@ class HttpRequest(msgspec.Struct, eq=False):
     """The route's path parameters, such as ``bucket`` for the route ``/buckets/{bucket}``."""
     id: str = ""
     """The client's ``X-Request-Id``, or a generated id. It appears in the response and the log."""
+    login: Login | None = None
+    """The login of ``user``. A long response uses it to detect that the credential is revoked."""
 
 
 class HttpResponse(msgspec.Struct, eq=False):
@@ -58,6 +61,8 @@ class HttpResponse(msgspec.Struct, eq=False):
     lines: str = ""
     """Additional preformatted headers, each ending in CRLF. Hot paths use this because pairs would
     be too slow. Sanitize the values with `dynamo_py.http.protocol.responses.clean`."""
+    is_event_stream: bool = False
+    """Whether the limits in `dynamo_py.http.serving.event_streams` apply to the body."""
 
 
 class HttpError(Exception):

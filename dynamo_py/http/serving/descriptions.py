@@ -11,7 +11,7 @@ Described = dict[str, Any]
 TAGS = {
     "objects": "Read, store and delete values. Each value keeps its `Content-Type`.",
     "data types": "Counters, sets and maps (CRDTs), whose concurrent changes merge automatically.",
-    "lists": "List buckets and keys, and query secondary indexes.",
+    "lists": "List buckets and keys, query secondary indexes, and follow changes.",
     "properties": "Read and change the properties of buckets and bucket types.",
     "node": "Health, status and metrics of the node and its cluster.",
     "console": "Internal routes of the web console. They may change in any release.",
@@ -213,7 +213,8 @@ QUERY: dict[str, Described] = {
     "value": _text("The value of `field` to find. For a compound index, a JSON array."),
     "from": _text("The lowest value of `field` to find, inclusive."),
     "to": _text("The highest value of `field` to find, inclusive."),
-    "cursor": _text("The cursor from the previous page."),
+    "cursor": _text("The cursor from the previous page or event. A change feed also takes `now`."),
+    "follow": {"description": "Wait for further changes. The default is `true`."} | _CHOICE,
     "start": _text("Start of the key range, inclusive."),
     "stop": _text("End of the key range, exclusive."),
     "reverse": {"description": "Scan a sorted group or an index in descending order."} | _CHOICE,
@@ -230,6 +231,7 @@ HEADERS: dict[str, Described] = {
     "X-Riak-Vclock": _text(
         "The vector clock from an earlier read. The write replaces those versions."
     ),
+    "Last-Event-ID": _text("The id of the last event received. It overrides `cursor`."),
     "If-Match": _text("Proceed only if the value has this quoted `ETag`. `*` matches any value."),
     "If-None-Match": _text(
         "Proceed only if the value does not have this quoted `ETag`. With `*`, proceed only if"
@@ -312,6 +314,12 @@ TTL = answer(
     "The seconds until the key expires, or null if it never expires.",
     _json_object(ttl={"type": ["number", "null"]}),
 )
+EVENTS = answer(
+    "One server-sent event per change. Its id is a cursor, and its data is a JSON object with"
+    " `key`, `exists` and `values`. An event of the type `error` ends the stream.",
+    {"text/event-stream": {"schema": _TEXT}},
+)
+EXPIRED = answer("The cursor has expired. Start again without a cursor.", PLAIN)
 KEY_COUNT = answer("The number of keys.", _json_object(count={"type": "integer"}))
 NUMBER = {
     **as_json({"type": "integer"}, 5),

@@ -6,6 +6,7 @@ import math
 
 from dynamo_py.errors import (
     ConditionFailed,
+    CursorExpired,
     DeadlineExceeded,
     DiskFull,
     DynamoError,
@@ -26,6 +27,7 @@ _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
     (PermissionDenied, 403),
     (TooManySiblings, 409),
     (ConditionFailed, 412),
+    (CursorExpired, 410),
     (WrongState, 409),
     (DiskFull, 507),
     (QuorumNotMet, 503),

@@ -60,6 +60,7 @@ class Logins:
         elif self._is_required() and not self._is_open(request):
             _require_encryption(http.connection)
             raise HttpError(401, "this cluster needs a user and a password, or a token", _CHALLENGE)
+        request.login = login
         request.user = None if login is None else login.user
         return True
 
@@ -78,7 +79,7 @@ class Logins:
         except PermissionDenied as error:
             raise HttpError(401, error.message, _CHALLENGE) from None
         http.login = presented, login
-        request.user = login.user
+        request.user, request.login = login.user, login
 
 
 def credential_in(authorization: str) -> str:

@@ -84,6 +84,14 @@ def is_chosen(query: Mapping[str, str], name: str) -> bool:
     return query.get(name) == "true"
 
 
+def is_true(query: Mapping[str, str], name: str, *, default: bool = False) -> bool:
+    """Parse a boolean query parameter. Raises `HttpError` 400 if it is invalid."""
+    text = query.get(name)
+    if text not in (None, "true", "false"):
+        raise HttpError(400, f"{name}={query[name][:40]}: true or false")
+    return default if text is None else text == "true"
+
+
 def check_choices(query: Mapping[str, str]) -> None:
     """Raise `HttpError` 400 if a boolean parameter is not ``true``, ``false`` or ``default``."""
     for name in _CHOICES:

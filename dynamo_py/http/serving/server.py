@@ -24,6 +24,7 @@ from dynamo_py.http.protocol.responses import (
     is_compressible,
     takes_gzip,
 )
+from dynamo_py.http.serving.event_streams import EventStreams
 from dynamo_py.http.serving.failures import response_to
 from dynamo_py.http.serving.logins import Logins
 from dynamo_py.http.serving.routes import Routes
@@ -94,6 +95,7 @@ class HttpServer:
         self._check_request = check
         self._connections_max = connections_max
         self._workers = Workers(self._run_job)
+        self.event_streams = EventStreams()
         self._open: dict[HttpConnection, int] = {}
         """The open connections, each with its response count when eviction last considered it."""
         self._closed = 0
@@ -199,6 +201,7 @@ class HttpServer:
 
     async def _sweep(self) -> None:
         while True:
+            self._closed += self.event_streams.close_stalled()
             known = list(self._open)
             batches = [
                 known[i : i + SWEEP_BATCH_SIZE] for i in range(0, len(known) or 1, SWEEP_BATCH_SIZE)
@@ -248,6 +251,8 @@ class HttpServer:
             answer = await handler(request)
             if isinstance(answer.body, bytes):
                 self._respond(http, request, answer)
+            elif answer.is_event_stream:
+                await self.event_streams.send(http, answer)
             else:
                 await http.respond_in_chunks(answer)
         except Exception as error:

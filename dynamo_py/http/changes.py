@@ -1,0 +1,170 @@
+"""The change feed as server-sent events: ``/buckets/B/changes``.
+
+Each stream runs the Python client's `FeedReader` on the node, with the rights of the request's
+user. It reads the next page only after the socket has accepted the previous page, so a stalled
+client holds one small page. `dynamo_py.http.serving.event_streams` bounds all streams together.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import msgspec
+import trio
+
+from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLimits
+from dynamo_py.client.scans.scan_ranges import scan_range
+from dynamo_py.errors import DynamoError, NodeUnavailable, PermissionDenied
+from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse
+from dynamo_py.http.riak.found import found_in
+from dynamo_py.http.riak.names import key_of, requested_bucket, text_of, view_of
+from dynamo_py.http.scans import json_value
+from dynamo_py.http.serving.descriptions import EVENTS, EXPIRED
+from dynamo_py.http.serving.event_streams import COMMENT_S, event_response
+from dynamo_py.http.serving.node_api import NodeApi
+from dynamo_py.http.serving.parameters import TIMEOUT_S, is_true, timeout_s_of
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.wire.client.values import Fetched
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.messages import Message
+
+LIMITS = ReaderLimits(page_keys=200, page_bytes=32 * 1024, remembered_keys=1000)
+"""Smaller than a client's limits, because a node runs the readers of all its streams."""
+_LINE_BREAKS = bytes.maketrans(b"\r\n", b"  ")
+
+
+class ChangeRoutes(Resource):
+    """The route that streams the changes to a bucket."""
+
+    tag = "lists"
+
+    @route(
+        "GET",
+        "/buckets/{bucket}/changes /types/{type}/buckets/{bucket}/changes",
+        {200: EVENTS, 410: EXPIRED},
+        query="prefix cursor follow values timeout",
+        headers="Last-Event-ID",
+    )
+    async def get_changes(self, request: HttpRequest) -> HttpResponse:
+        """Stream the changes to a bucket's keys as server-sent events."""
+        return await feed_response(self.node, request, requested_bucket(self.node, request).prefix)
+
+
+async def feed_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> HttpResponse:
+    """Start the feed that the request describes. ``bucket`` is the prefix of the routing keys."""
+    query = request.query
+    follow, has_values = (is_true(query, name, default=True) for name in ("follow", "values"))
+    reader = FeedReader(
+        _LocalRequests(node, request),
+        scan_range(bucket, key_of(query.get("prefix", ""))).prefix,
+        # A browser reconnects to the same URL, so the header is newer than the parameter.
+        request.headers.get("last-event-id") or query.get("cursor") or None,
+        follow=follow,
+        timeout_s=timeout_s_of(query, math.inf if follow else 2 * TIMEOUT_S),
+        limits=LIMITS,
+    )
+    try:
+        await reader.start()  # An error in the first page can still set the HTTP status.
+    except _NodeClosed as closed:
+        raise closed.error from None
+    return event_response(_Events(node, reader, follow=follow, has_values=has_values))
+
+
+class _NodeClosed(Exception):
+    """Carries an error past the reader's retries, because the client should try another node."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.error = NodeUnavailable(reason, outcome="not_applied")
+
+
+class _LocalRequests:
+    """Sends a feed's requests to the local node, while the HTTP request's login remains valid."""
+
+    ring_digest = 0
+
+    def __init__(self, node: NodeApi, request: HttpRequest) -> None:
+        self._node = node
+        self._user, self._login = request.user, request.login
+        self.cluster_id = view_of(node).cluster_id.hex()
+        self.monotonic = node.environment.clock.monotonic
+
+    async def ask(self, message: Message, *, timeout_s: float) -> Message:
+        node, reply = self._node, AwaitedReply()
+        if node.access_control is not None and not node.access_control.is_valid(self._login):
+            raise PermissionDenied("the login of this stream is no longer valid: log in again")
+        if reason := node.requests.why_closed:
+            raise _NodeClosed(reason)
+        timeout_s = min(timeout_s, TIMEOUT_S)  # This is one attempt, and the reader retries.
+        node.take_request(message, timeout_s=timeout_s, user=self._user, on_reply=reply)
+        return await reply.wait()
+
+    async def pause(self, seconds_max: float) -> None:
+        await trio.sleep(self._node.environment.random.uniform(0, seconds_max))
+
+
+class _Events:
+    """The body of a stream. Each piece holds the events of one page, or a comment."""
+
+    def __init__(
+        self, node: NodeApi, reader: FeedReader, *, follow: bool, has_values: bool
+    ) -> None:
+        self._node = node
+        self._reader = reader
+        self._follow = follow
+        self._has_values = has_values
+        self._comment_at_s = -math.inf
+        self._sent_cursor = ""
+        self._is_ended = False
+
+    def __aiter__(self) -> _Events:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if self._is_ended:
+            raise StopAsyncIteration
+        try:
+            return await self._next_piece()
+        except DynamoError as error:
+            return self._end_with(error)
+        except _NodeClosed as closed:
+            return self._end_with(closed.error)
+
+    async def _next_piece(self) -> bytes:
+        reader, events = self._reader, []
+        if trio.current_time() < self._comment_at_s:
+            with trio.move_on_at(self._comment_at_s):
+                await reader.fill()
+        while (change := reader.take()) is not None:
+            events.append(f"id: {change.cursor}\n".encode() + _data(self._document(change)))
+            self._sent_cursor = change.cursor
+        self._is_ended = reader.is_caught_up and not self._follow
+        if reader.cursor != self._sent_cursor:
+            # An id without data dispatches no event, but keeps the client's cursor from expiring.
+            events.append(f"id: {reader.cursor}\n\n".encode())
+            self._sent_cursor = reader.cursor
+        if trio.current_time() >= self._comment_at_s:
+            self._comment_at_s = trio.current_time() + COMMENT_S
+            events.insert(0, b": keep-alive\n")
+        return b"".join(events)
+
+    def _document(self, change: ChangedRecord) -> dict[str, Any]:
+        properties = self._node.view.buckets.properties_of_key(change.key)
+        values = found_in(Fetched(change.record, change.now_ms, [], False, 0), properties).values
+        document = {"key": text_of(change.key.partition(SEPARATOR)[2]), "exists": bool(values)}
+        if self._has_values:
+            document["values"] = [json_value(value) for value in values]
+        return document
+
+    def _end_with(self, error: DynamoError) -> bytes:
+        self._is_ended = True
+        described = {"type": type(error).__name__, "message": error.message}
+        return b"event: error\n" + _data({**described, "retryable": error.retryable})
+
+
+def _data(document: dict[str, Any]) -> bytes:
+    """Return the line with an event's data, and the blank line that ends the event."""
+    # Stored JSON is embedded unchanged, and a line break in it would end the data.
+    return b"data: %b\n\n" % msgspec.json.encode(document).translate(_LINE_BREAKS)

@@ -1,0 +1,59 @@
+"""Responses with server-sent events, which may never end, and the limits on them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from dynamo_py.http.protocol.connection import HttpConnection
+from dynamo_py.http.protocol.exchange import HttpError, HttpResponse
+
+STREAMS_MAX = 500
+"""Maximum number of event streams that one server sends concurrently."""
+COMMENT_S = 15.0
+"""Interval between the comments that keep proxies from closing a quiet stream."""
+STALLED_S = 2.0
+"""A stream is stalled if its socket has accepted no pending data for this long."""
+STALLED_BYTES_MAX = 12 * 1024 * 1024
+"""Maximum total size of the chunks that stalled streams hold. Small pages alone do not bound this
+size, because a page always has room for one value."""
+
+_HEADERS = (
+    ("Content-Type", "text/event-stream; charset=utf-8"),
+    ("Cache-Control", "no-store"),
+    ("X-Accel-Buffering", "no"),  # Otherwise nginx holds events back until its buffer is full.
+)
+
+
+def event_response(events: AsyncIterator[bytes]) -> HttpResponse:
+    """Return a response that streams encoded events."""
+    return HttpResponse(200, events, _HEADERS, is_event_stream=True)
+
+
+class EventStreams:
+    """The event streams that one server is sending."""
+
+    def __init__(self) -> None:
+        self._open: list[HttpConnection] = []
+
+    async def send(self, http: HttpConnection, response: HttpResponse) -> None:
+        """Send a stream until it or its connection ends. Raises `HttpError` at the limit."""
+        if len(self._open) >= STREAMS_MAX:
+            text = f"this node already sends {STREAMS_MAX} event streams: try another node"
+            raise HttpError(503, text, {"Retry-After": "5"})
+        self._open.append(http)
+        try:
+            await http.respond_in_chunks(response)
+        finally:
+            self._open.remove(http)
+
+    def close_stalled(self) -> int:
+        """Close the largest stalled streams until the rest fit the limit. Return their number."""
+        stalled = [http for http in self._open if http.blocked_s >= STALLED_S]
+        held_bytes = closed = 0
+        for http in sorted(stalled, key=lambda http: http.chunk_bytes):
+            # One stream may exceed the limit, so that a slow client can receive any value.
+            if held_bytes > STALLED_BYTES_MAX:
+                http.close()
+                closed += 1
+            held_bytes += http.chunk_bytes
+        return closed
