@@ -46,6 +46,7 @@ COMMANDS = LazyCommands(
         "count": "dyn_cli.data.keys:count_keys",
         "scan": "dyn_cli.data.keys:scan",
         "find": "dyn_cli.data.find:find",
+        "changes": "dyn_cli.data.changes:changes",
         "export": "dyn_cli.files.commands:export",
         "import": "dyn_cli.files.commands:import_",
         "incr": "dyn_cli.data.data_types:incr",

@@ -389,7 +389,7 @@ async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bo
             if found is None or not has_values:
                 print_text(name)
             else:
-                print_bytes(b"".join(_lines(name, found)))
+                print_bytes(b"".join(value_lines(name, found)))
         count += 1
     if not count and is_terminal(sys.stdout):
         note(f"no such keys in bucket {bucket}")
@@ -397,7 +397,7 @@ async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bo
         note(f"there are more keys: continue with --cursor {scan.cursor}")
 
 
-def _lines(name: str, found: Fetched) -> Iterator[bytes]:
+def value_lines(name: str, found: Fetched) -> Iterator[bytes]:
     """Yield an output line for each value of a key. Only keys with siblings have several."""
     for value in found.values[:1] if found.are_equal else found.values:
         yield f"{name}\t{line_of(bytes_of(value))}\n".encode()

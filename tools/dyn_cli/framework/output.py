@@ -100,6 +100,19 @@ def print_bytes(data: bytes) -> None:
         raise OutputFailed(f"the output cannot be written: {why}") from None
 
 
+def check_output_open() -> None:
+    """Raise `OutputClosed` if stdout is a pipe whose reader has exited, without writing to it."""
+    import select
+
+    poller = select.poll()
+    try:
+        poller.register(sys.stdout, select.POLLOUT)
+    except (OSError, TypeError):  # It has no file descriptor.
+        return
+    if any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0)):
+        raise OutputClosed
+
+
 def table_text(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Render a table with aligned columns, styled if stdout is a terminal.
 

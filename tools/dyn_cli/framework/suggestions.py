@@ -26,7 +26,7 @@ _SUGGESTIONS = (
     ("append lpush rpush hset hmset zadd", "`dyn-cli set` stores whole values"),
     ("touch persist pexpire", "`dyn-cli expire KEY SECONDS` changes when a key expires"),
     ("flock acquire elect", "`dyn-cli lock NAME -- COMMAND` runs a command under a lock"),
-    ("watch subscribe changes", f"changes cannot be followed yet; {_SCAN}"),
+    ("watch subscribe", "`dyn-cli changes --follow` prints keys as they change"),
     ("dump snapshot save bgsave", "`dyn-cli backup DIR` saves all keys"),
     ("load copy migrate", "`dyn-cli import` stores a file, or what another store has"),
     ("type object getendpoints", "`dyn-cli explain` shows where a key lives"),
