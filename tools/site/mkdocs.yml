@@ -79,6 +79,7 @@ nav:
       - Typed buckets and models: docs/MODELS.md
       - Compare-and-set and locks: docs/STRONG.md
       - Ordered scans: docs/SORTED.md
+      - Change feed: docs/CHANGES.md
       - Secondary indexes: docs/INDEXES.md
       - Recipes: docs/RECIPES.md
       - A shop in FastAPI: docs/SHOP.md
