@@ -7,12 +7,16 @@ out, except that a scan which deletes keys also finds expired values.
 In a strong bucket, a write is acknowledged while most replicas still hold it only as a Paxos
 proposal, not as a regular record. Each replica's page therefore also lists its proposals. If a key
 has a proposal that is newer than all its records, the coordinator reads that key with a get.
+
+A page of a consistent cut is the union of the snapshots on all primaries that answer. If these are
+not a majority, the page is read from the current records instead (docs/design/cuts.md).
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial, reduce
 from itertools import chain
 from typing import NamedTuple, Protocol
@@ -31,9 +35,16 @@ from dynamo_py.causality.codec import number_of
 from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import Pace
+from dynamo_py.coordinator.replicas.cuts import CutLost, decode_cut_id, proposal_in_cut
 from dynamo_py.coordinator.replicas.hedging import Hedging
 from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.coordinator.replicas.quorum import Needs, because_of, missing_nodes, needs_of_get
+from dynamo_py.coordinator.replicas.quorum import (
+    Needs,
+    because_of,
+    majority,
+    missing_nodes,
+    needs_of_get,
+)
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
 from dynamo_py.runtime.environment import Clock, Phases
@@ -119,6 +130,8 @@ class _Pages:
         self._wait_s = wait_s
         route = view.route(message.partition)
         self._to_ask = list(hedging.order(view, route, required, monotonic()))
+        if message.cut:  # A cut waits for every node that it asks.
+            self._to_ask = [node for node in self._to_ask if view.is_up(node)]
         self._waiting = 0
         self.votes = 0
         """Number of replies from replicas that are not missing any acknowledged write."""
@@ -159,7 +172,7 @@ class _Pages:
         if isinstance(reply, Page):
             self.by_node[node] = reply
             is_hinted = node in self._view.nodes_with_pending_hints(self._message.prefix)
-            self.votes += reply.complete and not is_hinted
+            self.votes += reply.complete and (bool(self._message.cut) or not is_hinted)
         self.ask_for_quorum()
 
 
@@ -200,28 +213,48 @@ class ScanCoordinator:
         if scan.partition >= view.ring.partitions:
             raise InvalidRequest(f"there is no partition {scan.partition}")
         scan = msgspec.structs.replace(scan, limit=max(1, min(scan.limit, LIMIT_MAX)))
+        if scan.cut:
+            if scan.deletes:
+                raise InvalidRequest("a scan of a cut cannot delete keys")
+            with suppress(CutLost):
+                return await self._first_live_page(view, scan, deadline)
+            scan = msgspec.structs.replace(scan, cut=b"")
+        return await self._first_live_page(view, scan, deadline)
+
+    async def _first_live_page(self, view: ClusterView, scan: Scan, deadline: float) -> ScanPage:
+        # A retry starts at the client's key again, so a cut may be freed only up to that key.
+        received = scan.start if scan.cut else b""
         halfway_s = (self._monotonic() + deadline) / 2
-        page = await self._page(view, scan, scan.limit, deadline)
+        page = await self._page(view, scan, scan.limit, deadline, received)
         is_degraded = page.degraded
         for _ in range(EMPTY_PAGES_MAX):
             if page.keys or page.next_start is None or self._monotonic() >= halfway_s:
                 break
             scan = msgspec.structs.replace(scan, start=page.next_start)
-            page = await self._page(view, scan, READ_AHEAD_ROWS, deadline)
+            page = await self._page(view, scan, READ_AHEAD_ROWS, deadline, received)
             is_degraded |= page.degraded
         return msgspec.structs.replace(page, degraded=is_degraded)
 
-    async def _page(self, view: ClusterView, scan: Scan, rows: int, deadline: float) -> ScanPage:
+    async def _page(
+        self, view: ClusterView, scan: Scan, rows: int, deadline: float, received: bytes
+    ) -> ScanPage:
         """Read the next ``rows`` records, and return up to ``scan.limit`` keys with a value."""
         primaries = view.route(scan.partition).primaries
         bucket = view.buckets.properties_of_key(scan.prefix)
         required = needs_of_get(apply_read_defaults(bucket, scan.quorum), len(primaries)).answers
+        if scan.cut:
+            required = majority(len(primaries))
         if scan.patient and self._pace is not None:
             rows = await self._wait_for_background_page(self._pace, rows)
-        answers = await self._pages(view, scan, rows, required, deadline)
+        answers = await self._pages(view, scan, rows, required, deadline, received)
+        now_ms = decode_cut_id(scan.cut).time_ms if scan.cut else self._wall_ms()
         pages = list(answers.by_node.values())
         is_degraded = answers.votes < required
         seen = KeyRange(is_reversed=scan.reverse).until(_end_of(pages, scan.reverse))
+        if scan.cut and is_degraded:
+            raise CutLost
+        if any(page.proposed for page in pages):
+            pages.append(_proposals_in_cut(pages, seen, len(primaries)))
         if undecided := _undecided(pages, seen):
             pages.append(await self._read_strong_keys(undecided, seen, deadline))
             is_degraded |= not pages[-1].complete
@@ -229,13 +262,13 @@ class ScanCoordinator:
         # A caller that asks for contexts in order to delete the keys must also see values that a
         # newer tombstone hides.
         has_one_winner = not scan.with_contexts and is_last_write_wins(bucket)
-        found = self._live_records(pages, seen, has_one_winner, with_expired=scan.deletes)
+        found = self._live_records(pages, seen, has_one_winner, now_ms, with_expired=scan.deletes)
         if SEPARATOR not in scan.prefix:  # The scan covers several buckets.
-            found = self._seen_by_readers(view, found)
+            found = self._seen_by_readers(view, found, now_ms)
         if scan.until:
             found = (row for row in found if row.record.timestamp() <= scan.until)
         return self._build_page(
-            scan, found, _end_of(pages, scan.reverse), has_one_winner, is_degraded
+            scan, found, _end_of(pages, scan.reverse), has_one_winner, is_degraded, now_ms
         )
 
     async def _wait_for_background_page(self, pace: Pace, rows: int) -> int:
@@ -257,15 +290,14 @@ class ScanCoordinator:
         cut: bytes | None,
         has_one_winner: bool,
         is_degraded: bool,
+        now_ms: int,
     ) -> ScanPage:
         """Build the reply from the first rows, with the parts that ``scan`` asks for."""
         live: list[MergedRow] = []
         fields: list[list[bytes]] = []
         for row in found:
             contents = (
-                _contents(row.record, scan.field, self._wall_ms(), has_one_winner)
-                if scan.field
-                else []
+                _contents(row.record, scan.field, now_ms, has_one_winner) if scan.field else []
             )
             if scan.field and not contents:
                 continue
@@ -279,7 +311,6 @@ class ScanCoordinator:
         contexts = [encode_context(row.record.context()) for row in context_rows]
         record_rows = live if scan.with_records else ()
         records = [row.encoded or encode_record(row.record) for row in record_rows]
-        now_ms = self._wall_ms()
         return ScanPage(
             [row.key for row in live],
             cut,
@@ -289,6 +320,7 @@ class ScanCoordinator:
             now_ms=now_ms,
             degraded=is_degraded,
             expired=sum(not row.record.values(now_ms) for row in live) if scan.deletes else 0,
+            is_cut=bool(scan.cut),
         )
 
     async def _read_strong_keys(
@@ -302,10 +334,10 @@ class ScanCoordinator:
         return Page(list(page.rows), page.next_start, [], complete=len(found) == len(keys))
 
     def _seen_by_readers(
-        self, view: ClusterView, found: Iterable[MergedRow]
+        self, view: ClusterView, found: Iterable[MergedRow], now_ms: int
     ) -> Iterator[MergedRow]:
         """Skip the keys of last-write-wins buckets whose last write is a delete."""
-        properties_of, now_ms = view.buckets.properties_of_key, self._wall_ms()
+        properties_of = view.buckets.properties_of_key
         for row in found:
             if (
                 not is_last_write_wins(properties_of(row.key))
@@ -320,6 +352,7 @@ class ScanCoordinator:
         rows: int,
         required: int,
         deadline: float,
+        received: bytes,
     ) -> _Pages:
         """Fetch pages from ``required`` replicas, preferring replicas that are in sync."""
         wait_s = max(0.0, deadline - self._monotonic())
@@ -333,12 +366,14 @@ class ScanCoordinator:
             low=scan.low,
             high=scan.high,
             reverse=scan.reverse,
+            cut=scan.cut,
+            received=received,
         )
         pages = _Pages(
             self._peers,
             view,
             message,
-            required,
+            len(view.route(scan.partition).primaries) if scan.cut else required,
             self.hedging,
             self._monotonic,
             phases=self._phases(),
@@ -352,7 +387,7 @@ class ScanCoordinator:
             while not pages.decided.is_set():
                 with trio.move_on_after(VOTE_S):
                     await pages.decided.wait()
-                if len(pages.by_node) >= required:
+                if (pages.votes if scan.cut else len(pages.by_node)) >= required:
                     break
         if len(pages.by_node) >= required:
             return pages
@@ -369,13 +404,18 @@ class ScanCoordinator:
         )
 
     def _live_records(
-        self, pages: Sequence[Page], seen: KeyRange, has_one_winner: bool, *, with_expired: bool
+        self,
+        pages: Sequence[Page],
+        seen: KeyRange,
+        has_one_winner: bool,
+        now_ms: int,
+        *,
+        with_expired: bool,
     ) -> Iterator[MergedRow]:
         """Yield the merged records that have a value, in scan order.
 
         With ``with_expired``, an expired value counts too, unless its key is strong.
         """
-        now_ms = self._wall_ms()
         for key, copies in _distinct_records(pages, seen):
             first, *others = copies
             record = reduce(Record.merge, map(decode_record, others), decode_record(first))
@@ -401,6 +441,19 @@ def _undecided(pages: Sequence[Page], seen: KeyRange) -> list[bytes]:
             if key in numbers and number_of(record) >= numbers[key]:
                 del numbers[key]
     return list(numbers)
+
+
+def _proposals_in_cut(pages: Sequence[Page], seen: KeyRange, primaries: int) -> Page:
+    """Return a page of the strong writes that belong to a cut, but were still proposals."""
+    proposed = [dict(page.proposed) for page in pages]
+    newest = [dict(page.rows + page.proposed) for page in pages if page.complete]
+    rows = []
+    for key in sorted(set(chain.from_iterable(proposed)), reverse=seen.is_reversed):
+        records = [each[key] for each in proposed if key in each]
+        record = proposal_in_cut(records, [each.get(key) for each in newest], primaries)
+        if record is not None and key in seen:
+            rows.append((key, record))
+    return Page(rows, None, [])
 
 
 def _distinct_records(

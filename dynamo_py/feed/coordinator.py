@@ -16,11 +16,14 @@ from collections import defaultdict
 from functools import partial
 from itertools import chain
 
+from msgspec.structs import replace
+
 from dynamo_py.causality import decode_outline
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import check_members
 from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.replicas.cuts import CutLost, decode_cut_id
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.retries import STARTS_MAX, PlacementChanged
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, cursor_expired
@@ -33,6 +36,7 @@ from dynamo_py.feed.sweep import (
     common_end,
     is_before,
     majority_of,
+    rewound,
     started,
     verdict_of,
 )
@@ -76,6 +80,17 @@ class FeedCoordinator:
 
     async def read(self, asked: ReadChanges, *, deadline: float) -> ChangePage:
         """Return the next page. Raises `CursorExpired`, `QuorumNotMet` or `WrongState`."""
+        if not asked.cut:
+            return await self._read(asked, deadline)
+        log_time = decode_cut_id(asked.cut).log_time
+        try:
+            page = await self._read(asked, deadline)
+        except CutLost:
+            page = await self._read(replace(asked, cut=b""), deadline)
+        # The sweep has hidden the changes after the cut, so the next sweep has to list them again.
+        return page if page.next.until else replace(page, next=rewound(page.next, log_time))
+
+    async def _read(self, asked: ReadChanges, deadline: float) -> ChangePage:
         tries_left = STARTS_MAX
         while True:
             view = self._coordinator.view
@@ -119,9 +134,12 @@ class _PageReader:
         self._judge()
         end = common_end(each.end for each in self._lists.values())
         keys = self._keys(end)
-        await self._decide(keys[: self._limit])
+        if self._asked.cut:
+            self._check_cut()
+        else:
+            await self._decide(keys[: self._limit])
         size_bytes = max(1, min(self._asked.size_bytes, PAGE_BYTES_MAX))
-        states = await read_states(self._rounds, keys[: self._limit], size_bytes)
+        states = await read_states(self._rounds, keys[: self._limit], size_bytes, self._asked.cut)
         self._deferred |= states.failed
         offsets = [sweep.offset_after(end, *address) for address in keys[: len(states.records)]]
         following = None if end is None else sweep.offset_at(end)
@@ -164,6 +182,7 @@ class _PageReader:
             advances=not self._asked.position.until,
             offset=sweep.position.offset,
             limit=self._limit,
+            cut=self._asked.cut,
         )
         requests = {node: request(partitions=its) for node, its in wanted.items()}
         return await self._rounds.ask(requests, ChangedKeys)
@@ -189,6 +208,15 @@ class _PageReader:
                 "the nodes' change logs no longer reach back to it (see the settings change_log_s"
                 " and change_log_bytes)"
             )
+
+    def _check_cut(self) -> None:
+        """Raise `CutLost` unless a majority has listed each readable partition from the cut."""
+        lost = {node: set(listed.without_cut) for node, listed in self._lists.items()}
+        for partition in set(self._partitions) - self._deferred - self._expired:
+            primaries = self._view.route(partition).primaries
+            holders = sum(node in lost and partition not in lost[node] for node in primaries)
+            if holders < majority_of(len(primaries)):
+                raise CutLost
 
     def _logs(self, partition: int) -> dict[bytes, LogState]:
         """Return the state of each primary's log."""
@@ -224,7 +252,8 @@ class _PageReader:
         self, offsets: list[SweepOffset], records: list[bytes | None], following: SweepOffset | None
     ) -> ChangePage:
         """Return the page with these keys, which resumes at ``following`` or ends the sweep."""
-        sweep, now_ms = self._sweep, self._coordinator.wall_ms()
+        sweep, cut = self._sweep, self._asked.cut
+        now_ms = decode_cut_id(cut).time_ms if cut else self._coordinator.wall_ms()
         stop = self._partitions.stop if following is None else following.partition + 1
         visited = range(self._partitions.start, stop)
         if following is not None and following.partition in self._deferred | self._expired:
@@ -246,6 +275,7 @@ class _PageReader:
             now_ms,
             self._no_majority().message if self._deferred else "",
             sorted(self._expired.intersection(visited)),
+            is_cut=bool(cut),
         )
 
     def _record_backlog(self, visited: range) -> None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import partial
+
 from dynamo_py.replica.change_log.entries import EntryStore
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.snapshots import PartitionSnapshot
 from dynamo_py.storage.engine import KeyAddress, with_prefix
 from dynamo_py.wire.client.changes import PAGE_BYTES_MAX, PAGE_KEYS_MAX, SweepOffset
 from dynamo_py.wire.peer.change_log import ListChanges, ListingEnd
@@ -21,7 +25,15 @@ SCANNED_ROWS = 64
 class Listing:
     """The reply to one `ListChanges` request, while it is being built."""
 
-    def __init__(self, entries: EntryStore, replica: Replica, asked: ListChanges) -> None:
+    def __init__(
+        self,
+        entries: EntryStore,
+        replica: Replica,
+        asked: ListChanges,
+        snapshots: Mapping[int, PartitionSnapshot],
+    ) -> None:
+        """The existing keys of a partition are listed from its snapshot, if it has one."""
+        self._snapshots = snapshots
         self._entries = entries
         self._replica = replica
         self._asked = asked
@@ -75,9 +87,11 @@ class Listing:
 
     def _add_existing(self, offset: SweepOffset) -> None:
         partition, start, within = offset.partition, offset.key, with_prefix(self._asked.prefix)
+        snapshot = self._snapshots.get(partition)
+        scan = snapshot.scan if snapshot else partial(self._replica.scan, partition)
         while not self._is_full:
             rows = min(SCANNED_ROWS, self._limit - len(self.keys))
-            page = self._replica.scan(partition, start, rows, within)
+            page = scan(start, rows, within)
             self.keys += [(partition, key) for key in (*dict(page.rows), *page.damaged_keys)]
             self._work += SCAN_WORK
             self._scanned_bytes += sum(len(record) for _, record in page.rows)

@@ -10,6 +10,7 @@ from dynamo_py.errors import Damaged, DiskFull, InvalidRequest, NodeUnavailable
 from dynamo_py.feed.listing import SORTED_ENTRIES, Listing
 from dynamo_py.feed.watches import LogWatches
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.replica.snapshots import PartitionSnapshot
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import FoundRecords, KeyAddress, with_prefix
@@ -49,6 +50,7 @@ class LogRequests:
         self._log, self._replica, self._store = copies.change_log, copies.replica, copies.store
         self._in_sync_replicas = in_sync_replicas
         self._proposals = proposals
+        self._snapshots = copies.snapshots
         self._view = view
         self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
             GetLogTime: self._time,
@@ -78,7 +80,8 @@ class LogRequests:
 
     def _changed_keys(self, asked: ListChanges) -> ChangedKeys:
         log, voting = self._log, self._in_sync_replicas.voting()
-        listing = Listing(log.entries, self._replica, asked)
+        snapshots = self._snapshots_to_list(asked) if asked.cut else {}
+        listing = Listing(log.entries, self._replica, asked, snapshots)
         unfit, late, trimmed = [], [], []
         for partition, _, since in asked.partitions:
             coverage = log.coverage.get(partition)
@@ -97,10 +100,36 @@ class LogRequests:
                 wanted = min(since, asked.oldest) if coverage.taken_over > since else since
                 listing.add(partition, wanted)
         late += listing.damaged
-        undecided, restored = self._undecided(asked), log.last_restore(asked.prefix)
-        return ChangedKeys(listing.keys, listing.end, undecided, unfit, late, trimmed, restored)
+        undecided, restored = self._undecided(asked, snapshots), log.last_restore(asked.prefix)
+        counted = self._counted(asked.cut, snapshots)
+        lost = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
+        return ChangedKeys(
+            listing.keys, listing.end, undecided, unfit, late, trimmed, restored, lost
+        )
 
-    def _undecided(self, asked: ListChanges) -> list[KeyAddress]:
+    def _snapshot(self, cut: bytes, partition: int, prefix: bytes) -> PartitionSnapshot | None:
+        primaries = len(self._view().route(partition).primaries)
+        return self._snapshots.readable(cut, partition, prefix, primaries)
+
+    def _snapshots_to_list(self, asked: ListChanges) -> dict[int, PartitionSnapshot]:
+        within, unscanned = with_prefix(asked.prefix), set(asked.unscanned)
+        return {
+            partition: snapshot
+            for partition, _, _ in asked.partitions
+            if (snapshot := self._snapshot(asked.cut, partition, asked.prefix))
+            and not (partition in unscanned and snapshot.has_freed_any(within))
+        }
+
+    def _counted(self, cut: bytes, partitions: Iterable[int]) -> set[int]:
+        """Return those of ``partitions`` whose snapshot counts towards a majority."""
+        snapshot = self._snapshots.by_cut.get(cut)
+        if snapshot is None or not snapshot.is_complete:
+            return set()
+        return snapshot.partitions.keys() & partitions
+
+    def _undecided(
+        self, asked: ListChanges, snapshots: dict[int, PartitionSnapshot]
+    ) -> list[KeyAddress]:
         if SEPARATOR in asked.prefix and not asked.prefix.startswith(STRONG_KEYS):
             return []
         within, unscanned = with_prefix(asked.prefix), set(asked.unscanned)
@@ -108,7 +137,12 @@ class LogRequests:
             (partition, key)
             for partition, _, since in asked.partitions
             if since < asked.until or partition in unscanned
-            for key, _ in self._proposals.among(within, partition)
+            for key, _ in (
+                snapshots[partition].proposals.items()
+                if partition in snapshots
+                else self._proposals.among(within, partition)
+            )
+            if key in within
         ]
 
     def _read_states(self, asked: ReadStates, reply: OnReply) -> None:
@@ -130,9 +164,32 @@ class LogRequests:
             left_bytes -= len(record or b"")
             if left_bytes <= 0:
                 break
+        if asked.cut:
+            self._reply_when_committed(self._states_at_cut(asked, records), reply)
+            return
         voting = self._in_sync_replicas.voting()
         unfit = [partition for partition, _ in asked.placements if partition not in voting]
         self._reply_when_committed(StoredStates(records, damaged, unfit), reply)
+
+    def _states_at_cut(self, asked: ReadStates, current: list[bytes | None]) -> StoredStates:
+        """Return the records that the first keys had at the cut, given their current records."""
+        records: list[bytes | None] = []
+        proposed, left_bytes = [], min(asked.size_bytes, PAGE_BYTES_MAX)
+        counted = self._counted(asked.cut, dict(asked.placements))
+        for at, ((partition, key), record) in enumerate(zip(asked.keys, current, strict=False)):
+            snapshot = self._snapshot(asked.cut, partition, key)
+            if snapshot is None or snapshot.has_freed(key):
+                counted.discard(partition)
+                records.append(None)
+                continue
+            records.append(snapshot.record_of(key, record))
+            if proposal := snapshot.proposals.get(key, b""):
+                proposed.append((at, proposal))
+            left_bytes -= len(records[-1] or b"") + len(proposal)
+            if left_bytes <= 0:
+                break
+        unfit = [partition for partition, _ in asked.placements if partition not in counted]
+        return StoredStates(records, [], unfit, proposed)
 
     def _entries(self, asked: GetLogEntries, reply: OnReply) -> None:
         log, now = self._log, self._log.clock.now()

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from dynamo_py.causality import decode_record, encode_record
 from dynamo_py.causality.siblings import merge_all
+from dynamo_py.coordinator.replicas.cuts import CutLost, proposal_in_cut
 from dynamo_py.errors import Damaged
 from dynamo_py.feed.rounds import Rounds
 from dynamo_py.feed.sweep import majority_of
@@ -40,15 +41,21 @@ class _Unsettled(NamedTuple):
     """The number of these replicas that have to store it."""
 
 
-async def read_states(rounds: Rounds, keys: Sequence[KeyAddress], size_bytes: int) -> States:
-    """Return the records of ``keys``, or of as many of the first keys as fit ``size_bytes``."""
-    view = rounds.view
+async def read_states(
+    rounds: Rounds, keys: Sequence[KeyAddress], size_bytes: int, cut: bytes
+) -> States:
+    """Return the records of ``keys``, or of as many of the first keys as fit ``size_bytes``.
+
+    The records of a ``cut`` are never written back, because that could revive a deleted value.
+    Raises `CutLost` if too few replicas hold the cut.
+    """
+    view, digest = rounds.view, rounds.view.placement.digest
     wanted: defaultdict[bytes, list[KeyAddress]] = defaultdict(list)
     for address in keys:
         for node in view.route(address[0]).primaries:
             wanted[node].append(address)
     requests = {
-        node: ReadStates(its, [(at, view.placement.digest(at)) for at in dict(its)], size_bytes)
+        node: ReadStates(its, [(at, digest(at)) for at in dict(its)], size_bytes, cut)
         for node, its in wanted.items()
     }
     replies = await rounds.ask(requests, StoredStates)
@@ -57,7 +64,7 @@ async def read_states(rounds: Rounds, keys: Sequence[KeyAddress], size_bytes: in
     for address in keys:
         if records and (address in merger.ends or size_bytes <= 0):
             break
-        records.append(merger.record_of(address))
+        records.append(merger.record_at_cut(address) if cut else merger.record_of(address))
         size_bytes -= len(records[-1] or b"")
     return States(records, merger.failed | await _write_back(rounds, merger.unsettled))
 
@@ -74,6 +81,7 @@ class _Merger:
         self._view = rounds.view
         self._copies: defaultdict[KeyAddress, dict[bytes, bytes | None]] = defaultdict(dict)
         self._unfit: defaultdict[int, set[bytes]] = defaultdict(set)
+        self._proposed: defaultdict[KeyAddress, dict[bytes, bytes]] = defaultdict(dict)
         self._damaged: list[KeyAddress] = []
         self.ends: set[KeyAddress] = set()
         """The first key that did not fit into each reply."""
@@ -83,12 +91,33 @@ class _Merger:
             keys = wanted[node]
             for address, record in zip(keys, reply.records, strict=False):
                 self._copies[address][node] = record
+            for at, proposal in reply.proposed:
+                self._proposed[keys[at]][node] = proposal
             for at in reply.damaged:
                 del self._copies[keys[at]][node]
                 self._damaged.append(keys[at])
             for partition in reply.unfit:
                 self._unfit[partition].add(node)
             self.ends.update(keys[len(reply.records) :][:1])
+
+    def record_at_cut(self, address: KeyAddress) -> bytes | None:
+        """Return the merged record of a key's snapshots. Raises `CutLost`."""
+        partition, copies = address[0], self._copies[address]
+        primaries = len(self._view.route(partition).primaries)
+        if len(copies) < majority_of(primaries):
+            self.failed.add(partition)
+            return None
+        counted = copies.keys() - self._unfit[partition]
+        if len(counted) < majority_of(primaries):
+            raise CutLost
+        found = list(copies.values())
+        if proposed := self._proposed.get(address):
+            newest = [proposed.get(node, copies[node]) for node in counted]
+            found.append(proposal_in_cut(proposed.values(), newest, primaries))
+        distinct = [each for each in dict.fromkeys(found) if each is not None]
+        if len(distinct) > 1:
+            return encode_record(merge_all(map(decode_record, distinct)))
+        return distinct[0] if distinct else None
 
     def record_of(self, address: KeyAddress) -> bytes | None:
         """Return the merged record of a key. Raises `Damaged` if all its replicas are damaged."""

@@ -85,6 +85,13 @@ def started(until: int, unscanned: Iterable[int]) -> FeedPosition:
     return FeedPosition(until, until, backlog=Backlog(unscanned=_bitmap(unscanned)))
 
 
+def rewound(position: FeedPosition, time: int) -> FeedPosition:
+    """Return a position between two sweeps, moved back so that it repeats all after ``time``."""
+    partitions = tuple((min(since, time), each) for since, each in position.backlog.partitions)
+    backlog = position.backlog._replace(partitions=partitions)
+    return FeedPosition(min(position.since, time), backlog=backlog)
+
+
 class _OpenBacklog:
     """The decoded form of a `Backlog`."""
 

@@ -11,6 +11,8 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
+from dynamo_py.cuts.coordinator import CutCoordinator
+from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.feed.coordinator import FeedCoordinator
 from dynamo_py.feed.watches import WaitingReaders
 from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
@@ -48,6 +50,7 @@ class ClientService:
         hint_delivery: HintDelivery,
         lease_ages: LeaseAges,
         timers: Timers,
+        gate: ReplyGate,
         is_serving: Callable[[], bool],
         on_latency: Callable[[float], object],
     ) -> None:
@@ -65,6 +68,7 @@ class ClientService:
             offload=connections.environment.offload,
             is_serving=is_serving,
             config=ConfigRequests(settings, lambda: membership.view, connections.links),
+            cuts=self._cut_coordinator(dependencies),
             on_drained=self._on_drained,
             access_control=connections.access_control,
         )
@@ -75,6 +79,7 @@ class ClientService:
             is_serving,
             not_serving=lambda: not_serving_yet(membership.view),
             on_unexpected=dependencies.on_unexpected,
+            gate=gate,
         )
         self.requests = ClientRequests(
             node,
@@ -90,6 +95,14 @@ class ClientService:
             finder=FindCoordinator(peers, coordinator, dependencies.phases),
             feed=FeedCoordinator(peers, coordinator),
             waiting_readers=WaitingReaders(peers, timers, lambda: membership.view),
+        )
+
+    def _cut_coordinator(self, dependencies: CoordinatorDependencies) -> CutCoordinator:
+        return CutCoordinator(
+            dependencies.peers,
+            lambda: self._membership.view,
+            wall_ms=dependencies.clock.wall_ms,
+            random=self._connections.environment.random,
         )
 
     def listen(self, nursery: trio.Nursery) -> None:

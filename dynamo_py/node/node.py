@@ -32,6 +32,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
 from dynamo_py.http.port import serve_http
 from dynamo_py.maintenance.background import Background
@@ -113,6 +114,12 @@ class Node:
             on_failure=self._on_commit_failure,
         )
         self.committer, self.replica, self.trees = copies.store, copies.replica, copies.trees
+        self._gate = ReplyGate(
+            self.timers,
+            clock.monotonic,
+            on_abandoned=copies.snapshots.lose,
+            on_unexpected=on_unexpected,
+        )
         self.progress = OwnProgress(self.committer)
         self.connections = Connections(
             config, environment, storage, timestamps, self.timers, on_unexpected
@@ -170,6 +177,7 @@ class Node:
                     yield self
                     await self._finish()
             finally:
+                self._gate.force_open()  # Callers in this process must always get a reply.
                 with trio.CancelScope(shield=True):
                     await self.ports.aclose()
                     await self.committer.aclose()
@@ -300,6 +308,7 @@ class Node:
             hint_delivery=self.background.hint_delivery,
             lease_ages=copies.lease_ages,
             timers=self.timers,
+            gate=self._gate,
             is_serving=self._is_serving,
             on_latency=throttle.record_latency,
         )
@@ -317,6 +326,7 @@ class Node:
             bootstrapping=self.in_sync_replicas.incomplete,
             is_serving=self._is_serving,
             on_unexpected=on_unexpected,
+            gate=self._gate,
         )
 
     def _replicas_and_coordinators(
@@ -340,6 +350,8 @@ class Node:
             dependencies.peers,
             view,
             timers=self.timers,
+            gate=self._gate,
+            monotonic=self.clock.monotonic,
             progress=self.progress,
             is_durable=self.config.durability == "commit",
         )
@@ -381,6 +393,7 @@ class Node:
         """Finish the requests in flight, reject new requests, and announce that this node stops."""
         with trio.move_on_after(FINISH_S):
             await self.requests.finish()
+        self._gate.force_open()
         self.background.rollback_detection.report()
         await self.membership.announce_stop()
         log.info("node stopped", node=self.config.name)
@@ -434,6 +447,8 @@ class Node:
         ``reason`` describes the shortage. An empty string means that the shortage is over.
         """
         self.committer.save_memory(is_short=bool(reason))
+        if reason:
+            self.copies.snapshots.lose_all(reason)
         if self.has_cluster:
             self.requests.set_memory_shortage(reason)
 
@@ -569,6 +584,8 @@ class Node:
             **self.supervisor.metrics(),
             **self.unexpected_errors.metrics(),
             **self.connections.metrics(),
+            **self.copies.snapshots.metrics(),
+            "cut_pause_seconds_total": self._gate.paused_s,
             "event_loop_lag_seconds": self.timers.lag.largest_s(self.environment.clock.monotonic()),
         }
         return with_legacy_names(metrics)

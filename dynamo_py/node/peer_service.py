@@ -11,6 +11,8 @@ from dynamo_py.cluster.joining.joining import Admissions
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.cuts.gate import ReplyGate
+from dynamo_py.cuts.requests import SnapshotRequests
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.feed.requests import LogRequests
 from dynamo_py.feed.watches import LogWatches
@@ -52,6 +54,8 @@ def replica_requests(
     view: Callable[[], ClusterView],
     *,
     timers: Timers,
+    gate: ReplyGate,
+    monotonic: Callable[[], float],
     progress: OwnProgress,
     is_durable: bool,
 ) -> ReplicaRequests:
@@ -84,6 +88,9 @@ def replica_requests(
         ballots=acceptors,
         index=copies.index,
         logs=LogRequests(copies, in_sync_replicas, proposals, watches, view),
+        snapshots=SnapshotRequests(
+            copies, in_sync_replicas, proposals, gate, view, timers=timers, monotonic=monotonic
+        ),
     )
 
 
@@ -105,6 +112,7 @@ class PeerService:
         bootstrapping: Callable[[], list[int]],
         is_serving: Callable[[], bool],
         on_unexpected: OnUnexpected,
+        gate: ReplyGate,
     ) -> None:
         """Construct the handlers.
 
@@ -138,6 +146,7 @@ class PeerService:
             on_time=clock.compare,
             has_node_certificate=connections.security.has_node_certificate,
             on_audited=_ignore if control is None else control.audit.add_lines,
+            gate=gate,
         )
 
     def listen(self, nursery: trio.Nursery) -> None:

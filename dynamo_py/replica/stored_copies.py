@@ -15,6 +15,7 @@ from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.snapshots import Snapshots
 from dynamo_py.replica.store import PROPOSAL
 from dynamo_py.replica.tombstones.collection_candidates import CollectionCandidates, is_gone_at
 from dynamo_py.replica.tombstones.inspections import Inspections
@@ -75,6 +76,8 @@ class StoredCopies:
             self.store, has_fields=storage.has_fields, number_batches=self.store.number_batches
         )
         self.index = Index(self.store, parts)
+        self.snapshots = Snapshots()
+        self.on_damage.subscribe(self.snapshots.lose_partition)
         self.replica = Replica(
             self.store,
             Minter(random.Random(environment.random.getrandbits(64))),
@@ -118,6 +121,7 @@ class StoredCopies:
     def rebuild(self) -> None:
         """Rebuild the derived state from the store, because the state in memory may be wrong."""
         self.replica.commit_failed()
+        self.snapshots.lose_all("a commit or a request has failed")
         self.index.parts.load()
         self.change_log.reload()
         self.trees.mark_all_dirty()
@@ -138,6 +142,8 @@ class StoredCopies:
         return [row for each in changes for row in rows_of(each.key, each.before, each.after)]
 
     def _on_changes(self, changes: Sequence[RecordChange]) -> None:
+        if self.snapshots.by_cut:
+            self.snapshots.keep_replaced(changes)
         self.trees.note_changes(changes)
         self.candidates.note_changes(changes)
         self.inspections.note_changes(changes)

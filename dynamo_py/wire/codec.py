@@ -28,6 +28,7 @@ from dynamo_py.wire.client import (
     buckets,
     changes,
     cluster,
+    cuts,
     fencing,
     finding,
     members,
@@ -65,6 +66,7 @@ from dynamo_py.wire.peer import (
     index,
     membership,
     replicas,
+    snapshots,
     tombstones,
     transfers,
 )
@@ -73,9 +75,10 @@ from dynamo_py.wire.peer.replicas import ReplicaPuts
 PROTOCOL_VERSION = 1
 
 TOPICS = (
-    *(values, finding, changes, buckets),
+    *(values, finding, changes, cuts, buckets),
     *(cluster, members, settings, activity, users, backups, fencing),
-    *(replicas, index, change_log, ballots, membership, anti_entropy, tombstones, transfers),
+    *(replicas, index, change_log, snapshots, ballots),
+    *(membership, anti_entropy, tombstones, transfers),
 )
 """The modules that declare messages, in the order in which the manual lists them."""
 

@@ -64,6 +64,8 @@ LEVEL_WITH_CONDITIONS = 3
 """The first level at which members index nested fields, compounds, decimals and times in JSON."""
 LEVEL_WITH_CHANGES = 3
 """The first level at which members keep a change log."""
+LEVEL_WITH_CUTS = 3
+"""The first level at which members take snapshots for consistent cuts."""
 UNKNOWN_LEVEL = -1
 """The placeholder level for a member that has not been up since this node started."""
 

@@ -10,12 +10,14 @@ from typing import Any
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.cluster.joining.ports import Ports
+from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import Listener
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.loop.phases import PhaseQueues
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.security.node_security import NodeSecurity
 from dynamo_py.server.access.authentication import Authentication
 from dynamo_py.server.clients.activity import ActivityMeter
@@ -87,6 +89,13 @@ def build_activity_meter(*args: Any, **given: Any) -> ActivityMeter:
     return ActivityMeter(*args, **stand_ins | given)
 
 
+def build_gate() -> ReplyGate:
+    """Return a gate that no cut closes."""
+    return ReplyGate(
+        Timers(float), float, on_abandoned=lambda cut, reason: None, on_unexpected=raise_again
+    )
+
+
 def build_replica_requests(*args: Any, **given: Any) -> ReplicaRequests:
     stand_ins = {
         "exchanges": None,
@@ -95,6 +104,7 @@ def build_replica_requests(*args: Any, **given: Any) -> ReplicaRequests:
         "ballots": None,
         "index": None,
         "logs": None,
+        "snapshots": None,
     }
     return ReplicaRequests(*args, **stand_ins | given)
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from builders import build_activity_meter
+from builders import build_activity_meter, build_gate
 from dynamo_py.coordinator.batch import OnOutcomes
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.feed.watches import WaitingReaders
@@ -138,6 +138,7 @@ class Door:
             is_serving=lambda: self.is_serving,
             not_serving=not_serving_yet,
             on_unexpected=raise_again,
+            gate=build_gate(),
         )
         self.requests = ClientRequests(
             node,

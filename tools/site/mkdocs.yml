@@ -134,6 +134,7 @@ nav:
           - Recovery: docs/design/recovery.md
           - Tombstone collection: docs/design/tombstones.md
           - The change feed: docs/design/change-feed.md
+          - Consistent cuts: docs/design/cuts.md
           - Throttling background work: docs/design/throttle.md
           - Users and permissions: docs/design/users.md
           - The simulator: docs/design/simulation.md

@@ -73,11 +73,17 @@ async def count_buckets(
 class RecordPages:
     """Reads pages of whole records from a majority, for a backup, an export or a comparison."""
 
-    def __init__(self, requests: Requests, *, wait_s: float, is_background: bool = True) -> None:
+    def __init__(
+        self, requests: Requests, *, wait_s: float, is_background: bool = True, cut: bytes = b""
+    ) -> None:
         """Wait for replicas that are down or out of date, for up to ``wait_s`` without progress.
 
-        With ``is_background``, nodes give the pages a lower priority than other requests.
+        With ``is_background``, nodes give the pages a lower priority than other requests. ``cut``
+        is the id of a consistent cut to read instead of the current records.
         """
+        self._cut = cut
+        self.is_cut = bool(cut)
+        """Whether all pages so far were read from the cut."""
         self._is_background = is_background
         self._requests = requests
         self._wait_s = wait_s
@@ -104,6 +110,7 @@ class RecordPages:
                 requests.ring_digest,
                 with_records=True,
                 patient=self._is_background,
+                cut=self._cut if self.is_cut else b"",
             )
             try:
                 page = await ask_for(requests, scan, timeout_s=RECORDS_PAGE_S)
@@ -114,6 +121,7 @@ class RecordPages:
                 if not page.degraded or self.is_degraded or self._is_over:
                     records_in(page)
                     self.is_degraded |= page.degraded
+                    self.is_cut &= page.is_cut
                     self._waits_until_s = requests.monotonic() + self._wait_s
                     return page
             await requests.pause(BEHIND_PAUSE_S)

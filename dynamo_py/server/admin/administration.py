@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests
+from dynamo_py.cuts.coordinator import CutCoordinator
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.runtime.environment import Offload
@@ -38,6 +39,7 @@ from dynamo_py.wire.client.cluster import (
     RingNode,
     Status,
 )
+from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
 from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.users import ChangeGrant
 from dynamo_py.wire.key_requests import ABOUT_KEYS
@@ -66,6 +68,7 @@ class Administration:
         offload: Offload,
         is_serving: Callable[[], bool],
         config: ConfigRequests,
+        cuts: CutCoordinator,
         on_drained: Callable[[], Awaitable[None]],
         access_control: AccessControl | None,
     ) -> None:
@@ -95,6 +98,7 @@ class Administration:
         self._handlers = one_table(
             own,
             config.handlers,
+            cuts.handlers,
             BucketRequests(membership).handlers,
             FencingRequests(lambda: membership.view, peers).handlers,
             UserRequests(membership, access_control).handlers,
@@ -117,6 +121,8 @@ class Administration:
             control = self._access_control
             within = ADMIN_OF_ALL if control is None else control.administers(user)
             return await handler(message, within)
+        if isinstance(message, TakeCut | RenewCut | ReleaseCut):
+            return await handler(message, user or "")
         return await handler(message)
 
     async def status(self) -> Status:

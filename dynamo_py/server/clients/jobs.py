@@ -10,6 +10,7 @@ import trio
 
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
@@ -33,6 +34,7 @@ class ServingNode(NamedTuple):
     not_serving: Callable[[], DynamoError]
     """Returns the error for such a request while the node is not ready."""
     on_unexpected: OnUnexpected
+    gate: ReplyGate
 
 
 class ClientJob(msgspec.Struct, gc=False):

@@ -38,6 +38,7 @@ class ClientReplies:
     ) -> None:
         """``on_latency`` is called with the duration of each get and put, in seconds."""
         self._activity = activity
+        self._gate = node.gate
         self._monotonic = node.monotonic
         self._ring_digest = ring_digest
         self._is_serving = node.is_serving
@@ -53,6 +54,9 @@ class ClientReplies:
 
     def send(self, jobs: Sequence[ClientJob], outcomes: Sequence[Message | DynamoError]) -> None:
         """Pass each job's outcome to its caller."""
+        if self._gate.is_closed:
+            self._gate.delay(partial(self.send, [replace(job) for job in jobs], outcomes))
+            return
         digest = self._ring_digest()
         by_link: defaultdict[Link, list[Reply]] = defaultdict(list)
         for job, outcome in zip(jobs, outcomes, strict=True):

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_py.cluster.membership import Membership
+from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.errors import Damaged, DynamoError, InvalidRequest, WrongState
 from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.net.links.link import OnReply
@@ -44,6 +45,7 @@ from dynamo_py.wire.peer.replicas import (
     ReplicaPuts,
     ReplicaRecords,
 )
+from dynamo_py.wire.peer.snapshots import SnapshotStatus
 from dynamo_py.wire.peer.tombstones import Flush
 
 Report = Callable[[Any], Message]
@@ -62,6 +64,7 @@ class PeerRequests:
     - ``on_time`` receives the sender's id and the timestamp of each gossip message.
     - ``has_node_certificate`` returns whether a connection's peer has presented a node certificate.
     - ``on_audited`` receives lines for the audit log.
+    - ``gate`` delays the replicas' replies while a cut is being taken.
     """
 
     def __init__(
@@ -80,6 +83,7 @@ class PeerRequests:
         on_time: Callable[[bytes, int], None],
         has_node_certificate: Callable[[Connection], bool],
         on_audited: Callable[[list[bytes]], None],
+        gate: ReplyGate,
     ) -> None:
         self._replicas = replicas
         self._membership = membership
@@ -91,6 +95,7 @@ class PeerRequests:
         self._on_time = on_time
         self._has_node_certificate = has_node_certificate
         self._on_audited = on_audited
+        self._gate = gate
         self._reports: dict[type[Message], Report] = {
             **reports,
             GetTable: lambda asked: membership.state.message(),
@@ -210,7 +215,9 @@ class PeerRequests:
         """
         if arrived_s is not None:
             self._on_latency(self._monotonic() - arrived_s)
-        if isinstance(answer, _ACKNOWLEDGED):
+        if self._gate.is_closed and not isinstance(answer, SnapshotStatus):
+            self._gate.delay(partial(self._reply, link, frame, None, answer))
+        elif isinstance(answer, _ACKNOWLEDGED):
             # One commit produces many identical replies.
             link.reply_batched(frame.request_id, answer)
         else:

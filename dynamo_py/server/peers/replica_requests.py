@@ -20,6 +20,7 @@ import msgspec
 
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.cuts.requests import SnapshotRequests
 from dynamo_py.errors import (
     Damaged,
     DynamoError,
@@ -103,9 +104,10 @@ class ReplicaRequests:
         ballots: AcceptorRequests | None,
         index: Index | None,
         logs: LogRequests | None,
+        snapshots: SnapshotRequests | None,
     ) -> None:
-        """``exchanges``, ``tombstones``, ``transfers``, ``ballots``, ``index`` and ``logs`` each
-        handle one family of requests. If one of them is None, its requests are rejected."""
+        """The arguments from ``exchanges`` to ``snapshots`` each handle one family of requests. If
+        one of them is None, its requests are rejected."""
         self._replica = replica
         self._in_sync_replicas = in_sync_replicas
         self._view = view
@@ -126,7 +128,8 @@ class ReplicaRequests:
         if exchanges is not None:
             own |= {GetRoots: self._roots, GetLeaves: self._leaves}
         self._ballots = ballots
-        parts = (exchanges, tombstones, transfers, ballots, logs)
+        self._snapshots = snapshots
+        parts = (exchanges, tombstones, transfers, ballots, logs, snapshots)
         self.handlers = one_table(own, *(part.handlers for part in parts if part is not None))
         for kind, handler in self.handlers.items():
             if "placement_digest" in kind.__struct_fields__:
@@ -241,6 +244,10 @@ class ReplicaRequests:
         other = self._placement_mismatch((get,))
         if other is not None:
             return other
+        if get.cut:
+            if self._snapshots is None:
+                raise InvalidRequest("this node takes no snapshots")
+            return self._snapshots.page(get)
         page = read_page(self._replica, get)
         is_voting = self._in_sync_replicas.is_voting(get.partition) and not page.damaged_keys
         keys = keys_of(get).after(get.start).until(page.next_start)

@@ -95,6 +95,9 @@ class ChangePage(Message, frozen=True):
     expired: list[Counter] = []
     """If the request set ``for_backup``, the partitions that were skipped because their logs do not
     reach back far enough."""
+    is_cut: bool = False
+    """Whether the page shows the requested ``cut``. If too few replicas still hold that cut, the
+    page shows the current records instead."""
 
 
 @request(150, needs=read_of("prefix"), about_keys=AboutKeys("range"), since=3)
@@ -118,6 +121,9 @@ class ReadChanges(Request[ChangePage], frozen=True):
     """The `Ring.digest` that the client knows, or 0 if it uses no ring."""
     for_backup: bool = False
     """Whether to list partitions in ``expired`` instead of failing, and to ignore restores."""
+    cut: bytes = b""
+    """The id of a cut to read the records from, or empty. Use it for all pages of a sweep that
+    starts after the cut. The sweep then ends with a position just before the cut."""
 
 
 @request(152, needs=read_of("prefix"), about_keys=AboutKeys("range", is_routed=False), since=3)

@@ -304,13 +304,16 @@ class ScanPage(Message, frozen=True):
     expired: Counter = 0
     """The number to subtract from ``deleted`` plus the number of ``keys``, to leave out the keys
     that had already expired."""
+    is_cut: bool = False
+    """Whether the page shows the requested ``cut``. If too few replicas still hold that cut, the
+    page shows the current records instead."""
 
 
 @request(
     14,
     needs=read_of("prefix", write_if="deletes"),
     about_keys=AboutKeys("range"),
-    fields_before=(6, 8),
+    fields_before=(6, 8, 15),
 )
 class Scan(Request[ScanPage], frozen=True):
     """List one page of the keys in a partition, in byte order.
@@ -356,6 +359,9 @@ class Scan(Request[ScanPage], frozen=True):
     ``start``."""
     patient: bool = False
     """Whether to run the scan at low priority, as part of the node's throttled background work."""
+    cut: bytes = b""
+    """The id of a cut to read instead of the current records, or empty. A cut needs a majority,
+    regardless of ``quorum``. The nodes may free its records up to ``start``."""
 
 
 VALUES_MAX: Final = 128

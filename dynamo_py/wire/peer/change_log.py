@@ -50,6 +50,8 @@ class ChangedKeys(Message, frozen=True):
     """The partitions whose log has been trimmed beyond the requested time."""
     restored: Stamp
     """The time of the last `ExpireCursors` that overlaps the prefix, or 0."""
+    without_cut: list[Counter] = []
+    """The partitions for which the node has no complete snapshot of the requested cut."""
 
 
 @node_request(156, since=3)
@@ -79,6 +81,8 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     """The point after which to resume."""
     limit: Counter
     """The maximum number of keys to list."""
+    cut: bytes = b""
+    """The id of a cut whose existing keys and pending proposals to list, or empty."""
 
 
 @message(159, since=3)
@@ -90,7 +94,9 @@ class StoredStates(Message, frozen=True):
     damaged: list[Counter]
     """The zero-based indices of the records that failed their checksum."""
     unfit: list[Counter]
-    """The partitions whose replica is not in sync."""
+    """The partitions whose replica is not in sync, or has no complete snapshot of the cut."""
+    proposed: list[tuple[Counter, bytes]] = []
+    """The proposals that were pending at the cut, as pairs of a key's index and a record."""
 
 
 @node_request(158, since=3)
@@ -103,6 +109,8 @@ class ReadStates(Request[StoredStates], frozen=True):
     """Each of these partitions with its placement digest."""
     size_bytes: Counter
     """The total size of records at which the reply ends."""
+    cut: bytes = b""
+    """The id of a cut to read instead of the current records, or empty."""
 
 
 @node_request(160, since=3)

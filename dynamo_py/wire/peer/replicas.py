@@ -156,7 +156,7 @@ class ReplicaGets(Request[ReplicaRecords], frozen=True):
     """The keys to read."""
 
 
-@message(46, fields_before=(4, 4))
+@message(46, fields_before=(4, 4, 5))
 class Page(Message, frozen=True):
     """The reply to `GetPage`."""
 
@@ -172,9 +172,11 @@ class Page(Message, frozen=True):
     undecided: list[tuple[bytes, int]] = []
     """The keys of strong buckets in this page that have a pending proposal, each with the
     proposal's number. Such a proposal may already have been chosen."""
+    proposed: list[tuple[bytes, bytes]] = []
+    """In a page of a cut, the proposals that were pending, as pairs of a key and a record."""
 
 
-@node_request(45, fields_before=(7, 7))
+@node_request(45, fields_before=(7, 7, 10))
 class GetPage(Request[Page], frozen=True):
     """Request one page of records from the receiving node's replica of a partition, in key
     order."""
@@ -201,6 +203,10 @@ class GetPage(Request[Page], frozen=True):
     """The exclusive upper bound of the routing keys to return, or empty for no upper bound."""
     reverse: bool = False
     """Whether to return the records in descending key order."""
+    cut: bytes = b""
+    """The id of the cut to read, or empty. A node without it returns an empty, incomplete page."""
+    received: bytes = b""
+    """The routing key up to which the client has received this range of the cut, or empty."""
 
 
 @node_request(61)

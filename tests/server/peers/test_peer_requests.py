@@ -8,6 +8,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
+from builders import build_gate
 from dynamo_py.errors import NodeUnavailable, ProtocolError, WrongState
 from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.server.dispatch import OF_NODES
@@ -104,6 +105,7 @@ class Room:
             incoming_links=IncomingLinks(),
             on_time=lambda node, timestamp: None,
             has_node_certificate=lambda connection: True,
+            gate=build_gate(),
             on_audited=lambda lines: None,
         )
 

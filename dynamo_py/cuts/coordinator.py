@@ -1,0 +1,115 @@
+"""Takes a cut for a client, in three rounds:
+
+    probe      Find the nodes that answer, so that a frozen node does not prolong the pause.
+    take       Each of these nodes takes a snapshot, and starts to delay its replies.
+    confirm    The nodes that have answered send their replies again. Their snapshots form the cut.
+
+No reply reveals a state after any of the snapshots until all of them have been taken. So a write
+that depends on such a state starts too late to be in the cut.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from random import Random
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.bucket_kinds import check_members
+from dynamo_py.coordinator.replicas.cuts import NONCE_BYTES, CutId
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.errors import InvalidRequest, Overloaded, QuorumNotMet
+from dynamo_py.feed.rounds import ROUND_SHARE, Rounds
+from dynamo_py.wire.client.cuts import PREFIXES_MAX, ReleaseCut, RenewCut, TakeCut, TakenCut
+from dynamo_py.wire.levels import LEVEL_WITH_CUTS
+from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.peer.snapshots import (
+    ConfirmSnapshot,
+    KeepSnapshot,
+    ProbeSnapshot,
+    SnapshotStatus,
+    TakeSnapshot,
+)
+
+ROUND_S = 0.45
+"""Timeout for a round. It is below `PAUSE_S_MAX`, so that a confirmation still arrives in time."""
+
+
+class CutCoordinator:
+    """Handles the clients' requests about cuts. Each handler also takes the name of the user."""
+
+    def __init__(
+        self,
+        peers: PeerAsking,
+        view: Callable[[], ClusterView],
+        *,
+        wall_ms: Callable[[], int],
+        random: Random,
+    ) -> None:
+        self._peers = peers
+        self._view = view
+        self._wall_ms = wall_ms
+        self._random = random
+        self.handlers: dict[type[Message], Callable[..., Awaitable[Message]]] = {
+            TakeCut: self._take,
+            RenewCut: self._keep,
+            ReleaseCut: self._keep,
+        }
+
+    async def _take(self, asked: TakeCut, user: str) -> TakenCut:
+        if not 0 < len(asked.prefixes) <= PREFIXES_MAX:
+            raise InvalidRequest(f"a cut covers 1 to {PREFIXES_MAX} buckets or prefixes")
+        view = self._view()
+        check_members("consistent cuts", view, LEVEL_WITH_CUTS)
+        ready = await self._ask(view, view.nodes, ProbeSnapshot(user))
+        _check_majorities(view, ready)
+        log_time, time_ms = max(each.log_time for each in ready.values()), self._wall_ms()
+        cut = CutId(self._random.randbytes(NONCE_BYTES), time_ms, log_time).encoded()
+        unused = set(ready)
+        try:
+            taken = await self._ask(view, ready, TakeSnapshot(cut, user, asked.prefixes))
+            _check_majorities(view, taken)
+            # A late node must not be confirmed, because its snapshot may follow the pause.
+            _check_majorities(view, await self._ask(view, taken, ConfirmSnapshot(cut)))
+            unused -= taken.keys()
+        finally:
+            discard = KeepSnapshot(cut, user, keeps=False)
+            for node in sorted(unused):
+                self._peers.ask(view, node, discard, wait_s=ROUND_S, on_reply=lambda reply: None)
+        return TakenCut(cut, time_ms)
+
+    async def _keep(self, asked: RenewCut | ReleaseCut, user: str) -> Done:
+        view, keeps = self._view(), isinstance(asked, RenewCut)
+        answered = await self._ask(view, view.nodes, KeepSnapshot(asked.cut, user, keeps))
+        if len(answered) < (required := majority(len(view.nodes))):
+            text = "this node cannot reach a majority of the members: ask another one"
+            raise QuorumNotMet(text, required=required)
+        return Done()
+
+    async def _ask(
+        self, view: ClusterView, nodes: Iterable[bytes], message: Message
+    ) -> dict[bytes, SnapshotStatus]:
+        rounds = Rounds(self._peers, view, lambda: ROUND_S / ROUND_SHARE)
+        requests = dict.fromkeys(nodes, message)
+        rounds.silent |= view.nodes.keys() - requests.keys()
+        return await rounds.ask(requests, SnapshotStatus)
+
+
+def _check_majorities(view: ClusterView, replies: Mapping[bytes, SnapshotStatus]) -> None:
+    """Raise an error if a node has reached a limit, or if a partition has too few snapshots."""
+    for reply in replies.values():
+        if reply.refusal:
+            raise Overloaded(f"{reply.refusal}; try again later", outcome="not_applied")
+    counted = {node: set(reply.partitions) for node, reply in replies.items()}
+    for partition in range(view.ring.partitions):
+        primaries = view.route(partition).primaries
+        missing = [node for node in primaries if partition not in counted.get(node, ())]
+        if len(primaries) - len(missing) < majority(len(primaries)):
+            names = ", ".join(sorted(map(view.name_of, missing)))
+            raise QuorumNotMet(
+                "a cut needs a majority of each partition's replicas (down, slow or not in sync:"
+                f" {names}); try again",
+                required=majority(len(primaries)),
+                down=tuple(view.name_of(node) for node in missing if not view.is_up(node)),
+                outcome="not_applied",
+            )

@@ -1,0 +1,160 @@
+"""Answers other nodes' requests to take, keep and scan this node's snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.cuts import decode_cut_id
+from dynamo_py.cuts.gate import ReplyGate
+from dynamo_py.errors import StorageError
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.replica.paging import ROWS_MAX, keys_of
+from dynamo_py.replica.snapshots import PartitionSnapshot, Snapshot
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.storage import overlay
+from dynamo_py.storage.engine import ALL_KEYS, RowPage
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.wire.client.cuts import LEASE_S
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.replicas import GetPage, Page
+from dynamo_py.wire.peer.snapshots import (
+    ConfirmSnapshot,
+    KeepSnapshot,
+    ProbeSnapshot,
+    SnapshotStatus,
+    TakeSnapshot,
+)
+
+USER_CUTS_MAX, NODE_CUTS_MAX = 8, 32
+"""Maximum number of cuts that a node holds for one user, and for all users."""
+
+
+class SnapshotRequests:
+    """The handlers of the requests about this node's snapshots."""
+
+    def __init__(
+        self,
+        copies: StoredCopies,
+        in_sync_replicas: InSyncReplicas,
+        proposals: Proposals,
+        gate: ReplyGate,
+        view: Callable[[], ClusterView],
+        *,
+        timers: Timers,
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._snapshots = copies.snapshots
+        self._replica, self._log = copies.replica, copies.change_log
+        self._in_sync_replicas = in_sync_replicas
+        self._proposals = proposals
+        self._gate = gate
+        self._view = view
+        self._timers = timers
+        self._monotonic = monotonic
+        in_sync_replicas.on_dropped.subscribe(self._snapshots.lose_partition)
+        self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
+            ProbeSnapshot: self._probe,
+            TakeSnapshot: self._take,
+            ConfirmSnapshot: self._confirm,
+            KeepSnapshot: self._keep,
+        }
+
+    def page(self, get: GetPage) -> Page:
+        """Return a page of a snapshot. It is empty and incomplete if this node cannot serve it."""
+        within, primaries = keys_of(get), len(self._view().route(get.partition).primaries)
+        left, limit = within.after(get.start), max(1, min(get.limit, ROWS_MAX))
+        part = self._snapshots.readable(get.cut, get.partition, get.prefix, primaries)
+        if part is None or part.has_freed_any(left):
+            return Page([], None, [], complete=False)
+        snapshot = self._snapshots.by_cut[get.cut]
+        if get.received and not get.reverse:
+            snapshot.mark_read(get.partition, within.until(get.received))
+        pending = sorted(row for row in part.proposals.items() if row[0] in left)
+        ordered = tuple(reversed(pending) if get.reverse else pending)
+        proposed = overlay.cut(RowPage(ordered), limit, left)
+        page = part.scan(get.start, limit, within.until(proposed.next_start))
+        return Page(
+            list(page.rows),
+            page.next_start or proposed.next_start,
+            list(page.damaged_keys),
+            # The scan removes the partition from the snapshot if it finds a damaged record.
+            complete=snapshot.is_complete and get.partition in snapshot.partitions,
+            proposed=[row for row in proposed.rows if row[0] in left.until(page.next_start)],
+        )
+
+    def _probe(self, asked: ProbeSnapshot, reply: OnReply) -> None:
+        partitions = () if self._is_hinted else self._in_sync_replicas.voting()
+        reply(self._status(partitions, self._refusal(asked.user)))
+
+    def _take(self, asked: TakeSnapshot, reply: OnReply) -> None:
+        if refusal := self._refusal(asked.user):
+            reply(self._status((), refusal))
+            return
+        # There is no need to wait, because every later change is committed after the promise.
+        with suppress(StorageError):
+            self._log.promise(decode_cut_id(asked.cut).log_time, lambda error: None)
+        partitions = {
+            partition: self._snapshot_of(partition, asked.prefixes)
+            for partition in self._in_sync_replicas.voting()
+        }
+        snapshot = Snapshot(asked.user, asked.prefixes, partitions, is_complete=not self._is_hinted)
+        self._snapshots.add(asked.cut, snapshot)
+        self._gate.close(asked.cut, asked.user)
+        reply(self._status_of(asked.cut))
+
+    def _snapshot_of(self, partition: int, prefixes: tuple[bytes, ...]) -> PartitionSnapshot:
+        pending = self._proposals.among(ALL_KEYS, partition)
+        proposals = {key: each.record for key, each in pending if key.startswith(prefixes)}
+        primaries = len(self._view().route(partition).primaries)
+        return PartitionSnapshot(self._replica, partition, proposals, primaries)
+
+    def _confirm(self, asked: ConfirmSnapshot, reply: OnReply) -> None:
+        if snapshot := self._snapshots.by_cut.get(asked.cut):
+            snapshot.is_confirmed = True
+            snapshot.expires_s = self._monotonic() + LEASE_S
+            self._watch_lease(asked.cut)
+        self._gate.release(asked.cut)
+        reply(self._status_of(asked.cut))
+
+    def _keep(self, asked: KeepSnapshot, reply: OnReply) -> None:
+        snapshot = self._snapshots.by_cut.get(asked.cut)
+        if snapshot is not None and snapshot.user == asked.user:
+            if asked.keeps:
+                snapshot.expires_s = self._monotonic() + LEASE_S
+            else:
+                del self._snapshots.by_cut[asked.cut]
+        if asked.cut not in self._snapshots.by_cut:
+            self._gate.release(asked.cut)
+        reply(self._status_of(asked.cut))
+
+    def _watch_lease(self, cut: bytes) -> None:
+        if snapshot := self._snapshots.by_cut.get(cut):
+            left_s = snapshot.expires_s - self._monotonic()
+            if left_s > 0:
+                self._timers.set(left_s, partial(self._watch_lease, cut))
+            else:
+                self._snapshots.lose(cut, "its lease has expired")
+
+    def _refusal(self, user: str) -> str:
+        owners = [each.user for each in self._snapshots.by_cut.values()]
+        if owners.count(user) >= USER_CUTS_MAX or len(owners) >= NODE_CUTS_MAX:
+            return f"a node holds at most {USER_CUTS_MAX} cuts per user, and {NODE_CUTS_MAX} in all"
+        return "" if self._gate.allows(user) else "too many cuts have been taken recently"
+
+    @property
+    def _is_hinted(self) -> bool:
+        view = self._view()
+        return view.me in view.hinted
+
+    def _status_of(self, cut: bytes) -> SnapshotStatus:
+        snapshot = self._snapshots.by_cut.get(cut)
+        return self._status(snapshot.partitions if snapshot and snapshot.is_complete else (), "")
+
+    def _status(self, partitions: Iterable[int], refusal: str) -> SnapshotStatus:
+        return SnapshotStatus(sorted(partitions), self._log.clock.now(), refusal)

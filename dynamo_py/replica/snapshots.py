@@ -1,0 +1,199 @@
+"""Copy-on-write snapshots of this node's replicas, which are its share of consistent cuts.
+
+Taking a snapshot copies no records. When a record first changes afterwards, the snapshot keeps the
+replaced version, its *before-image*. A read overlays the current records with the before-images.
+Snapshots exist only in memory. See docs/design/cuts.md.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Mapping, Sequence
+
+from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.changes import RecordChange
+from dynamo_py.replica.replica import Replica
+from dynamo_py.storage.engine import KeyRange, RowPage
+from dynamo_py.storage.overlay import Newer, cut, overlaid
+
+BYTES_MAX = 64 * 1024 * 1024
+"""Maximum size of all snapshots on a node. Beyond it, the largest snapshot is discarded."""
+ENTRY_BYTES = 150
+"""The size that is counted for each before-image in addition to its key and record."""
+FREED_RANGES_MAX = 64
+"""Maximum number of separate ranges that are freed in one partition of a snapshot."""
+FREES_FROM_BYTES = 1024 * 1024
+"""The size from which a snapshot frees the ranges that scans have passed. A smaller snapshot can
+be read repeatedly."""
+
+log = get_logger(__name__)
+
+
+class PartitionSnapshot:
+    """The state of one replica at the time of a snapshot."""
+
+    def __init__(
+        self, replica: Replica, partition: int, proposals: Mapping[bytes, bytes], primaries: int
+    ) -> None:
+        self._replica = replica
+        self._partition = partition
+        self.proposals = proposals
+        """The proposed record of each strong key that had a pending proposal."""
+        self.primaries = primaries
+        """The number of primaries that the partition had."""
+        self._images: dict[bytes, bytes | None] = {}
+        self._sorted_keys: list[bytes] = []
+        self._freed: dict[bytes, bytes] = {}
+        """The upper bound of each range that can no longer be read, by its lower bound."""
+        self.size_bytes = sum(_size_of(*each) for each in proposals.items())
+
+    def keep(self, key: bytes, before: bytes | None) -> int:
+        """Keep a replaced record if it is needed, and return the number of added bytes."""
+        if key in self._images or self.has_freed(key):
+            return 0
+        self._images[key] = before
+        insort(self._sorted_keys, key)
+        added = _size_of(key, before)
+        self.size_bytes += added
+        return added
+
+    def free(self, keys: KeyRange) -> int:
+        """Stop keeping before-images for ``keys``, and return the number of freed bytes."""
+        if keys.low not in self._freed and len(self._freed) >= FREED_RANGES_MAX:
+            return 0
+        self._freed[keys.low] = max(keys.high, self._freed.get(keys.low, b""))
+        span = self._span(keys)
+        freed = sum(_size_of(key, self._images.pop(key)) for key in self._sorted_keys[span])
+        del self._sorted_keys[span]
+        self.size_bytes -= freed
+        return freed
+
+    def has_freed(self, key: bytes) -> bool:
+        """Return whether the key can no longer be read."""
+        return any(low <= key < high for low, high in self._freed.items())
+
+    def has_freed_any(self, keys: KeyRange) -> bool:
+        """Return whether a part of the range can no longer be read."""
+        return any(low < keys.high and keys.low < high for low, high in self._freed.items())
+
+    def record_of(self, key: bytes, current: bytes | None) -> bytes | None:
+        """Return the record that a key had, given the record that it has now."""
+        return self._images.get(key, current)
+
+    def scan(self, start: bytes, limit: int, within: KeyRange) -> RowPage:
+        """Return a page of the records that the replica had. See `Replica.scan`."""
+        page, left = self._replica.scan(self._partition, start, limit, within), within.after(start)
+        keys = self._sorted_keys[self._span(left.until(page.next_start))]
+        if not keys:
+            return page
+        if within.is_reversed:
+            keys.reverse()
+        images = {key: self._images[key] for key in keys[:limit]}
+        end = keys[limit - 1] if len(keys) > limit else None
+        return cut(overlaid(page, Newer(images, end), left), limit, left)
+
+    def _span(self, keys: KeyRange) -> slice:
+        ordered = self._sorted_keys
+        return slice(bisect_left(ordered, keys.low), bisect_left(ordered, keys.high))
+
+
+class Snapshot:
+    """This node's share of one cut."""
+
+    def __init__(
+        self,
+        user: str,
+        prefixes: tuple[bytes, ...],
+        partitions: dict[int, PartitionSnapshot],
+        *,
+        is_complete: bool,
+    ) -> None:
+        self.user = user
+        self.prefixes = prefixes
+        self.partitions = partitions
+        self.is_complete = is_complete
+        """Whether no hints were waiting for this node, so that it counts towards a majority."""
+        self.size_bytes = sum(each.size_bytes for each in partitions.values())
+        self.is_confirmed = False
+        """Whether this node delayed its replies until all nodes of the cut had their snapshot."""
+        self.expires_s = 0.0
+        """The monotonic time at which the lease of a confirmed snapshot ends."""
+
+    def mark_read(self, partition: int, keys: KeyRange) -> None:
+        """Record that the reader has received these keys, and will not ask for them again."""
+        if self.size_bytes >= FREES_FROM_BYTES:
+            self.size_bytes -= self.partitions[partition].free(keys)
+
+
+class Snapshots:
+    """All snapshots on one node."""
+
+    def __init__(self) -> None:
+        self.by_cut: dict[bytes, Snapshot] = {}
+        self._lost = 0
+
+    def add(self, cut_id: bytes, snapshot: Snapshot) -> None:
+        """Start to keep before-images for a snapshot, unless it is too large already."""
+        self.by_cut[cut_id] = snapshot
+        self._enforce_bound()
+
+    def readable(
+        self, cut_id: bytes, partition: int, prefix: bytes, primaries: int
+    ) -> PartitionSnapshot | None:
+        """Return a cut's snapshot of a partition, or None if it cannot serve ``prefix``.
+
+        ``primaries`` is the partition's current number of primaries. If it has fallen, a majority
+        of them is too small for the cut.
+        """
+        snapshot = self.by_cut.get(cut_id)
+        if not (snapshot and snapshot.is_confirmed and prefix.startswith(snapshot.prefixes)):
+            return None
+        part = snapshot.partitions.get(partition)
+        return part if part and part.primaries <= primaries else None
+
+    def keep_replaced(self, changes: Sequence[RecordChange]) -> None:
+        """Keep the before-images of records that have been written, trimmed or removed."""
+        for snapshot in self.by_cut.values():
+            for change in changes:
+                part = snapshot.partitions.get(change.partition)
+                if part is not None and change.key.startswith(snapshot.prefixes):
+                    snapshot.size_bytes += part.keep(change.key, change.before)
+        self._enforce_bound()
+
+    def _enforce_bound(self) -> None:
+        while self._size_bytes > BYTES_MAX:
+            largest = max(self.by_cut, key=lambda cut_id: self.by_cut[cut_id].size_bytes)
+            self.lose(largest, f"the replaced versions exceed {BYTES_MAX} bytes")
+
+    def lose_partition(self, partition: int) -> None:
+        """Remove a partition from all snapshots, because its replica is damaged or has moved."""
+        for snapshot in self.by_cut.values():
+            if part := snapshot.partitions.pop(partition, None):
+                snapshot.size_bytes -= part.size_bytes
+
+    def lose(self, cut_id: bytes, reason: str) -> None:
+        """Discard a snapshot that its owner has not released."""
+        if self.by_cut.pop(cut_id, None) is not None:
+            self._lost += 1
+            log.warning("a cut was discarded", reason=reason)
+
+    def lose_all(self, reason: str) -> None:
+        """Discard all snapshots."""
+        for cut_id in list(self.by_cut):
+            self.lose(cut_id, reason)
+
+    @property
+    def _size_bytes(self) -> int:
+        return sum(each.size_bytes for each in self.by_cut.values())
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics by name."""
+        return {
+            "cuts_held": len(self.by_cut),
+            "cut_bytes": self._size_bytes,
+            "cuts_lost_total": self._lost,
+        }
+
+
+def _size_of(key: bytes, record: bytes | None) -> int:
+    return ENTRY_BYTES + len(key) + len(record or b"")

@@ -1,0 +1,55 @@
+"""Consistent cuts.
+
+A cut is a state of some keys that contains no write without the writes that preceded it. Pass its
+id to `Scan` or `ReadChanges` to read that state while clients continue to write.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dynamo_py.wire.messages import Counter, Done, Message, Request, message, request
+from dynamo_py.wire.rights import ANY_USER, read_of
+
+LEASE_S: Final = 60.0
+"""How long a node keeps a cut after it was taken or last renewed."""
+PREFIXES_MAX: Final = 1024
+"""Maximum number of prefixes in one cut."""
+
+
+@message(166, since=3)
+class TakenCut(Message, frozen=True):
+    """The reply to `TakeCut`."""
+
+    cut: bytes
+    """The id of the cut."""
+    time_ms: Counter
+    """The cluster's time at the cut, in milliseconds since 1970."""
+
+
+@request(165, needs=read_of("prefixes"), since=3)
+class TakeCut(Request[TakenCut], frozen=True):
+    """Take a cut, which the nodes keep for one minute.
+
+    It fails with ``QuorumNotMet`` if a partition has no majority of in-sync replicas, and with
+    ``Overloaded`` if there are too many cuts.
+    """
+
+    prefixes: tuple[bytes, ...]
+    """Between 1 and 1,024 prefixes of the routing keys that the cut covers."""
+
+
+@request(167, needs=ANY_USER, since=3)
+class RenewCut(Request[Done], frozen=True):
+    """Keep a cut for one minute from now. It has no effect on a lost cut or on another user's."""
+
+    cut: bytes
+    """The id of the cut."""
+
+
+@request(168, needs=ANY_USER, since=3)
+class ReleaseCut(Request[Done], frozen=True):
+    """Discard a cut. It has no effect on a lost cut or on another user's."""
+
+    cut: bytes
+    """The id of the cut."""

@@ -1,0 +1,305 @@
+"""Consistent cuts, on simulated clusters."""
+
+from __future__ import annotations
+
+import functools
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from dynamo_py import InvalidRequest, Overloaded
+from dynamo_py.backup.cuts import held_cut
+from dynamo_py.causality import decode_record
+from dynamo_py.client.scans.whole_buckets import MAJORITY, RecordPages
+from dynamo_py.cuts.gate import BURST_S, PAUSE_S_MAX, USER_SHARE, ReplyGate
+from dynamo_py.cuts.requests import USER_CUTS_MAX
+from dynamo_py.replica import snapshots
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.changes import FeedPosition, ReadChanges
+from dynamo_py.wire.client.cuts import LEASE_S, ReleaseCut, TakeCut
+from dynamo_py.wire.client.values import Scan
+from dynamo_py.wire.peer.snapshots import TakeSnapshot
+
+EVERYTHING = TakeCut((b"",))
+
+
+def simulated(nodes=3, **settings):
+    """Pass the test a simulation and a bucket."""
+
+    def decorate(test):
+        def run():
+            sim = Simulation(1, nodes, **{"partitions": 8} | settings)
+            sim.run(lambda sim: test(sim, sim.store.bucket("b", codec="json")))
+
+        functools.update_wrapper(run, test)
+        del run.__wrapped__
+        return run
+
+    return decorate
+
+
+def cut_of(sim, prefix=b"", wait_s=10):
+    return held_cut(sim.store.low_level.requests, [prefix], wait_s=wait_s)
+
+
+def ask(sim, message):
+    return sim.store.low_level.requests.ask(message, timeout_s=5)
+
+
+def metric(sim, name):
+    return max(node.metrics()[name] for node in sim.nodes.values())
+
+
+def decoded(keys, records, now_ms):
+    for key, record in zip(keys, records, strict=True):
+        values = decode_record(record).values(now_ms) if record else ()
+        yield key.partition(b"\0")[2].decode(), max((int(v.value) for v in values), default=None)
+
+
+async def scan(sim, cut, prefix=b""):
+    """Return the values of all keys, and whether they are from the cut."""
+    requests, found = sim.store.low_level.requests, {}
+    pages = RecordPages(requests, wait_s=30, cut=cut, is_background=False)
+    for partition in range(requests.partitions):
+        start = b""
+        while start is not None:
+            page = await pages.read(partition, prefix, start)
+            found.update(decoded(page.keys, page.records, page.now_ms))
+            start = page.next_start
+    return found, pages.is_cut
+
+
+async def sweep(sim, cut, position=None):
+    """Like `scan`, but for the changes since a position. Also return the next position."""
+    found, is_cut, position = {}, True, position or FeedPosition()
+    while True:
+        page = await ask(sim, ReadChanges(b"", position, limit=7, for_backup=True, cut=cut))
+        assert not page.expired
+        found.update(decoded([each.key for each in page.offsets], page.records, page.now_ms))
+        is_cut, position = is_cut and page.is_cut, page.next
+        if not position.until:
+            return found, is_cut, position
+
+
+async def fill(bucket, keys, value):
+    values = {f"k{number}": value for number in range(keys)}
+    for key in values:
+        await bucket.overwrite(key, value)
+    return values
+
+
+async def pairs_out_of_order(sim, *, uses_cut=True, kills=False):
+    """Take full and incremental backups while pairs of keys are written in order."""
+    buckets = [sim.store.bucket(name, codec="json") for name in ("b", "strong/b", "c")]
+    pairs, wrong, chain, position = range(6), 0, {}, None
+
+    async def write(pair):
+        for value in count(1):
+            await buckets[pair % 3].overwrite(f"first{pair}", value, timeout=30)
+            await buckets[pair // 2].overwrite(f"second{pair}", value, timeout=30)
+
+    for k in sim.nodes:
+        sim.host(k).clock.jump(0.1 * k)
+    sim.slow((1, 2), delay_s=0.01)
+    sim.slow(3, delay_s=0.015)
+    async with background() as nursery:
+        for pair in pairs:
+            nursery.start_soon(write, pair)
+        for number in range(4):
+            await trio.sleep(0.1)
+            async with cut_of(sim) as cut:
+                if kills and number == 2:
+                    sim.crash(1)
+                found, is_cut = await scan(sim, cut.id if uses_cut else b"")
+                assert is_cut == uses_cut, cut.problem
+                if uses_cut:
+                    changes, is_cut, position = await sweep(sim, cut.id, position)
+                    chain |= changes
+                    assert is_cut
+                    assert chain == found
+            leads = (found.get(f"first{p}", 0) - found.get(f"second{p}", 0) for p in pairs)
+            wrong += sum(lead not in (0, 1) for lead in leads)
+    assert min(found.values()) > 3
+    return wrong
+
+
+@simulated()
+async def test_pairs_are_in_order_with_skewed_clocks_and_a_killed_node(sim, bucket):
+    assert await pairs_out_of_order(sim, kills=True) == 0
+
+
+@simulated()
+async def test_pairs_are_out_of_order_without_a_cut(sim, bucket):
+    assert await pairs_out_of_order(sim, uses_cut=False) > 0
+
+
+@pytest.mark.parametrize("pauses", [True, False])
+def test_a_late_snapshot_is_consistent_only_because_of_the_pause(pauses, monkeypatch):
+    async def has_gap(sim):
+        bucket, written = sim.store.bucket("b", codec="json"), []
+
+        async def write():
+            for number in count():
+                written.append(f"k{number}")
+                await bucket.put(written[-1], 1)
+                await trio.sleep(0.005)
+
+        sim.slow((1, 5), delay_s=0.1)
+        async with background() as nursery:
+            nursery.start_soon(write)
+            taken = await sim.nodes[1].requests.ask(EVERYTHING, timeout_s=5)
+        found, is_cut = await scan(sim, taken.cut)
+        assert is_cut
+        return found.keys() != set(written[: len(found)])
+
+    if not pauses:
+        monkeypatch.setattr(ReplyGate, "close", lambda *arguments: None)
+    assert Simulation(1, 5, partitions=8).run(has_gap) is not pauses
+
+
+@simulated(forget_after_s=5)
+async def test_a_renewed_cut_keeps_values_that_have_expired_or_been_purged(sim, bucket):
+    values = await fill(bucket, 10, 1)
+    await bucket.put("brief", 1, ttl=2)
+    async with cut_of(sim) as cut:
+        for key in values:
+            await bucket.delete(key)
+        await bucket.put("new", 1)
+        await trio.sleep(LEASE_S + 10)
+        assert sim.nodes[1].committer.stats().records == 1
+        assert (await sweep(sim, cut.id))[:2] == (values | {"brief": 1}, True)
+        assert await scan(sim, cut.id) == (values | {"brief": 1}, True)
+    assert metric(sim, "cuts_held") == metric(sim, "cuts_lost_total") == 0
+
+
+@simulated()
+async def test_an_acknowledged_proposal_is_in_the_cut(sim, bucket):
+    _, _, position = await sweep(sim, b"")
+    with patch.object(Proposals, "choose"):
+        values = await fill(sim.store.bucket("strong/b", codec="json"), 5, 1)
+        async with cut_of(sim) as cut:
+            sim.crash(1)
+            assert await scan(sim, cut.id) == (values, True)
+            assert (await sweep(sim, cut.id, position))[:2] == (values, True)
+
+
+@simulated()
+async def test_a_cut_that_is_not_renewed_expires(sim, bucket):
+    taken = await ask(sim, EVERYTHING)
+    values = await fill(bucket, 5, 1)
+    assert metric(sim, "cut_bytes") > 0
+    await trio.sleep(LEASE_S + 1)
+    assert (metric(sim, "cut_bytes"), metric(sim, "cuts_lost_total")) == (0, 1)
+    assert await scan(sim, taken.cut) == (values, False)
+    assert (await sweep(sim, taken.cut))[:2] == (values, False)
+
+
+@simulated()
+async def test_beyond_the_byte_bound_only_the_largest_cut_is_lost(sim, bucket):
+    await fill(bucket, 10, 1)
+    with patch.object(snapshots, "BYTES_MAX", 1500):
+        async with cut_of(sim, b"b\0k0") as small, cut_of(sim) as large:
+            values = await fill(bucket, 10, 2)
+            assert await scan(sim, large.id) == (values, False)
+            assert await scan(sim, small.id, b"b\0k0") == ({"k0": 1}, True)
+            assert await scan(sim, small.id) == (values, False)
+
+
+@simulated()
+async def test_a_scan_frees_the_pages_before_the_one_that_it_may_retry(sim, bucket):
+    await fill(bucket, 40, 1)
+    with patch.object(snapshots, "FREES_FROM_BYTES", 0):
+        async with cut_of(sim) as cut:
+
+            def page(start):
+                return ask(sim, Scan(0, b"", start, 1, MAJORITY, 0, with_records=True, cut=cut.id))
+
+            await fill(bucket, 40, 2)
+            first, size = await page(b""), metric(sim, "cut_bytes")
+            second = await page(first.next_start)
+            await fill(bucket, 40, 3)
+            assert metric(sim, "cut_bytes") < size
+            assert second.is_cut
+            assert await page(first.next_start) == second
+            assert not (await page(b"")).is_cut
+
+
+@simulated()
+async def test_a_cut_survives_a_join_but_not_two_restarts(sim, bucket):
+    values = await fill(bucket, 20, 1)
+    async with cut_of(sim) as cut:
+        newer = await fill(bucket, 20, 2)
+        sim.add()
+        await sim.wait_converged()
+        assert await scan(sim, cut.id) == (values, True)
+        for k in (1, 2):
+            sim.crash(k)
+            sim.restart(k)
+            await sim.wait_converged()
+        assert not (await scan(sim, cut.id))[1]
+        assert (await scan(sim, b""))[0] == newer
+
+
+@simulated()
+async def test_a_frozen_node_does_not_prolong_the_pause(sim, bucket):
+    sim.pause(3)
+    await sim.nodes[1].requests.ask(EVERYTHING, timeout_s=5)
+    assert 0 < metric(sim, "cut_pause_seconds_total") < 0.05
+    sim.resume(3)
+
+
+@simulated()
+async def test_a_snapshot_without_a_confirmation_ends_its_pause_and_is_never_read(sim, bucket):
+    cut, started_s = bytes(32), sim.now
+    for node in sim.nodes.values():
+        node.peer_service.requests.answer_here(TakeSnapshot(cut, "", (b"",)), lambda reply: None)
+    await bucket.put("k", 1)
+    assert sim.now - started_s == pytest.approx(PAUSE_S_MAX, abs=0.05)
+    assert await scan(sim, cut) == ({"k": 1}, False)
+
+
+@simulated()
+async def test_without_a_majority_the_holder_reports_the_problem(sim, bucket):
+    sim.crash(2)
+    sim.crash(3)
+    async with cut_of(sim, wait_s=0) as cut:
+        assert (cut.id, cut.time_ms > 0) == (b"", True)
+        assert "n2, n3" in cut.problem
+    assert metric(sim, "cut_pause_seconds_total") == 0
+
+
+@simulated()
+async def test_one_user_can_neither_stall_the_nodes_nor_affect_the_cuts_of_another(sim, bucket):
+    def as_user(user, message):
+        return sim.nodes[1].client_service.administration.answer(message, sim.now + 5, user)
+
+    async def take_many():
+        for _ in range(100):
+            await as_user("bob", ReleaseCut((await as_user("bob", EVERYTHING)).cut))
+
+    for _ in range(USER_CUTS_MAX):
+        await as_user("bob", ReleaseCut((await as_user("ann", EVERYTHING)).cut))
+    with pytest.raises(Overloaded, match="per user"):
+        await as_user("ann", EVERYTHING)
+    sim.slow(3, delay_s=0.05)
+    with pytest.raises(Overloaded, match="recently"):
+        await take_many()
+    assert metric(sim, "cut_pause_seconds_total") < BURST_S * USER_SHARE + PAUSE_S_MAX
+    await as_user("cyd", EVERYTHING)
+
+
+@simulated(1)
+async def test_wrong_requests_are_rejected(sim, bucket):
+    async with cut_of(sim) as cut:
+        for wrong in (
+            TakeCut(()),
+            ReadChanges(b"", cut=b"x"),
+            Scan(0, b"", b"", 1, MAJORITY, 0, cut=b"x"),
+            Scan(0, b"b\0", b"", 1, MAJORITY, 0, with_contexts=True, deletes=True, cut=cut.id),
+        ):
+            with pytest.raises(InvalidRequest, match="cut"):
+                await ask(sim, wrong)
