@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from itertools import count
+from itertools import count, product
+from random import Random
 from unittest.mock import patch
 
 import pytest
@@ -12,6 +13,7 @@ import trio
 from dynamo_py import InvalidRequest, Overloaded
 from dynamo_py.backup.cuts import held_cut
 from dynamo_py.causality import decode_record
+from dynamo_py.client.arguments import access_of
 from dynamo_py.client.scans.whole_buckets import MAJORITY, RecordPages
 from dynamo_py.cuts.gate import BURST_S, PAUSE_S_MAX, USER_SHARE, ReplyGate
 from dynamo_py.cuts.requests import USER_CUTS_MAX
@@ -19,9 +21,11 @@ from dynamo_py.replica import snapshots
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.testing import Simulation
+from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.client.changes import FeedPosition, ReadChanges
 from dynamo_py.wire.client.cuts import LEASE_S, ReleaseCut, TakeCut
 from dynamo_py.wire.client.values import Scan
+from dynamo_py.wire.levels import LEVEL_WITH_CUTS
 from dynamo_py.wire.peer.snapshots import TakeSnapshot
 
 EVERYTHING = TakeCut((b"",))
@@ -290,6 +294,72 @@ async def test_one_user_can_neither_stall_the_nodes_nor_affect_the_cuts_of_anoth
         await take_many()
     assert metric(sim, "cut_pause_seconds_total") < BURST_S * USER_SHARE + PAUSE_S_MAX
     await as_user("cyd", EVERYTHING)
+
+
+@simulated()
+async def test_the_problem_names_a_node_of_an_older_release(sim, bucket):
+    sim.crash(3)
+    sim.host(3).level = LEVEL_WITH_CUTS - 1
+    sim.restart(3)
+    await sim.wait_converged()
+    values = await fill(bucket, 5, 1)
+    async with cut_of(sim) as cut:
+        assert "upgrade n3" in cut.problem
+        assert await scan(sim, cut.id) == (values, False)
+
+
+@simulated(1, is_encrypted=True)
+async def test_a_user_can_take_a_cut_only_of_the_keys_that_they_may_read(sim, bucket):
+    admin = sim.store.admin
+    await admin.add_user("app")
+    await admin.grant("app", "read", bucket="b")
+    token = await admin.add_token("app")
+    sim.access = access_of(f"token:{token}", f"{encryption.directory()}/ca.crt")
+    async with sim.client("app") as store, cut_of(sim) as others:
+        requests = store.low_level.requests
+        async with held_cut(requests, [b"b\0", b"c\0"], wait_s=10) as cut:
+            assert "no right to read bucket 'c'" in cut.problem
+        async with held_cut(requests, [b"b\0"], wait_s=10):
+            await requests.ask(ReleaseCut(others.id), timeout_s=5)
+            assert metric(sim, "cuts_held") == 2
+        assert metric(sim, "cuts_held") == 1
+
+
+@simulated()
+async def test_a_proposal_that_only_a_minority_has_accepted_is_not_in_the_cut(sim, bucket):
+    await sim.store.bucket("strong/b", codec="json").put("k", 1)
+    await trio.sleep(1)
+    node, key, other = sim.nodes[1], b"strong/b\0k", b"strong/b\0other"
+    record = node.replica.get(node.view.partition_of(key), key)
+    node.proposals.adopt(node.view.partition_of(other), 0, [(other, record)], lambda error: None)
+    async with cut_of(sim) as cut:
+        assert metric(sim, "cut_bytes") > 0
+        assert await scan(sim, cut.id) == (await sweep(sim, cut.id))[:2] == ({"k": 1}, True)
+
+
+@simulated(1)
+async def test_pages_of_a_snapshot_match_a_copy_while_keys_come_and_go(sim, bucket):
+    replica, random = sim.nodes[1].replica, Random(1)
+    bucket = sim.store.bucket("sorted/b", codec="json")
+    partition = sim.nodes[1].view.partition_of(b"sorted/b\0g/")
+
+    async def change():
+        for _ in range(6):
+            await bucket.overwrite(f"g/{random.randrange(30)}", 1)
+        start = b"sorted/b\0g/%d" % random.randrange(30)
+        replica.drop(partition, replica.scan(partition, start, 3))
+
+    for limit, reverse in product((1, 2, 5), (False, True)):
+        await change()
+        expected, rows, start = replica.scan(partition, b"", 100).rows, [], b""
+        async with cut_of(sim) as cut:
+            options = {"with_records": True, "reverse": reverse, "cut": cut.id}
+            while start is not None:
+                await change()
+                page = await ask(sim, Scan(partition, b"", start, limit, MAJORITY, 0, **options))
+                rows += zip(page.keys, page.records, strict=True)
+                start = page.next_start
+        assert rows == sorted(expected, reverse=reverse) != []
 
 
 @simulated(1)

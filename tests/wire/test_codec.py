@@ -223,7 +223,7 @@ def test_a_field_of_another_type_is_refused_not_converted():
                 continue
             value = getattr(decoded, field)
             assert not isinstance(sample, msgspec.msgpack.Ext)
-            if isinstance(value, Quorum | FeedPosition | SweepOffset):  # All fields have defaults.
+            if type(value) in (tuple, Quorum, FeedPosition, SweepOffset):  # They may be empty.
                 assert (sample, value) == ([], type(value)())
             else:
                 assert (field, type(value), value) == (field, type(sample), sample)
