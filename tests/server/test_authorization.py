@@ -49,6 +49,7 @@ from dynamo_py.wire.client.buckets import (
     KeyCounts,
     SetBucket,
 )
+from dynamo_py.wire.client.changes import AwaitChanges, ExpireCursors, ReadChanges
 from dynamo_py.wire.client.cluster import (
     Explain,
     GetHints,
@@ -58,6 +59,7 @@ from dynamo_py.wire.client.cluster import (
     GetTransfers,
     Ring,
 )
+from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import (
@@ -103,9 +105,13 @@ REQUESTS: dict[str, list[Message]] = {
         GetCopy(KEY, 0, with_record=True),
         Scan(0, CARTS, b"", 10, Quorum(), 0),
         Explain(KEY),
+        ReadChanges(CARTS),
+        AwaitChanges(CARTS, 0, 0),
+        TakeCut((CARTS,)),
         Find(CARTS, "city", b"", b""),
     ],
     "write on the keys": [
+        ExpireCursors(CARTS),
         Put(KEY, b"v", b"", bytes(16), 0, Quorum(), 0),
         OverwriteMany([NewValue(KEY, b"v", bytes(16))], 0, 0),
         RestoreMany([SavedKey(KEY, 0, bytes(16), [SavedValue(b"v", 0, {})])], 0),
@@ -135,6 +141,8 @@ REQUESTS: dict[str, list[Message]] = {
     ],
     "a credential": [
         AskRoom(1),
+        RenewCut(b""),
+        ReleaseCut(b""),
         GetRing(),
         GetActivity(),
         GetBuckets(),
