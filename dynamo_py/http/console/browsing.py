@@ -17,12 +17,13 @@ from dynamo_py.client.scans.scanned import Found
 from dynamo_py.client.scans.whole_buckets import records_in
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.http.changes import feed_response
 from dynamo_py.http.console.records import row
 from dynamo_py.http.console.requests import bucket_and_key
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.riak.names import key_of, view_of
 from dynamo_py.http.scans import finding_for
-from dynamo_py.http.serving.descriptions import DOCUMENT
+from dynamo_py.http.serving.descriptions import DOCUMENT, EVENTS
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.parameters import is_chosen
 from dynamo_py.http.serving.resource import Resource, route
@@ -155,6 +156,15 @@ class Browser(Resource):
         pages, position = await self._walk(request, NAMES_MAX, with_records=False)
         keys = [bucket_and_key(key)["key"] for page in pages for key in page.keys]
         return json_response({"keys": keys, **position})
+
+    @route("GET", "/console/data/changes", {200: EVENTS}, query="bucket prefix cursor values")
+    async def console_changes(self, request: HttpRequest) -> HttpResponse:
+        """Stream the changes to a bucket.
+
+        The bucket is in the query, because a browser cannot send a name such as ``..`` in a path.
+        """
+        bucket = bucket_prefix(request.query.get("bucket", ""))
+        return await feed_response(self.node, request, bucket)
 
     @route("GET", "/console/data/rows", {200: DOCUMENT}, query="bucket prefix reverse cursor")
     async def console_rows(self, request: HttpRequest) -> HttpResponse:

@@ -270,3 +270,36 @@ def test_a_hidden_page_sends_no_requests(page):
         document.dispatchEvent(new Event("visibilitychange"));
     }""")
     page.wait_for_event("request")
+
+
+def test_the_key_list_follows_changes_and_keeps_its_filter_and_focus(page, console):
+    bucket, links = console.store.bucket(next(fresh)), page.locator(".names a")
+    open_view(page, f"#/data/{bucket.name}")
+    expect(page.locator(".foot")).to_have_text("This bucket has no keys.")
+    bucket.overwrite_many({"a1": b"1", "b1": b"1"})
+    expect(links).to_have_count(2)
+    page.locator("#find").fill("a")
+    expect(links).to_have_text(["a1"])
+    links.focus()
+    bucket.overwrite_many({"a2": b"1", "b2": b"1"})
+    expect(page.locator(".foot")).to_have_text("2 in total")
+    expect(page.locator(":focus")).to_have_text("a1")
+    bucket.delete("a1")
+    expect(links).to_have_text(["a2"])
+
+
+def test_a_long_key_list_stays_expanded_when_a_key_changes(page, console):
+    bucket = console.store.bucket(next(fresh))
+    bucket.overwrite_many({str(n): b"1" for n in range(180)})
+    open_view(page, f"#/data/{bucket.name}")
+    page.get_by_role("button", name="Show more").click()
+    expect(page.locator(".foot")).to_have_text("180 in total")
+    bucket.delete("7")
+    expect(page.locator(".foot")).to_have_text("179 in total")
+
+
+def test_a_group_follows_the_changes_to_its_values(page, console):
+    open_view(page, "#/data/sorted%2Flive/ann/")
+    for value in ("first", "second"):
+        console.store.bucket("sorted/live").overwrite("ann/1", value.encode())
+        expect(page.locator(".preview")).to_have_text([value])

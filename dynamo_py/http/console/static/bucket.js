@@ -3,6 +3,7 @@
 import { bucketPath, groupPath, h, isSorted, keyLink, keyText, name, trail, typed } from "./dom.js";
 import { find } from "./find.js";
 import { browse, filterField, orderField, paged, remember, valueTable } from "./lists.js";
+import { follower } from "./live.js";
 import { get } from "./node.js";
 import { properties } from "./properties.js";
 
@@ -23,6 +24,7 @@ function keys(content, bucket, signal) {
   const groupIn = (key) => isSorted(bucket) && key.match(/^((?:(?!%2F).)+)%2F$/)?.[1];
   browse(content, {
     signal,
+    live: (refresh) => follower(bucket, refresh, signal),
     label: "Key",
     hint: isSorted(bucket)
       ? "Names that end in / are groups of ordered keys. Type a prefix to filter the list, or type a whole key and press Open."
@@ -45,19 +47,22 @@ function keys(content, bucket, signal) {
 export function groupPage(main, bucket, group, query, signal) {
   const field = filterField(query.get("prefix"), () => changed());
   const order = orderField(query, () => changed());
+  const prefix = () => `${group}%2F${encodeURIComponent(typed(field.value).toWellFormed())}`;
   const list = paged({
     signal,
     noun: ["key"],
     none: () => (field.value ? "No key in this group has this prefix." : "This group has no keys."),
     render: (rows) => valueTable("Keys and values", bucket, rows),
     // The prefix is not passed as a parameter, which would encode the group's name a second time.
-    load: (cursor) => get(`rows?prefix=${group}%2F${encodeURIComponent(typed(field.value))}&${
+    load: (cursor) => get(`rows?prefix=${prefix()}&${
       new URLSearchParams({ bucket, reverse: order.value, cursor })}`, null, signal),
   });
+  const follow = follower(bucket, list.refresh, signal);
   function changed() {
     if (signal.aborted) return;
     remember(groupPath(bucket, group), { prefix: field.value, reverse: order.value });
     list.restart();
+    follow(prefix());
   }
   const onsubmit = (event) => {
     event.preventDefault();
@@ -69,4 +74,5 @@ export function groupPage(main, bucket, group, query, signal) {
       h("small", null, "Type the text after the group's name to filter the list. Press Open to view or create that key.")),
     list.element);
   list.restart();
+  follow(prefix());
 }

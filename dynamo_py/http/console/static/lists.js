@@ -3,12 +3,27 @@
 import { button, count, expiry, h, keyLink, number, problem, show, span, table, typed } from "./dom.js";
 
 const ROWS_PER_PAGE = 50;
+const NAMES_PER_PAGE = 100;
+
+// Replaces the lines of a list, but keeps each unchanged line, so that focus and clicks are not lost.
+function replaceLines(list, lines) {
+  const kept = new Set(lines.map((line) => line.innerHTML));
+  for (const line of [...list.children]) if (!kept.has(line.innerHTML)) line.remove();
+  lines.forEach((line, i) => {
+    if (!line.isEqualNode(list.children[i])) list.insertBefore(line, list.children[i] ?? null);
+  });
+  while (list.children.length > lines.length) list.lastChild.remove();
+}
 
 // Shows a paginated list with a prefix filter. `load(prefix, cursor)` returns one page.
-export function browse(main, { head, label, hint, load, item, none, onEnter, signal }) {
+// `live(refresh)`, if given, returns a `follower` that keeps the list up to date.
+export function browse(main, { head, label, hint, load, item, none, onEnter, live, signal }) {
   const found = h("ul", { class: "names" });
   const foot = h("div", { class: "foot", role: "status" });
   let turn = 0;
+  let loading = null;
+  let filter = "";
+  let wanted = NAMES_PER_PAGE;
 
   async function more(prefix, cursor, mine) {
     const before = found.children.length;
@@ -23,19 +38,50 @@ export function browse(main, { head, label, hint, load, item, none, onEnter, sig
         else if (!shown || !page.isWhole) found.append(line);
       });
       cursor = page.next ?? cursor;
-      const enough = found.children.length - before >= 100 || page.isDone;
-      const looked = `Scanned ${Math.round(100 * page.looked)} % of the ring`;
-      foot.replaceChildren(page.isDone
-        ? h("p", { class: "quiet" }, found.children.length ? `${number(found.children.length)} in total` : none(prefix, page))
-        : enough ? button("Show more", () => more(prefix, page.next, mine)) : h("p", { class: "quiet" }, looked));
+      const enough = found.children.length - before >= NAMES_PER_PAGE || page.isDone;
+      drawFoot(page, enough);
       if (enough) return;
     }
   }
 
+  let next = null;
+  const showMore = button("Show more", () => {
+    wanted = found.children.length + NAMES_PER_PAGE;
+    loading = more(filter, next, ++turn);
+    return loading;
+  });
+  function drawFoot(page, enough) {
+    next = page.next;
+    const total = found.children.length;
+    const text = !page.isDone ? `Scanned ${Math.round(100 * page.looked)} % of the ring`
+      : total ? `${number(total)} in total` : none(filter, page);
+    const content = enough && !page.isDone ? showMore : h("p", { class: "quiet" }, text);
+    if (!content.isEqualNode(foot.firstChild)) foot.replaceChildren(content);
+  }
+
+  // Reads the visible names again. It starts over if the user changes the list in the meantime.
+  async function refresh() {
+    const mine = turn;
+    await Promise.allSettled([loading]);
+    const names = [];
+    let page = { next: "" };
+    while (mine === turn && !page.isDone && names.length < wanted) {
+      page = await load(filter, page.next);
+      names.push(...page.names);
+    }
+    if (mine !== turn) return refresh();
+    replaceLines(found, names.map(item));
+    drawFoot(page, true);
+  }
+  const follow = live?.(refresh);
+
   const restart = (prefix) => {
     found.replaceChildren();
     turn += 1;
-    return more(prefix, "", turn).catch((error) => {
+    filter = prefix;
+    wanted = NAMES_PER_PAGE;
+    follow?.(encodeURIComponent(prefix.toWellFormed()));
+    loading = more(prefix, "", turn).catch((error) => {
       if (!signal.aborted) foot.replaceChildren(problem(error));
     });
   };

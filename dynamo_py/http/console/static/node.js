@@ -30,14 +30,14 @@ export const post = (path, query, body) => send("POST", path, query, body ?? {})
 // bytes that are not valid text.
 export const ofKey = (path, bucket, key) => `${path}?bucket=${encodeURIComponent(bucket)}&key=${key}`;
 
-function pause(ms, signal) {
+export function pause(ms, signal) {
   return new Promise((resolve) => {
     const timer = setTimeout(resolve, ms);
     signal.addEventListener("abort", () => { clearTimeout(timer); resolve(); }, { once: true });
   });
 }
 
-function visible(signal) {
+export function visible(signal) {
   return new Promise((resolve) => {
     const look = () => {
       if (document.hidden && !signal.aborted) return;
