@@ -104,6 +104,7 @@ async def _serve_pages(
     )
     async with background() as nursery:
         nursery.start_soon(server.run, listening)
+        nursery.start_soon(demonstration.follow_changes)
         while True:
             await trio.sleep(WATCH_S)
             cluster.check()

@@ -13,6 +13,7 @@ from shopping_cart.web.sales import DELIVERY, SHELF, Sales, check_out, read_sale
 from shopping_cart.web.shoppers import CUSTOMER, Shopper
 from shopping_cart.web.store_view import CartCopy, Version, read_view
 from shopping_cart.web.story import GuidedStory, Step
+from shopping_cart.web.updates import Updates
 
 AUTHORS_MAX = 1000
 """Maximum number of cart values for which the demo remembers the device that wrote them."""
@@ -61,6 +62,11 @@ class Demonstration:
         self._authors: dict[bytes, str] = {}
         self._notices: dict[str, str] = {}
         self._state_lock = trio.Lock()
+        self.updates = Updates()
+
+    async def follow_changes(self) -> None:
+        """Announce the store's changes to open pages, until cancelled."""
+        await self.updates.follow(self._shoppers["phone"].store)
 
     async def state(self) -> ShownState:
         """Read and return the current state of the devices and the nodes."""
@@ -111,6 +117,7 @@ class Demonstration:
         shopper = self._shoppers[device]
         before = await shopper.show()
         self._notices[device] = "Checking out …"
+        self.updates.announce()
         try:
             notice = await check_out(shopper.checkout)
         finally:

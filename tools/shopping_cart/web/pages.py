@@ -14,6 +14,7 @@ from dynamo_py.http.protocol.exchange import (
     HttpResponse,
     json_response,
 )
+from dynamo_py.http.serving.event_streams import event_response
 from dynamo_py.http.serving.routes import Routes
 from shopping_cart.web.demonstration import Demonstration
 from shopping_cart.web.shoppers import DEVICES
@@ -51,6 +52,7 @@ class WebPages:
         for path in FILES:
             routes.add("GET", f"/{path}", self.show_file)
         routes.add("GET", "/state", self.show_state)
+        routes.add("GET", "/changes", self.stream_changes)
         actions = ("add", "remove", "checkout")
         of_devices = [f"{device}/{action}" for device in DEVICES for action in actions]
         for path in ("network", "merge", "again", "restock", *of_devices):
@@ -64,6 +66,10 @@ class WebPages:
     async def show_state(self, request: HttpRequest) -> HttpResponse:
         """Return the demo's current state as JSON."""
         return json_response(await self._demonstration.state())
+
+    async def stream_changes(self, request: HttpRequest) -> HttpResponse:
+        """Send a server-sent event whenever the state changes."""
+        return event_response(self._demonstration.updates.events())
 
     async def change(self, request: HttpRequest) -> HttpResponse:
         """Perform a button's action, and return the new state."""
@@ -89,6 +95,7 @@ class WebPages:
                 await demonstration.add(device, item)
             case [device, _]:
                 await demonstration.remove(device, asked.item)
+        demonstration.updates.announce()  # The network switch and the notices are in no bucket.
         return await self.show_state(request)
 
 

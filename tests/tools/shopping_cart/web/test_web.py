@@ -127,3 +127,16 @@ def test_the_page_checks_out_a_cart_and_reports_a_sold_out_item(shop):
         page.wait_for_selector("#orders li:has-text('Order 1')")
         assert page.locator("#orders li").all_text_contents() == ["Order 1: 4 apples, 1 bread"]
         page.wait_for_selector(".phone .empty")
+
+
+@pytest.mark.long
+@needs_chromium
+def test_the_page_shows_another_programs_write_without_polling(shop):
+    state = ask(shop, "again", {})
+    with open_page(shop) as page:
+        page.add_init_script("window.setTimeout = () => 0")
+        page.reload()
+        page.wait_for_selector("#stock li")
+        tea = state["copies"][0]["console"] + "types/strong/buckets/stock/counters/tea"
+        urllib.request.urlopen(tea, b"100").close()
+        page.wait_for_selector(f"#stock li:text-is('tea: {state['sales']['stock']['tea'] + 100}')")

@@ -1,14 +1,21 @@
-// Fetches and shows the server's state twice a second and after each click. User input is always
-// inserted as text, never as HTML.
+// Fetches and shows the server's state after each click, and when the change feed reports a change.
+// User input is always inserted as text, never as HTML.
 
 const SHELF = ["apples", "bread", "cheese", "tea"];
-const POLL_MS = 500;
+// The feed reports only states that a majority has, so single replicas, hints and failed nodes have
+// to be polled: quickly while the nodes disagree, and otherwise slowly.
+const UNSETTLED_POLL_MS = 500;
+const SETTLED_POLL_MS = 5000;
 const STEPS = ["cut", "change", "join"];
 
 const byId = (id) => document.getElementById(id);
 const sides = [...document.querySelectorAll(".side")].map(makeSide);
 let shown = "";
 let newest = 0;
+let changes = null;
+let pollTimer = null;
+let isRefreshing = false;
+let isOutdated = false;
 
 /** Replace a container's children only if they differ, so that clicks and focus are not lost. */
 function fill(container, ...elements) {
@@ -28,6 +35,7 @@ function make(tag, properties = {}, ...children) {
 /** Send a request and show the returned state, unless a newer request has been sent since. */
 async function ask(path, body) {
   const turn = ++newest;
+  pollIn(SETTLED_POLL_MS);
   const sent = body && {
     method: "POST",
     headers: { "Content-Type": "application/json" },
@@ -48,6 +56,7 @@ async function ask(path, body) {
   if (turn === newest) {
     showError("");
     show(state);
+    if (!isSettled(state)) pollIn(UNSETTLED_POLL_MS);
   }
   return true;
 }
@@ -67,9 +76,37 @@ async function press(button, path, body) {
   return done;
 }
 
-async function poll() {
-  if (!document.hidden) await ask("state");
-  setTimeout(poll, POLL_MS);
+/** Fetch the state. All calls during a fetch share one further fetch. */
+async function refresh() {
+  isOutdated = true;
+  if (isRefreshing) return;
+  isRefreshing = true;
+  try {
+    while (isOutdated && !document.hidden) {
+      isOutdated = false;
+      await ask("state");
+    }
+  } finally {
+    isRefreshing = false;
+  }
+}
+
+function pollIn(ms) {
+  clearTimeout(pollTimer);
+  pollTimer = setTimeout(refresh, ms);
+}
+
+const isSettled = ({ sales, copies, versions }) =>
+  sales !== null &&
+  copies.some((copy) => !copy.versions.length) &&
+  copies.every((copy) => copy.is_up && !copy.kept_for.length && [0, versions.length].includes(copy.versions.length));
+
+/** Follow the server's events while the page is visible. A hidden tab frees its connection. */
+function follow() {
+  changes?.close();
+  if (document.hidden) return;
+  changes = new EventSource("changes");
+  changes.onmessage = changes.onerror = refresh;
 }
 
 // --- one side: a device, its cart, its nodes -----------------------------------------------------
@@ -255,4 +292,5 @@ byId("network").addEventListener("click", (event) =>
 byId("merge").addEventListener("click", (event) => press(event.currentTarget, "merge", {}));
 byId("again").addEventListener("click", (event) => press(event.currentTarget, "again", {}));
 byId("restock").addEventListener("click", (event) => press(event.currentTarget, "restock", {}));
-poll();
+document.addEventListener("visibilitychange", follow);
+follow();
