@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket, Store
     from dynamo_py.client.changes.changes import Change
     from dynamo_py.client.connecting import connect
+    from dynamo_py.client.parts.part import Part
     from dynamo_py.client.properties import BucketProperties
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
     from dynamo_py.client.updates.update import DELETE, Deletion
@@ -63,6 +64,7 @@ _MODULES = {
     "Bucket": "client.bucket",
     "Store": "client.bucket",
     "Change": "client.changes.changes",
+    "Part": "client.parts.part",
     "connect": "client.connecting",
     "BucketProperties": "client.properties",
     "Context": "client.results",
@@ -112,6 +114,7 @@ __all__ = [
     "NodeConfig",
     "NodeUnavailable",
     "Overloaded",
+    "Part",
     "PermissionDenied",
     "ProtocolError",
     "QuorumNotMet",

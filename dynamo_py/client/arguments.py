@@ -40,6 +40,16 @@ class ClientSecurity(NamedTuple):
             return credential_in(self.file) if self.file else self.credential
         return self.credential
 
+    def as_options(self) -> ConnectOptions:
+        """Return these settings as arguments for another process. Files are named, not copied."""
+        if self.tls is None:
+            return {"credential": "", "tls": False}
+        trusted, certificate = self.tls.absolute_paths()
+        credential = f"cert:{certificate}" if certificate else self.credential
+        if self.file:
+            credential = f"file:{Path(self.file).expanduser().absolute()}"
+        return {"credential": credential, "tls": trusted or True}
+
     def __repr__(self) -> str:
         """Omit the credential, because it is a secret."""
         return f"ClientSecurity(tls={self.tls is not None})"
@@ -54,6 +64,18 @@ class ConnectOptions(TypedDict):
 
     credential: str | None
     tls: str | bool | None
+
+
+class ClusterContact(NamedTuple):
+    """Everything that another process needs to connect to the same cluster as the same user."""
+
+    addresses: tuple[str, ...]
+    cluster_id: str
+    options: ConnectOptions
+
+    def __repr__(self) -> str:
+        """Omit the options, because they may contain a secret."""
+        return f"ClusterContact({', '.join(self.addresses)})"
 
 
 def options_from(environment: Mapping[str, str]) -> ConnectOptions:

@@ -31,6 +31,7 @@ from dynamo_py.client.foreign_names import (
 )
 from dynamo_py.client.locks import ClaimAges, Lease
 from dynamo_py.client.low_level import LowLevelClient, too_large
+from dynamo_py.client.parts.part import Part, PortableBucket, split
 from dynamo_py.client.properties import QuorumLike, TtlLike, read_quorum, ttl_ms, write_quorum
 from dynamo_py.client.results import (
     ContextLike,
@@ -897,6 +898,29 @@ class Bucket(Generic[V]):
             timeout_s=feed_timeout_s(timeout, follow=follow),
         )
         return Changes(reader, self._fetched)
+
+    def parts(self, n: int, prefix: Key = "", *, timeout: float = 30.0) -> list[Part[V]]:
+        """Split the keys with ``prefix`` into ``n`` picklable parts, for other processes to read.
+
+        Each key belongs to exactly one `Part`. A part consists of whole partitions, so some parts
+        are empty if ``n`` exceeds the number of partitions. This call sends no request.
+
+        ``timeout`` is how long a part retries a page whose replicas are down or out of date.
+
+        Raises `WrongState` for an embedded store, and `InvalidRequest` if the store was connected
+        with an `ssl.SSLContext`, which cannot be pickled.
+        """
+        reopen = partial(
+            Bucket,
+            name=cast(str, self._prefix[:-1]),  # Unlike `self.name`, this may be any bytes.
+            codec=self._given_codec,
+            usual_codec=self._model or self._current_codec(),
+            model=self._model,
+            resolver=self._resolver,
+        )
+        contact = self._requests.contact()
+        portable = PortableBucket(self.name, contact, self._model, reopen, Bucket._scanned)
+        return split(portable, self._requests, scan_range(self._prefix, prefix), n, timeout)
 
     async def count(
         self,

@@ -39,6 +39,18 @@ class ClientTls:
                 self._context, self._stamps = self._read(), stamps
         return TlsSession(self._context, remote=address, host=split_address(address)[0])
 
+    def absolute_paths(self) -> tuple[str | None, str | None]:
+        """Return the arguments with which another process can create an equal `ClientTls`."""
+        if isinstance(self._trusted, ssl.SSLContext):
+            raise InvalidRequest(
+                "an ssl.SSLContext cannot be sent to another process: connect with the path of the"
+                ' CA file as tls=, and pass a client certificate as credential="cert:FILE.pem"'
+            )
+        trusted, certificate = (
+            file and str(Path(file).absolute()) for file in (self._trusted, self._certificate)
+        )
+        return trusted, certificate
+
     def _file_stamps(self) -> list[tuple[int, int]]:
         found = []
         for file in self._files:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NoReturn
 
 import msgspec
 import trio
@@ -18,6 +19,7 @@ from dynamo_py.client.routing.requests import (
     opened_before_fork,
     store_closed,
 )
+from dynamo_py.errors import WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -26,6 +28,11 @@ from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.client.values import Get
 from dynamo_py.wire.messages import Message
+
+_NO_CONTACT = (
+    "worker processes cannot connect to an embedded store: use scan(values=True), or open the node"
+    ' with listen="127.0.0.1:0" and take the bucket from connect(node.addresses["client"])'
+)
 
 
 class EmbeddedRequests:
@@ -58,6 +65,10 @@ class EmbeddedRequests:
     def ring_digest(self) -> int:
         """The digest of the node's own ring."""
         return self._node.view.client_digest
+
+    def contact(self) -> NoReturn:
+        """See `Requests.contact`."""
+        raise WrongState(_NO_CONTACT)
 
     def properties_of(self, bucket: str) -> BucketProperties:
         """Return a bucket's properties as the node currently knows them."""
@@ -136,6 +147,10 @@ class EmbeddedRequests:
 
 class RequestsToOneNode(RemoteRequests):
     """A mixin for a client that uses only its embedded node, even if the ring has addresses."""
+
+    def contact(self) -> NoReturn:
+        """See `Requests.contact`."""
+        raise WrongState(_NO_CONTACT)
 
     def _learn(self, ring: Ring) -> None:
         nodes = [node._replace(client_address="") for node in ring.nodes]

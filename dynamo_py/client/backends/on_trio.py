@@ -9,7 +9,7 @@ from threading import get_ident
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.client.arguments import ClientSecurity
+from dynamo_py.client.arguments import ClientSecurity, ClusterContact
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.routing.node_stats import NodeStats
 from dynamo_py.client.routing.requests import (
@@ -21,11 +21,12 @@ from dynamo_py.client.routing.requests import (
     Task,
     opened_before_fork,
 )
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import NoTimestamps
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -51,6 +52,7 @@ class TrioRequests(RemoteRequests):
         stats: NodeStats | None,
     ) -> None:
         """See `RemoteRequests` for ``cluster``, ``access`` and ``stats``."""
+        self._is_simulated = not isinstance(environment.transport, TcpTransport)
         if access.tls is not None:
             # Imported lazily, because programs without TLS do not need it.
             from dynamo_py.net.tls.connection import TlsTransport
@@ -93,6 +95,14 @@ class TrioRequests(RemoteRequests):
             self._nursery = nursery
             nursery.start_soon(self._open_links.run)
             nursery.start_soon(self._refresh)
+
+    def contact(self) -> ClusterContact:
+        """See `Requests.contact`."""
+        if self._is_simulated:
+            raise WrongState(
+                "other processes cannot connect to a simulated cluster: use scan(values=True)"
+            )
+        return super().contact()
 
     def close(self) -> None:
         """Make every later call fail immediately."""

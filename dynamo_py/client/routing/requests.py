@@ -15,7 +15,7 @@ from functools import partial
 from random import Random
 from typing import Any, NoReturn, Protocol, TypeVar, cast
 
-from dynamo_py.client.arguments import ClientSecurity
+from dynamo_py.client.arguments import ClientSecurity, ClusterContact
 from dynamo_py.client.routing.attempts import (
     are_final,
     as_attempt,
@@ -101,6 +101,8 @@ GRACE_S = 1.0
 """Maximum time by which `Requests.run_to_end` delays a cancellation."""
 RING_S = 5.0
 """Timeout for fetching the ring."""
+CONTACT_NODES_MAX = 5
+"""Maximum number of discovered addresses that a `ClusterContact` has in addition to the user's."""
 
 M = TypeVar("M", bound=Message)
 Task = Callable[[], Coroutine[Any, Any, None]]
@@ -177,6 +179,10 @@ class Requests(RequestSender, Protocol):
     @property
     def is_closed(self) -> bool:
         """Whether the store has been closed, in which case every request fails."""
+        ...
+
+    def contact(self) -> ClusterContact:
+        """Return how other processes can connect. Raises `WrongState` if they cannot."""
         ...
 
     def properties_of(self, bucket: str) -> BucketProperties:
@@ -407,6 +413,14 @@ class RemoteRequests:
     def ring_digest(self) -> int:
         """The digest of the ring that this client knows, or 0 before it has fetched a ring."""
         return self._router.digest
+
+    def contact(self) -> ClusterContact:
+        """See `Requests.contact`."""
+        known = [*self._given, *self._router.addresses[:CONTACT_NODES_MAX]]
+        addresses = dict.fromkeys(str(address) for address in known if ":" in address)
+        if not addresses:  # A pytest fixture that may not use the network.
+            raise WrongState("other processes cannot connect, because the store's node has no port")
+        return ClusterContact(tuple(addresses), self.cluster_id, self._access.as_options())
 
     def properties_of(self, bucket: str) -> BucketProperties:
         """Return a bucket's properties, which are fetched together with the ring."""

@@ -32,8 +32,10 @@ def model_codec(model: object) -> Codec:
 
 
 def _new_codec(model: object) -> Codec:
-    typed = _Model(model)
-    return Codec("json", typed.encode, typed.decode, typed.keep_unknown, model, typed.are_same)
+    typed, recipe = _Model(model), (model_codec, (model,))
+    return Codec(
+        "json", typed.encode, typed.decode, typed.keep_unknown, model, typed.are_same, recipe
+    )
 
 
 _cached_codec = lru_cache(MODELS_CACHED_MAX)(_new_codec)

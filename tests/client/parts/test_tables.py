@@ -1,0 +1,135 @@
+"""Arrow batches hold exactly the stored values, or raise an error that names the key."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+
+from dynamo_py import InvalidRequest, SiblingsFound, UnreadableValue, sync
+
+pa = pytest.importorskip("pyarrow", exc_type=ImportError)
+
+NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
+
+
+@dataclass
+class Order:
+    id: UUID
+    price: Decimal
+    placed: datetime
+    tags: set[str]
+    note: str | None = None
+
+
+@pytest.fixture
+def store(address):
+    with sync.connect(address) as store:
+        yield store
+
+
+@pytest.fixture
+def bucket(store, name):
+    return store.bucket(name[-60:], codec="cbor")
+
+
+def table(bucket, *schema, **options):
+    parts = bucket.parts(6)
+    return pa.Table.from_batches(b for part in parts for b in part.batches(*schema, **options))
+
+
+def test_all_parts_have_the_fields_of_all_values(bucket):
+    bucket.overwrite_many({"a": {"n": 1, "in": [{"x": 1}]}, "b": {"n": 0.5, "in": [{"y": "z"}]}})
+    bucket.put("c", {"by_id": {1: "one"}})
+    assert sorted(table(bucket).to_pylist(), key=lambda row: row["key"]) == [
+        {"key": "a", "n": 1, "in": [{"x": 1, "y": None}], "by_id": None},
+        {"key": "b", "n": 0.5, "in": [{"x": None, "y": "z"}], "by_id": None},
+        {"key": "c", "n": None, "in": None, "by_id": [(1, "one")]},
+    ]
+
+
+@pytest.mark.parametrize(
+    ("value", "column"),
+    [
+        (1.5, pa.int64()),
+        (2**70, pa.int64()),
+        (True, pa.float64()),
+        (2**53 + 1, pa.float64()),
+        (0.1, pa.float32()),
+        ("text", pa.binary()),
+        (b"text", pa.string()),
+        ("text", pa.list_(pa.string())),
+        ([1.5], pa.list_(pa.int64())),
+        ({"x": 1, "y": 2}, pa.struct({"x": pa.int64()})),
+        (5, pa.timestamp("us")),
+        (NOON, pa.timestamp("us")),
+        (NOON, pa.date32()),
+        (date(2026, 1, 2), pa.int64()),
+        (Decimal("0.123"), pa.decimal128(9, 2)),
+        (1, pa.null()),
+    ],
+)
+def test_a_value_is_never_coerced(bucket, value, column):
+    bucket.put("odd", {"f": value})
+    with pytest.raises(UnreadableValue) as caught:
+        table(bucket, pa.schema({"f": column}))
+    assert (caught.value.key, caught.value.field) == ("odd", "f")
+
+
+def test_a_field_outside_the_sample_is_dropped_only_on_request(bucket):
+    bucket.overwrite_many({"a": {"x": 1}, "b": {"y": 2}})
+    part = bucket.parts(1)[0]
+    with pytest.raises(UnreadableValue, match="sample=None"):
+        table(bucket, part.schema(sample=1))
+    assert table(bucket, part.schema(sample=None)).shape == (2, 3)
+    assert table(bucket, part.schema(sample=0, types={"x": "int8", "y": "int8"})).shape == (2, 3)
+    assert table(bucket, columns=["x"]).shape == (2, 1)
+
+
+def test_a_model_declares_columns_that_have_no_values(store, name):
+    orders = store.bucket(name, model=Order)
+    assert table(orders).schema.field("note").type == pa.string()
+    order = Order(UUID(int=1), Decimal("1.10"), NOON, {"b", "a"})
+    orders.put("k", order)
+    row = vars(order) | {"key": "k", "id": str(order.id), "tags": ["a", "b"]}
+    assert table(orders).to_pylist() == [row]
+
+
+def test_a_pydantic_model_has_a_column_for_each_field(store, name):
+    model = pytest.importorskip("pydantic").create_model("Item", count=(int, ...))
+    items = store.bucket(name, model=model)
+    items.put("k", model(count=2))
+    assert table(items).to_pylist() == [{"key": "k", "count": 2}]
+
+
+def test_a_set_under_a_binary_key_becomes_a_sorted_list(bucket):
+    bucket.set_of(b"\xff").add("b", "a")
+    assert table(bucket).to_pylist() == [{"key": b"\xff", "value": ["a", "b"]}]
+
+
+def test_siblings_need_a_resolver(store, bucket):
+    bucket.put("k", 1)
+    bucket.put("k", 2)
+    with pytest.raises(SiblingsFound):
+        table(bucket)
+    resolved = store.bucket(bucket.name, codec="cbor", resolver=sum)
+    assert table(resolved).to_pylist() == [{"key": "k", "value": 3}]
+
+
+def test_the_keys_do_not_replace_a_field_of_the_same_name(bucket):
+    bucket.put("song", {"key": "C major"})
+    with pytest.raises(UnreadableValue, match="rename"):
+        table(bucket)
+    assert table(bucket, key="id").to_pylist() == [{"id": "song", "key": "C major"}]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"columns": "x"}, {"columns": []}, {"columns": ["x"]}, {"types": {"x": int}}, {"sample": -1}],
+)
+def test_an_invalid_option_is_named(bucket, options):
+    with pytest.raises(InvalidRequest, match=next(iter(options))):
+        bucket.parts(1)[0].schema(**options)
