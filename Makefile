@@ -21,6 +21,7 @@ RUN_READY := $(VENV)/ready-to-run
 TEST_READY := $(VENV)/ready-to-test
 PEERS_READY := $(VENV)/ready-for-peers
 DOCS_READY := $(VENV)/ready-for-docs
+ANALYSIS_READY := $(VENV)/ready-for-analysis
 PYRIGHT_READY := $(VENV)/ready-for-pyright
 
 # A separate environment with the lowest dependency versions that pyproject.toml allows.
@@ -43,7 +44,7 @@ PYTEST := $(BIN)/python -m pytest --quiet --numprocesses=$(TEST_PROCESSES) --dis
 # To choose the interpreter yourself, run `make PYTHON=/path/to/python3 test`.
 PYTHON = $(shell tools/fastest-python)
 
-.PHONY: help bench bench-compare bench-peers demo shop test test-long tests check lint ruff types \
+.PHONY: help bench bench-analysis bench-compare bench-peers demo shop test test-long tests check lint ruff types \
 	imports compiled up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client
 
 help: ## list the targets
@@ -59,7 +60,7 @@ test: ## run `make check` and all tests except the long ones
 	@$(MAKE) --jobs=2 --output-sync check compiled
 	@$(MAKE) tests
 
-test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) ## run the long tests: the manual, upgrades, more simulations
+test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) $(ANALYSIS_READY) ## run the long tests: the manual, upgrades, more simulations
 	@$(PYTEST) -m long
 
 # Skipped from Python 3.13 on, because the lowest versions have no wheels for it.
@@ -90,6 +91,9 @@ up: $(RUN_READY) ## run a dev cluster of three nodes until Ctrl-C: SECURE=1
 
 bench: $(TEST_READY) ## run the standard benchmarks on three local nodes: OPTIONS=
 	@$(BIN)/python -m bench.standard $(OPTIONS)
+
+bench-analysis: $(ANALYSIS_READY) ## compare reading a bucket into Dask with a scan: OPTIONS=
+	@$(BIN)/python -m bench.analysis $(OPTIONS)
 
 bench-compare: $(RUN_READY) ## compare this tree's speed with the baseline or a commit: THAN= OPTIONS=
 	@$(BIN)/python -m bench.commits $(if $(THAN),--than $(THAN)) $(OPTIONS)
@@ -180,9 +184,14 @@ $(PYRIGHT_READY): requirements-pyright.txt $(RUN_READY)
 	@$(INSTALL) --require-hashes -r requirements-pyright.txt
 	@touch $@
 
+$(ANALYSIS_READY): requirements-analysis.txt $(TEST_READY)
+	@$(INSTALL) --require-hashes -r requirements-analysis.txt
+	@touch $@
+
 $(LOWEST_READY): $(BIN)/python pyproject.toml requirements-dev.txt
 	@$(BIN)/python -m venv --clear --without-pip $(LOWEST)
-	@sed -n '/^dependencies = /,/^.project.entry/s/.*"\([^">]*\)>=\([0-9.]*\)".*/\1==\2/p' \
+	@sed -n -e '/^dask = /d; /^ray = /d' \
+		-e '/^dependencies = /,/^.project.entry/s/.*"\([^">]*\)>=\([0-9.]*\)".*/\1==\2/p' \
 		pyproject.toml > $(LOWEST)/requirements.txt
 	@grep -oE '^(editables|hatchling|hypothesis|pytest(-trio|-xdist)?)==[^ ]+' \
 		requirements.txt requirements-dev.txt --no-filename >> $(LOWEST)/requirements.txt

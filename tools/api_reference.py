@@ -36,6 +36,7 @@ SECTIONS = {
         "ValueCodec",
         "client.scans.scanned.Scanned",
         "client.changes.changes.Changes",
+        "Part",
         "client.locks.Lease",
     ),
     "Counters, sets and maps": (
@@ -86,7 +87,7 @@ SECTIONS = {
 }
 """The objects in each section, as paths within `dynamo_py`. They are the package's exports, and the
 types that its calls accept and return."""
-MODULES = ("resolve", "carts", "sync", "aio")
+MODULES = ("resolve", "carts", "sync", "aio", "analysis.dask", "analysis.ray")
 """Modules that get their own section. It omits members already listed for the `dynamo_py` class of
 the same name."""
 WITHOUT_MEMBERS = {"NodeConfig", "Deletion"}

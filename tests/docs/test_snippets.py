@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 import pytest
 
+from loopback import isolated
 from ports import free_ports
 
 ROOT = Path(__file__).parents[2]
@@ -33,6 +34,7 @@ NOT_RUN = {
     "make demo": "sets up .venv; tests/tools/shopping_cart/test_demo.py plays the demo",
     "make shop": "stays until Ctrl-C; tests/tools/shopping_cart/web opens the page",
     "python3 -m venv ~/dyn && . ~/dyn/bin/activate": "is done for whoever runs the tests",
+    "pip install '.[dask]'": "`make test-long` installs the engines",
     "pip install .": "needs a package index for what it depends on",
 }
 PAGES_NOT_RUN = {
@@ -137,9 +139,12 @@ def run_page(found: list[Block], directory: Path) -> list[str]:
         "PYTHONUNBUFFERED": "1",
     }
     output = directory.parent / f"{directory.name}.txt"
+    command = ["sh", "-e", "-c", with_ports("\n".join(script), base)]
+    if any("dynamo_py.analysis" in block.text for block in found):
+        command = isolated(command)
     with output.open("w") as file:
         shell = subprocess.Popen(
-            ["sh", "-e", "-c", with_ports("\n".join(script), base)],
+            command,
             cwd=directory,
             env=environment,
             stdin=subprocess.DEVNULL,

@@ -1,0 +1,120 @@
+"""Reads a bucket as a Dask DataFrame, and writes results back. Needs the extra ``dask``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+try:
+    import dask.dataframe
+    import pandas
+except ImportError as error:
+    raise ImportError("this module needs Dask: pip install 'dynamo-py[dask]'") from error
+
+from dynamo_py.analysis.tasks import PARTS, AnyBucket, TableWriter, checked_bucket, read_table
+from dynamo_py.client.bucket import Key
+from dynamo_py.client.parts.columns import pyarrow
+from dynamo_py.client.parts.part import SAMPLE_KEYS, Part
+from dynamo_py.client.properties import TtlLike
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.runtime.loop.real_clock import clock_and_random
+
+__all__ = ["read_bucket", "write_bucket"]
+
+
+def read_bucket(
+    bucket: AnyBucket,
+    parts: int = PARTS,
+    *,
+    prefix: Key = "",
+    columns: Sequence[str] | None = None,
+    types: dict[str, Any] | None = None,
+    key: str = "key",
+    sample: int | None = SAMPLE_KEYS,
+    timeout: float = 30.0,
+) -> Any:
+    """Return a lazy ``dask.dataframe.DataFrame`` with one row for each key of ``bucket``.
+
+    This call reads only a sample. Workers read the ``parts`` when you compute a result. See
+    `Bucket.parts` for ``prefix`` and ``timeout``, and `Part.schema` for the other arguments.
+    """
+    shares = checked_bucket(bucket).parts(parts, prefix, timeout=timeout)
+    schema = shares[0].schema(columns=columns, types=types, key=key, sample=sample)
+    return dask.dataframe.from_map(
+        _read,
+        [_Read(part, schema, columns, key) for part in shares],
+        meta=_frame(schema.empty_table()),
+        label="read-bucket",
+        enforce_metadata=False,
+    )
+
+
+def write_bucket(
+    frame: Any,
+    bucket: AnyBucket,
+    *,
+    key: str = "key",
+    value: str | None = None,
+    ttl: TtlLike = None,
+) -> int:
+    """Compute a Dask DataFrame or Series, store its rows, and return the number of rows.
+
+    ``key`` names the column or index with the keys, which must be unique. Each value is a dict of
+    the other columns, or the cell in the column ``value``. Rows are stored as by
+    `Bucket.overwrite_many`, so a retried task is harmless. After an error, some rows may be stored.
+    """
+    if isinstance(frame, dask.dataframe.Series):
+        frame = frame.to_frame()
+    if not isinstance(frame, dask.dataframe.DataFrame):
+        raise InvalidRequest("frame: pass a Dask DataFrame or Series, without calling compute()")
+    task = _Write(TableWriter(bucket, key, value, ttl))
+    empty = dask.dataframe.utils.make_meta(frame)
+    task.writer.check_columns(list(_with_index(empty).columns))
+    return int(frame.map_partitions(task, meta=("rows", "int64")).sum().compute())
+
+
+class _Task:
+    """Gives a task a random name.
+
+    By default, Dask names a task after a hash of its arguments. That would publish a hash of the
+    password, and would answer a new read of a bucket with the cached rows of an earlier read.
+    """
+
+    def __init__(self) -> None:
+        self._token = clock_and_random().random.randbytes(16).hex()
+
+    def __dask_tokenize__(self) -> str:
+        return self._token
+
+
+class _Read(_Task):
+    def __init__(self, part: Part, schema: Any, columns: Sequence[str] | None, key: str) -> None:
+        super().__init__()
+        self.arguments = part, schema, columns, key
+
+
+def _read(task: _Read) -> Any:
+    return _frame(read_table(*task.arguments))
+
+
+class _Write(_Task):
+    __name__ = "write-bucket"
+
+    def __init__(self, writer: TableWriter) -> None:
+        super().__init__()
+        self.writer = writer
+
+    def __call__(self, frame: Any) -> Any:
+        table = pyarrow.Table.from_pandas(_with_index(frame), preserve_index=False)
+        return pandas.Series([self.writer.write(table)], name="rows")
+
+
+def _frame(table: Any) -> Any:
+    """Keep the Arrow types, because NumPy turns integers into floats if one of them is missing."""
+    return table.to_pandas(types_mapper=pandas.ArrowDtype)
+
+
+def _with_index(frame: Any) -> Any:
+    """Turn the named levels of the index, such as the groups of a group-by, into columns."""
+    levels = [name for name in frame.index.names if name is not None and name not in frame.columns]
+    return frame.reset_index(levels) if levels else frame

@@ -1,0 +1,132 @@
+"""`python -m bench.analysis`: compares reading a bucket into Dask with a scan into pandas.
+
+Three nodes store the bucket. Two Dask workers and a scan read it alternately. The benchmark then
+measures other clients' gets and puts, alternately alone and while Dask reads the bucket repeatedly.
+The time to start the workers is not included.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from multiprocessing.connection import Connection
+from statistics import median
+
+import click
+import trio
+
+from bench.backups import RATE_PER_S, SAMPLE, run, until_idle
+from bench.scans import fill, in_turns
+from dyn_cli.bench.measuring import measure
+from dyn_cli.bench.plans import LoadPlan
+from dyn_cli.bench.servers import servers_of
+from dyn_cli.bench.workloads import WORKLOADS
+from dyn_cli.dev.cluster import DevCluster
+from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dynamo_py import sync
+from dynamo_py.client.connecting import connect
+
+WORKERS = 2
+STOP_S = 30.0
+"""How long the analyst's process may take to stop its workers."""
+
+
+def analyst(addresses: Sequence[str], records: int, commands: Connection) -> None:
+    """Read the bucket once for each command, which is "dask" or "scan", until an empty command.
+
+    This runs in its own process, so that Dask's scheduler does not delay the measured clients.
+    """
+    import pandas
+    from distributed import Client, LocalCluster
+
+    from dynamo_py.analysis.dask import read_bucket
+
+    with (
+        LocalCluster(
+            n_workers=WORKERS,
+            threads_per_worker=1,
+            host="127.0.0.1",
+            dashboard_address="127.0.0.1:0",
+        ) as workers,
+        Client(workers),
+        sync.connect(*addresses, tls=False) as store,
+    ):
+        people = store.bucket("people", codec="json")
+        for command in iter(commands.recv, ""):
+            if command == "dask":
+                frame = read_bucket(people).compute()
+            else:
+                results = people.scan(values=True)
+                frame = pandas.DataFrame([{"key": each.key, **each.one()} for each in results])
+            assert len(frame) == records
+            commands.send("done")
+
+
+async def read(commands: Connection, how: str) -> None:
+    """Let the analyst read the bucket once."""
+    commands.send(how)
+    await trio.lowlevel.wait_readable(commands.fileno())
+    commands.recv()
+
+
+async def measure_others(cluster: DevCluster, commands: Connection, turns: int) -> None:
+    """Print the p99 latency of gets and puts with and without Dask, and the median ratio."""
+    plan = LoadPlan(workload=WORKLOADS["a"], records=SAMPLE, sample=SAMPLE, rate_per_s=RATE_PER_S)
+
+    async def p99_ms(turn: int) -> float:
+        asked = replace(plan, turn=turn, seed=turn)
+        row = await measure(asked, cluster.addresses, servers_of(cluster))
+        return row.latency.percentiles_ms["99"]
+
+    async def read_until(measured: trio.Event) -> None:
+        while not measured.is_set():
+            await read(commands, "dask")
+
+    ratios = []
+    for turn in range(1, turns + 1):
+        alone_ms, measured = await p99_ms(turn), trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read_until, measured)
+            beside_ms = await p99_ms(turn)
+            measured.set()
+        click.echo(f"p99 {alone_ms:.1f} ms alone, {beside_ms:.1f} ms while Dask reads")
+        ratios.append(beside_ms / alone_ms)
+    click.echo(f"other clients' p99 latency is {median(ratios):.2f} times as high while Dask reads")
+
+
+async def study(records: int, turns: int) -> None:
+    """Run the benchmark, and print its results."""
+    async with temporary_cluster() as cluster:
+        async with connect(*cluster.addresses, tls=False) as store:
+            await fill(store.bucket("people", codec="json"), records)
+        await trio.to_thread.run_sync(run, ("bench", "load", f"--records={SAMPLE}"), cluster, ())
+        context = multiprocessing.get_context("spawn")
+        commands, other_end = context.Pipe()
+        process = context.Process(target=analyst, args=(cluster.addresses, records, other_end))
+        process.start()
+        other_end.close()
+        try:
+            by_dask, by_scan = partial(read, commands, "dask"), partial(read, commands, "scan")
+            await by_dask()  # The workers import their modules.
+            await until_idle(cluster)
+            await in_turns(f"{records} rows into Dask", by_dask, "by scan", by_scan, turns)
+            await measure_others(cluster, commands, turns)
+            commands.send("")
+        finally:
+            commands.close()
+            process.join(STOP_S)
+            process.kill()
+
+
+@click.command()
+@click.option("--records", default=200_000, show_default=True, help="Records in the bucket.")
+@click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help="Repetitions.")
+def main(records: int, turns: int) -> None:
+    """Compare Dask with a scan, and measure its effect on other clients."""
+    trio.run(until_signal, lambda: study(records, turns))
+
+
+if __name__ == "__main__":
+    main()
