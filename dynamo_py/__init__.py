@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket, Store
     from dynamo_py.client.changes.changes import Change
     from dynamo_py.client.connecting import connect
-    from dynamo_py.client.parts.part import Part
+    from dynamo_py.client.parts.part import BucketPart
     from dynamo_py.client.properties import BucketProperties
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
     from dynamo_py.client.updates.update import DELETE, Deletion
@@ -64,7 +64,7 @@ _MODULES = {
     "Bucket": "client.bucket",
     "Store": "client.bucket",
     "Change": "client.changes.changes",
-    "Part": "client.parts.part",
+    "BucketPart": "client.parts.part",
     "connect": "client.connecting",
     "BucketProperties": "client.properties",
     "Context": "client.results",
@@ -95,6 +95,7 @@ def __getattr__(name: str) -> object:
 __all__ = [
     "DELETE",
     "Bucket",
+    "BucketPart",
     "BucketProperties",
     "Change",
     "ConditionFailed",
@@ -114,7 +115,6 @@ __all__ = [
     "NodeConfig",
     "NodeUnavailable",
     "Overloaded",
-    "Part",
     "PermissionDenied",
     "ProtocolError",
     "QuorumNotMet",

@@ -20,7 +20,9 @@ from typing import Any
 
 import griffe
 
+from dynamo_py.analysis.tasks import PARTS
 from dynamo_py.client.admin import PLAN_S
+from dynamo_py.client.parts.part import SAMPLE_KEYS
 from dynamo_py.client.routing.requests import TIMEOUT_S
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -36,7 +38,7 @@ SECTIONS = {
         "ValueCodec",
         "client.scans.scanned.Scanned",
         "client.changes.changes.Changes",
-        "Part",
+        "BucketPart",
         "client.locks.Lease",
     ),
     "Counters, sets and maps": (
@@ -83,6 +85,7 @@ SECTIONS = {
         "client.properties.TtlLike",
         "client.results.ContextLike",
         "errors.Outcome",
+        "analysis.tasks.AnyBucket",
     ),
 }
 """The objects in each section, as paths within `dynamo_py`. They are the package's exports, and the
@@ -92,7 +95,7 @@ MODULES = ("resolve", "carts", "sync", "aio", "analysis.dask", "analysis.ray")
 the same name."""
 WITHOUT_MEMBERS = {"NodeConfig", "Deletion"}
 """Classes whose members are documented elsewhere."""
-CONSTANTS = {"TIMEOUT_S": TIMEOUT_S, "PLAN_S": PLAN_S}
+CONSTANTS = {"TIMEOUT_S": TIMEOUT_S, "PLAN_S": PLAN_S, "PARTS": PARTS, "SAMPLE_KEYS": SAMPLE_KEYS}
 """Constants that are replaced by their values in signatures."""
 
 HEAD = """

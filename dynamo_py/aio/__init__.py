@@ -26,7 +26,7 @@ from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.changes.changes import Change, Changes
 from dynamo_py.client.foreign_names import OPENING, answers, suggests_keywords
-from dynamo_py.client.parts.part import Part
+from dynamo_py.client.parts.part import BucketPart
 from dynamo_py.client.properties import BucketProperties
 from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
 from dynamo_py.client.scans.scanned import Scanned
@@ -67,6 +67,7 @@ __all__ = [
     "DELETE",
     "Admin",
     "Bucket",
+    "BucketPart",
     "BucketProperties",
     "Change",
     "Changes",
@@ -87,7 +88,6 @@ __all__ = [
     "NodeUnavailable",
     "Opening",
     "Overloaded",
-    "Part",
     "PermissionDenied",
     "ProtocolError",
     "QuorumNotMet",

@@ -14,7 +14,7 @@ except ImportError as error:
 from dynamo_py.analysis.tasks import PARTS, AnyBucket, TableWriter, checked_bucket, read_table
 from dynamo_py.client.bucket import Key
 from dynamo_py.client.parts.columns import pyarrow
-from dynamo_py.client.parts.part import SAMPLE_KEYS, Part
+from dynamo_py.client.parts.part import SAMPLE_KEYS, BucketPart
 from dynamo_py.client.properties import TtlLike
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.loop.real_clock import clock_and_random
@@ -36,7 +36,7 @@ def read_bucket(
     """Return a lazy ``dask.dataframe.DataFrame`` with one row for each key of ``bucket``.
 
     This call reads only a sample. Workers read the ``parts`` when you compute a result. See
-    `Bucket.parts` for ``prefix`` and ``timeout``, and `Part.schema` for the other arguments.
+    `Bucket.parts` for ``prefix`` and ``timeout``, and `BucketPart.schema` for other arguments.
     """
     shares = checked_bucket(bucket).parts(parts, prefix, timeout=timeout)
     schema = shares[0].schema(columns=columns, types=types, key=key, sample=sample)
@@ -88,7 +88,9 @@ class _Task:
 
 
 class _Read(_Task):
-    def __init__(self, part: Part, schema: Any, columns: Sequence[str] | None, key: str) -> None:
+    def __init__(
+        self, part: BucketPart, schema: Any, columns: Sequence[str] | None, key: str
+    ) -> None:
         super().__init__()
         self.arguments = part, schema, columns, key
 

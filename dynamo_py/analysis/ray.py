@@ -13,7 +13,7 @@ except ImportError as error:
 
 from dynamo_py.analysis.tasks import PARTS, AnyBucket, TableWriter, checked_bucket, read_table
 from dynamo_py.client.bucket import Key
-from dynamo_py.client.parts.part import SAMPLE_KEYS, Part
+from dynamo_py.client.parts.part import SAMPLE_KEYS, BucketPart
 from dynamo_py.client.properties import TtlLike
 from dynamo_py.errors import InvalidRequest
 
@@ -34,7 +34,7 @@ def read_bucket(
     """Return a lazy ``ray.data.Dataset`` with one row for each key of ``bucket``.
 
     This call reads only a sample. Workers read the ``parts`` when you consume the dataset. See
-    `Bucket.parts` for ``prefix`` and ``timeout``, and `Part.schema` for the other arguments.
+    `Bucket.parts` for ``prefix`` and ``timeout``, and `BucketPart.schema` for other arguments.
     """
     shares = checked_bucket(bucket).parts(parts, prefix, timeout=timeout)
     schema = shares[0].schema(columns=columns, types=types, key=key, sample=sample)
@@ -65,7 +65,7 @@ def write_bucket(
 
 class _BucketSource(ray.data.Datasource):
     def __init__(
-        self, parts: list[Part], schema: Any, columns: Sequence[str] | None, key: str
+        self, parts: list[BucketPart], schema: Any, columns: Sequence[str] | None, key: str
     ) -> None:
         super().__init__()
         self._parts = parts
@@ -82,7 +82,7 @@ class _BucketSource(ray.data.Datasource):
     ) -> list[Any]:
         return [self._task(part, per_task_row_limit) for part in self._parts]
 
-    def _task(self, part: Part, rows_max: int | None) -> Any:
+    def _task(self, part: BucketPart, rows_max: int | None) -> Any:
         schema, columns, key = self._layout
 
         def read() -> list[Any]:

@@ -12,7 +12,7 @@ from dynamo_py import sync
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.parts.columns import pyarrow
 from dynamo_py.client.parts.connection import connect_worker
-from dynamo_py.client.parts.part import Part, bucket_of
+from dynamo_py.client.parts.part import BucketPart, bucket_of
 from dynamo_py.client.parts.tables import declared_columns
 from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.client.values.codecs import Codec
@@ -34,7 +34,7 @@ def checked_bucket(bucket: object) -> AnyBucket:
     return bucket
 
 
-def read_table(part: Part, schema: Any, columns: Sequence[str] | None, key: str) -> Any:
+def read_table(part: BucketPart, schema: Any, columns: Sequence[str] | None, key: str) -> Any:
     """Return a whole part as one Arrow table, so that a failed task has delivered nothing."""
     return pyarrow.Table.from_batches(part.batches(schema, columns=columns, key=key))
 

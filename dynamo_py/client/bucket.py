@@ -31,7 +31,7 @@ from dynamo_py.client.foreign_names import (
 )
 from dynamo_py.client.locks import ClaimAges, Lease
 from dynamo_py.client.low_level import LowLevelClient, too_large
-from dynamo_py.client.parts.part import Part, PortableBucket, split
+from dynamo_py.client.parts.part import BucketPart, PortableBucket, split
 from dynamo_py.client.properties import QuorumLike, TtlLike, read_quorum, ttl_ms, write_quorum
 from dynamo_py.client.results import (
     ContextLike,
@@ -899,11 +899,11 @@ class Bucket(Generic[V]):
         )
         return Changes(reader, self._fetched)
 
-    def parts(self, n: int, prefix: Key = "", *, timeout: float = 30.0) -> list[Part[V]]:
+    def parts(self, n: int, prefix: Key = "", *, timeout: float = 30.0) -> list[BucketPart[V]]:
         """Split the keys with ``prefix`` into ``n`` picklable parts, for other processes to read.
 
-        Each key belongs to exactly one `Part`. A part consists of whole partitions, so some parts
-        are empty if ``n`` exceeds the number of partitions. This call sends no request.
+        Each key belongs to exactly one `BucketPart`. A part consists of whole partitions, so some
+        parts are empty if ``n`` exceeds the number of partitions. This call sends no request.
 
         ``timeout`` is how long a part retries a page whose replicas are down or out of date.
 

@@ -22,7 +22,7 @@ from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.changes.changes import Change
 from dynamo_py.client.foreign_names import OPENING, suggests_keywords
-from dynamo_py.client.parts.part import Part
+from dynamo_py.client.parts.part import BucketPart
 from dynamo_py.client.properties import BucketProperties
 from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
 from dynamo_py.client.updates.update import DELETE, Deletion
@@ -64,6 +64,7 @@ __all__ = [
     "DELETE",
     "Admin",
     "Bucket",
+    "BucketPart",
     "BucketProperties",
     "Change",
     "Changes",
@@ -83,7 +84,6 @@ __all__ = [
     "Locked",
     "NodeUnavailable",
     "Overloaded",
-    "Part",
     "PermissionDenied",
     "ProtocolError",
     "QuorumNotMet",

@@ -34,7 +34,7 @@ from dynamo_py.client.foreign_names import (
 from dynamo_py.client.locks import Lease as AsyncLease
 from dynamo_py.client.low_level import NO_FIELDS
 from dynamo_py.client.low_level import LowLevelClient as AsyncLowLevelClient
-from dynamo_py.client.parts.part import Part
+from dynamo_py.client.parts.part import BucketPart
 from dynamo_py.client.properties import KEEP, BucketProperties, Keep, QuorumLike, TtlLike
 from dynamo_py.client.results import ContextLike, Fetched, Stored, Updated
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
@@ -1279,11 +1279,11 @@ class Bucket(Generic[V]):
         started.start()
         return started
 
-    def parts(self, n: int, prefix: Key = "", *, timeout: float = 30.0) -> list[Part[V]]:
+    def parts(self, n: int, prefix: Key = "", *, timeout: float = 30.0) -> list[BucketPart[V]]:
         """Split the keys with ``prefix`` into ``n`` picklable parts, for other processes to read.
 
-        Each key belongs to exactly one `Part`. A part consists of whole partitions, so some parts
-        are empty if ``n`` exceeds the number of partitions. This call sends no request.
+        Each key belongs to exactly one `BucketPart`. A part consists of whole partitions, so some
+        parts are empty if ``n`` exceeds the number of partitions. This call sends no request.
 
         ``timeout`` is how long a part retries a page whose replicas are down or out of date.
 

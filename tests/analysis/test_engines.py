@@ -22,6 +22,7 @@ def test_an_engine_reads_and_writes_with_worker_processes(engine, tmp_path):
     options = ["-q", "--tb=short", "-Wdefault", "-pno:cacheprovider", f"--basetemp={tmp_path}/run"]
     command = isolated([sys.executable, "-m", "pytest", str(CASES), "-k", f"on_{engine}", *options])
     environment = os.environ | keep_ray_local(tmp_path)
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # Each worker would compile the engine.
     with subprocess.Popen(command, env=environment, start_new_session=True) as cases:
         try:
             assert cases.wait() == 0

@@ -86,6 +86,7 @@ nav:
       - The shopping-cart demo: docs/DEMO.md
       - Caches for Flask and Django: docs/CACHES.md
       - The HTTP API: docs/HTTP.md
+      - Analysis: docs/ANALYSIS.md
       - Import and export: docs/IMPORT.md
       - Testing your program: docs/TESTING.md
   - Operations:

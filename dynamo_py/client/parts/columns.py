@@ -88,7 +88,11 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return plain_column(list(value))
     if isinstance(value, set | frozenset):
-        return sorted(map(_plain, value), key=lambda each: (type(each).__name__, each))
+        members = list(map(_plain, value))
+        try:
+            return sorted(members)
+        except TypeError:  # Dicts have no order, but a retried task must return the same list.
+            return sorted(members, key=repr)
     if value is msgspec.UNSET:
         return None
     if isinstance(value, Enum):

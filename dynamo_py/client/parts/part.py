@@ -57,7 +57,7 @@ class _Selection(NamedTuple):
     timeout_s: float
 
 
-class Part(Generic[V_co]):
+class BucketPart(Generic[V_co]):
     """A share of a bucket's keys, from `Bucket.parts`. You can pickle it, and read it anywhere.
 
     Iterate over a part with ``for`` or ``async for`` to get a `Fetched` for each key. Each
@@ -75,7 +75,7 @@ class Part(Generic[V_co]):
 
     def __repr__(self) -> str:
         """Show the bucket and the part's number, but never the credential."""
-        return f"<Part {self._number + 1} of {self._count} of {self._selection.bucket.name!r}>"
+        return f"<part {self._number + 1} of {self._count} of {self._selection.bucket.name!r}>"
 
     def __iter__(self) -> Iterator[Fetched[V_co]]:
         """Start reading the part from its beginning."""
@@ -119,8 +119,8 @@ class Part(Generic[V_co]):
     ) -> Iterator[Any]:
         """Read the part as ``pyarrow.RecordBatch`` objects, with one row for each key.
 
-        ``schema`` defaults to the result of `Part.schema`, which also explains ``columns`` and
-        ``key``. A part without keys yields one empty batch. This call is synchronous.
+        ``schema`` defaults to the result of `BucketPart.schema`, which also explains ``columns``
+        and ``key``. A part without keys yields one empty batch. This call is synchronous.
 
         Raises `UnreadableValue` if a value does not fit its column exactly, or if you omit
         ``columns`` and a field has no column. Raises `SiblingsFound` as `Fetched.one` does.
@@ -135,7 +135,7 @@ class Part(Generic[V_co]):
 
 def split(
     bucket: PortableBucket, requests: Requests, keys: ScanRange, count: int, timeout_s: object
-) -> list[Part]:
+) -> list[BucketPart]:
     """Validate the arguments of `Bucket.parts`, and return the parts."""
     count = _at_least(1, count, "the number of parts")
     if not isinstance(timeout_s, int | float) or not timeout_s >= 0:
@@ -147,10 +147,10 @@ def split(
         only = requests.partition_of(keys.prefix)
         partitions = range(only, only + 1)
     selection = _Selection(bucket, keys, partitions, timeout_s)
-    return [Part(selection, number, count) for number in range(count)]
+    return [BucketPart(selection, number, count) for number in range(count)]
 
 
-def bucket_of(part: Part) -> PortableBucket:
+def bucket_of(part: BucketPart) -> PortableBucket:
     """Return the bucket that ``part`` was made from."""
     return part._selection.bucket
 

@@ -42,7 +42,7 @@ def infer_schema(
     types: Mapping[str, Any] | None,
     key: str,
 ) -> Any:
-    """Return a schema that fits all of ``chunks``. See `Part.schema` for the arguments."""
+    """Return a schema that fits all of ``chunks``. See `BucketPart.schema` for the arguments."""
     _check_names(columns, key)
     try:
         given = {field.name: field.type for field in pyarrow.schema(types or {})}
@@ -90,7 +90,7 @@ def _declared_type(hint: Any) -> Any:
 def record_batches(
     chunks: Iterable[list[Fetched]], schema: Any, columns: Sequence[str] | None, key: str
 ) -> Iterator[Any]:
-    """Yield a batch for each chunk, or one empty batch. See `Part.batches` for the arguments."""
+    """Yield a batch for each chunk, or one empty batch. See `BucketPart.batches`."""
     _check_names(columns, key)
     if not isinstance(schema, pyarrow.Schema):
         raise InvalidRequest(f"schema: pass a pyarrow.Schema, not a {type(schema).__name__}")
