@@ -6,24 +6,29 @@
 
 A folder without a manifest holds an unfinished backup. In that case, `unfinished.json` identifies
 the cluster and the keys being backed up, and each completed records file is accompanied by a
-`Receipt` that lets a later run resume.
+`Receipt` that lets a later run resume. `dynamo_py.backup.chains.chain` describes increments.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any
 
 import msgspec
 
 from dynamo_py.causality import decode_record
+from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import UNREADABLE, WrongState
+from dynamo_py.wire.client.buckets import INITIAL_PROPERTIES, type_of
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.locks import LOCKS
 from dynamo_py.wire.peer.membership import AccessEntry
 
 FORMAT = 1
+"""The format of a plain full backup. Release 0.3 reads it, and ignores fields that are new."""
+CHAIN_FORMAT = 2
+"""The format of an increment, and of a full backup that may have increments."""
 MANIFEST = "manifest.json"
 SETTINGS = "settings.json"
 UNFINISHED = "unfinished.json"
@@ -56,7 +61,7 @@ class Value(msgspec.Struct, omit_defaults=True):
 
 
 class BackupRow(msgspec.Struct):
-    """One line of a records file: a key and its values, oldest first."""
+    """One line of a records file: a key and its values, oldest first. A deleted key has none."""
 
     bucket: str
     key: Data
@@ -87,6 +92,16 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         prefix = self.prefix.encode()
         return [bucket.encode() + SEPARATOR + prefix for bucket in self.buckets] or [b""]
+
+    @property
+    def prefix_by_bucket(self) -> dict[str, bytes]:
+        """The `prefixes` by bucket name. The name "" stands for all buckets."""
+        return dict(zip(self.buckets or ("",), self.prefixes, strict=True))
+
+    @property
+    def identity(self) -> tuple[frozenset[str], str]:
+        """A value that is equal for scopes that differ only in the order of their buckets."""
+        return frozenset(self.buckets), self.prefix
 
     def narrowed(self, wanted: Scope) -> Scope:
         """Return the keys to restore if the user asks for ``wanted`` from a backup of this scope.
@@ -122,6 +137,29 @@ class BackupFile(msgspec.Struct, omit_defaults=True):
     sha256: str
     keys: dict[str, int] = {}
     """The number of keys in the file, by bucket."""
+    deleted: int = 0
+    """The number of further rows, which have no values. Only an increment has such rows."""
+
+
+class LogPosition(msgspec.Struct, omit_defaults=True):
+    """The point in the nodes' change logs from which the next increment has to read."""
+
+    since: Annotated[int, msgspec.Meta(gt=0, le=2**62)]
+    nodes: dict[Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")], int] = {}
+    """An earlier time for each node whose log could not be read, by node id."""
+
+
+class Increment(msgspec.Struct, omit_defaults=True):
+    """The relation of an increment to the earlier links of its chain."""
+
+    previous: str
+    """The digest of the previous link."""
+    partitions: Annotated[int, msgspec.Meta(gt=0)]
+    """The number of partitions in the cluster."""
+    copied: dict[str, list[int]] = {}
+    """The partitions that were copied whole, so that their rows in earlier links no longer count.
+    They are listed by bucket, as in `Scope.prefix_by_bucket`."""
+    copy_reason: str = ""
 
 
 class Receipt(msgspec.Struct):
@@ -139,7 +177,7 @@ class Receipt(msgspec.Struct):
     receipts written by release 0.3."""
 
 
-class Unfinished(msgspec.Struct):
+class Unfinished(msgspec.Struct, omit_defaults=True):
     """The content of `unfinished.json`: the cluster, scope and start time of a backup that is still
     being taken."""
 
@@ -149,6 +187,8 @@ class Unfinished(msgspec.Struct):
     partitions: int
     scope: Scope
     began: str
+    positions: dict[str, LogPosition] = {}
+    """The first run's `Manifest.positions`, which precede the files of all runs."""
 
 
 class Manifest(msgspec.Struct, omit_defaults=True):
@@ -169,6 +209,42 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     when it was taken."""
     token_bound: int | None = None
     """An upper bound on the fencing tokens issued before the backup ended, or None if unknown."""
+    cut: str = ""
+    """If the backup is a consistent cut, its time in ISO 8601."""
+    cut_problem: str = ""
+    """The reason why the backup is not a cut. Release 0.3 records none."""
+    positions: dict[str, LogPosition] = {}
+    """A position for each of `Scope.prefix_by_bucket`, or none if the logs were unavailable."""
+    increment: Increment | None = None
+
+    @property
+    def time(self) -> str:
+        """The time of the cut, or the time at which a backup that is not a cut ended."""
+        return self.cut or self.ended
+
+    @property
+    def identity(self) -> tuple[str, tuple[frozenset[str], str]]:
+        """A value that is equal for the backups of the same cluster and keys."""
+        return self.cluster_id, self.scope.identity
+
+    @property
+    def is_chained(self) -> bool:
+        """Whether this backup is an increment or may have increments."""
+        return self.format >= CHAIN_FORMAT
+
+    @property
+    def has_every_key(self) -> bool:
+        """Whether this backup needs no earlier link, because it has copied all partitions."""
+        increment = self.increment
+        return increment is None or all(
+            len(increment.copied.get(bucket, ())) == increment.partitions
+            for bucket in self.scope.prefix_by_bucket
+        )
+
+    @property
+    def deleted(self) -> int:
+        """The number of keys that an increment lists as deleted."""
+        return sum(file.deleted for file in self.records)
 
     @property
     def keys(self) -> dict[str, int]:
@@ -196,6 +272,12 @@ class SavedSettings(msgspec.Struct):
     access: list[AccessEntry] = []
     """Users, hashes of their credentials, and rights."""
 
+    def last_write_wins(self) -> Callable[[str], bool]:
+        """Return a function that tells whether a bucket's resolver is last-write-wins."""
+        known = {name: each.resolver for name, each in INITIAL_PROPERTIES.items()}
+        known |= {each.bucket: each.properties.get("resolver", "") for each in self.buckets}
+        return lambda bucket: (known.get(bucket) or known.get(type_of(bucket))) == LAST_WRITE_WINS
+
 
 _encode = msgspec.json.Encoder().encode
 _rows = msgspec.json.Decoder(BackupRow)
@@ -215,7 +297,7 @@ def bytes_of(data: Data) -> bytes:
 
 
 def row_of(routing_key: bytes, record: bytes) -> BackupRow:
-    """Convert a node's encoded record, which must have at least one value, to a backup row."""
+    """Convert a node's encoded record to a backup row. An empty record is a deleted key."""
     bucket, _, key = routing_key.partition(SEPARATOR)
     values = [
         Value(
@@ -224,7 +306,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
             sibling.expires_ms,
             {name: data_of(content) for name, content in sibling.value_fields.items()},
         )
-        for sibling in decode_record(record).values(0)
+        for sibling in (decode_record(record).values(0) if record else ())
     ]
     return BackupRow(bucket.decode(), data_of(key), values)
 

@@ -191,6 +191,18 @@ class ObjectStore(BackupPlace):
                 return
         self._files.put_file(source, path)
 
+    def overwrite(self, name: str, content: bytes) -> None:
+        """See `BackupPlace.overwrite`. A file server must allow renaming onto an existing file."""
+        with self.new_file() as file, self._accessing(name) as path:
+            file.write(content)
+            file.flush()
+            if self._scheme in FILE_SERVER_SCHEMES:
+                temporary = f"{self._path}/{TEMP_PREFIX}{os.path.basename(file.name)}"
+                self._files.put_file(file.name, temporary)
+                self._files.mv(temporary, path)
+            else:
+                self._files.put_file(file.name, path)
+
     def remove(self, name: str) -> None:
         """See `BackupPlace.remove`."""
         with suppress(FileNotFoundError), self._accessing(name) as path:

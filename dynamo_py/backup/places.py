@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class BackupPlace(Protocol):
-    """A local or remote folder whose files are stored atomically and never modified.
+    """A local or remote folder whose files are stored atomically.
 
     ``str()`` returns the path, or the URL with its secrets hidden. Error messages contain no
     secrets either.
@@ -61,6 +61,10 @@ class BackupPlace(Protocol):
         Raises `FileExistsError` if the name is taken. Some object stores overwrite the file
         instead, so callers must not depend on the error.
         """
+        ...
+
+    def overwrite(self, name: str, content: bytes) -> None:
+        """Replace a small file atomically and durably."""
         ...
 
     def remove(self, name: str) -> None:
@@ -196,6 +200,16 @@ class Folder(BackupPlace):
             with suppress(OSError):
                 os.unlink(temp_file.name)
         self._incomplete.discard(temp_file.name)
+        _sync(self._path)
+
+    def overwrite(self, name: str, content: bytes) -> None:
+        """See `BackupPlace.overwrite`."""
+        with self.new_file() as file:
+            file.write(content)
+            file.flush()
+            sync_file(file.fileno())
+        os.replace(file.name, self._path / name)
+        self._incomplete.discard(file.name)
         _sync(self._path)
 
     def remove(self, name: str) -> None:

@@ -13,7 +13,7 @@ import msgspec
 import zstandard
 
 from dynamo_py.backup.format import (
-    FORMAT,
+    CHAIN_FORMAT,
     MANIFEST,
     UNFINISHED,
     BackupError,
@@ -62,7 +62,7 @@ def read_manifest(place: BackupPlace) -> Manifest:
     """
     try:
         written = read_document(place, MANIFEST, _Format)
-        if written.format > FORMAT:
+        if written.format > CHAIN_FORMAT:
             raise BackupError(
                 f"this backup has format {written.format}, which release {written.release} of"
                 " dynamo-py reads"
@@ -75,6 +75,7 @@ def read_manifest(place: BackupPlace) -> Manifest:
             ) from None
         inside = [name for name in sorted(place.folders()) if name[:4].isdecimal()]
         hint = f"; name one of its folders, such as {inside[-1]}" if inside else ""
+        hint += ", or use `restore --at TIME`" if inside else ""
         raise BackupError(f"there is no backup here: it has no manifest.json{hint}") from None
     except UNREADABLE as error:
         raise BackupError(f"manifest.json is damaged: {error}") from None
@@ -138,6 +139,7 @@ def rows_of(
     content.
     """
     counts: Counter[str] = Counter()
+    deleted = 0
     with _checked(place, file) as opened:
         stream = zstandard.ZstdDecompressor().stream_reader(opened, read_across_frames=True)
         lines, number = io.BufferedReader(stream, CHUNK_BYTES), 1
@@ -146,12 +148,15 @@ def rows_of(
                 row = row_from(line)
                 if not is_checked:
                     _check_row(row, scope)
-                counts[row.bucket] += 1
+                if row.values:
+                    counts[row.bucket] += 1
+                elif (deleted := deleted + 1) > file.deleted:
+                    raise BackupError("the key has no values")
                 yield row
                 number += 1
         except (DynamoError, zstandard.ZstdError) as error:
             raise DamagedBackupFile(file, f"damaged in line {number}: {error}") from None
-    if counts != Counter(file.keys):
+    if counts != Counter(file.keys) or deleted != file.deleted:
         raise DamagedBackupFile(file, "damaged: its keys are not the ones that the manifest counts")
 
 
@@ -159,8 +164,6 @@ def _check_row(row: BackupRow, scope: Scope | None) -> None:
     key = routing_key(row.bucket, bytes_of(row.key))
     if scope is not None and not scope.has(key):
         raise BackupError("the key lies outside the scope in the manifest")
-    if not row.values:
-        raise BackupError("the key has no values")
     for value in row.values:
         if not (0 <= value.timestamp < 2**63 and 0 <= value.expires_ms < 2**63):
             raise BackupError("a timestamp or an expiry time is out of range")

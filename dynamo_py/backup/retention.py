@@ -2,7 +2,7 @@
 
 A backup's folder has a name such as ``2027-01-31T020000Z-000042-9f3c``: the time in UTC, a serial
 number, and random digits that distinguish concurrent runs. Backups are ordered by serial number,
-because clocks can go backwards.
+because clocks can go backwards. A full backup and its increments count as one backup.
 
 Only files that a backup writes are deleted, and only in folders that have such a name and belong to
 the same cluster and the same selection of keys (scope). A folder that has changed since this run
@@ -19,8 +19,9 @@ from functools import cached_property
 
 import msgspec
 
+from dynamo_py.backup.chains.chain import DONE, INCREMENT, Chain, read_chain
 from dynamo_py.backup.claims import CLAIM
-from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError, Manifest, Scope, Unfinished
+from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError, Scope, Unfinished
 from dynamo_py.backup.places import BackupPlace, is_intact, read_document
 from dynamo_py.backup.reading import read_manifest, settings_of
 from dynamo_py.backup.unfinished import COMMIT_MARKER, DATA, FINISHED, STATE
@@ -40,7 +41,7 @@ class _Finished:
     """A finished backup, which is a backup that has a manifest."""
 
     place: BackupPlace
-    manifest: Manifest
+    chain: Chain
     warn: Callable[[str], object]
 
     @cached_property
@@ -49,10 +50,10 @@ class _Finished:
 
         This backup cannot replace an older backup that has any of that content.
         """
-        keys = self.manifest.keys
-        gaps = {f"bucket {name}" for name in self.manifest.scope.buckets if name not in keys}
+        keys, (_, folder, manifest) = self.chain.buckets, self.chain.last
+        gaps = {f"bucket {name}" for name in manifest.scope.buckets if name not in keys}
         try:
-            has_users = bool(settings_of(self.place, self.manifest).access)
+            has_users = bool(settings_of(folder, manifest).access)
         except (BackupError, FileNotFoundError, msgspec.MsgspecError):
             has_users = False
         # The error may be transient. Add a gap that is unique to this backup, so that it cannot
@@ -60,20 +61,36 @@ class _Finished:
         except OSError:
             has_users = True
             gaps.add(f"readable settings ({self.place})")
-        has = {"keys": bool(keys), "users": has_users, "all writes": not self.manifest.degraded}
+        has = {"keys": bool(keys), "users": has_users, "all writes": not manifest.degraded}
         return gaps | {name for name, is_there in has.items() if not is_there}
 
     @cached_property
     def is_undamaged(self) -> bool:
         """Whether every file matches its checksum. Computing this reads the whole backup."""
         try:
-            for file in (self.manifest.settings, *self.manifest.records):
-                if not is_intact(self.place, file):
-                    raise BackupError(f"{file.name} is damaged or missing")
+            if fault := self.chain.fault:
+                raise BackupError(f"{fault.file} is {fault.what}")
+            for link, file in self.chain.files():
+                if not is_intact(link.place, file):
+                    raise BackupError(f"{link.path_of(file.name)} is damaged or missing")
         except _UNREADABLE as error:
             self.warn(f"{self.place} does not count as a backup: {_reason(error)}")
             return False
         return True
+
+
+def chains_in(place: BackupPlace, warn: Callable[[str], object]) -> list[Chain]:
+    """Return the backup in ``place``, or the finished backups of the series in it.
+
+    Raises `BackupError` if there is none.
+    """
+    chains = []
+    for folder in map(place.child, sorted(filter(NAME.fullmatch, place.folders()))):
+        try:
+            chains.append(read_chain(folder))
+        except BackupError as error:
+            warn(f"{folder} is skipped: {error.message}")
+    return chains or [read_chain(place)]
 
 
 class Series:
@@ -96,7 +113,7 @@ class Series:
         if {MANIFEST, UNFINISHED} & set(parent.names()):
             raise BackupError(f"{parent} is a backup itself: --keep needs a folder for backups")
         self._parent = parent
-        self._identity = _identity(cluster_id, scope)
+        self._identity = (cluster_id, scope.identity)
         self._warn = warn
         serials = {each[0]: int(each[1]) for each in map(NAME.fullmatch, parent.folders()) if each}
         self._found: dict[str, dict[str, int]] = {}
@@ -114,6 +131,23 @@ class Series:
         """The names of the finished backups that this run has deleted."""
         self.not_deleted: list[str] = []
         """The names of the finished backups that this run has failed to delete."""
+
+    def continue_newest(self) -> bool:
+        """Make `new` the newest finished backup of this cluster and scope, to add an increment.
+
+        Returns False if there is none. Raises `BackupError` if a manifest is damaged.
+        """
+        for name in [name for name, files in self._found.items() if MANIFEST in files]:
+            place = self._parent.child(name)
+            try:
+                manifest = read_manifest(place)
+            except BackupError as error:
+                raise BackupError(f"{place}: {error.message}; take a new full backup") from None
+            if manifest.identity == self._identity:
+                self.new = place
+                del self._found[name]
+                return True
+        return False
 
     def delete_unfinished(self, *, spared: int = 0) -> None:
         """Delete the unfinished backups that killed runs left behind, except the newest
@@ -136,16 +170,17 @@ class Series:
             description = read_document(self._parent.child(name), UNFINISHED, Unfinished)
         except _UNREADABLE:
             return False
-        return _identity(description.cluster_id, description.scope) == self._identity
+        return (description.cluster_id, description.scope.identity) == self._identity
 
-    def delete_old(self, checked: Manifest, keep: int) -> None:
+    def delete_old(self, checked: Chain, keep: int) -> None:
         """Delete each old backup for which at least ``keep`` newer backups exist that are intact
         and lack none of its kinds of content.
 
-        ``checked`` is the manifest of the new backup, which the caller has already verified.
+        ``checked`` is the new backup, whose last link the caller has already verified.
         """
         newest = _Finished(self.new, checked, self._warn)
-        newest.is_undamaged = True
+        if len(checked.links) == 1:
+            newest.is_undamaged = True
         kept = [newest]
         for name in [name for name, files in self._found.items() if MANIFEST in files]:
             if (old := self._finished(name)) is None:
@@ -165,15 +200,16 @@ class Series:
     def _finished(self, name: str) -> _Finished | None:
         place = self._parent.child(name)
         try:
-            manifest = read_manifest(place)
+            chain = read_chain(place)
         except _UNREADABLE as error:
             self._warn(f"{place} is left alone: {_reason(error)}")
             return None
-        if _identity(manifest.cluster_id, manifest.scope) != self._identity:
+        manifest = chain.last.manifest
+        if manifest.identity != self._identity:
             other = "cluster" if manifest.cluster_id != self._identity[0] else "bucket or prefix"
             self._warn(f"{place} is left alone: it is of another {other}; delete it by hand")
             return None
-        return _Finished(place, manifest, self._warn)
+        return _Finished(place, chain, self._warn)
 
     def discard_new(self) -> None:
         """Delete the new backup's folder after a failure, because no later run will resume it."""
@@ -203,12 +239,8 @@ class Series:
         return True
 
 
-def _identity(cluster_id: str, scope: Scope) -> tuple[str, frozenset[str], str]:
-    return cluster_id, frozenset(scope.buckets), scope.prefix
-
-
 def _is_backup_file(name: str) -> bool:
-    patterns = (DATA, STATE, OLD_RESTORE_PROGRESS)
+    patterns = (DATA, STATE, DONE, OLD_RESTORE_PROGRESS)
     return name in (MANIFEST, UNFINISHED, FINISHED) or any(p.fullmatch(name) for p in patterns)
 
 
@@ -233,12 +265,17 @@ def _delete_files(place: BackupPlace) -> None:
 
     Claim files are deleted first, which stops a paused writer. The files that identify the backup
     are deleted last, so that after an interruption the next run recognizes the remains and deletes
-    them.
+    them. The markers of increments outlast the data, so the remains never look like an intact,
+    shorter chain.
     """
-    names = filter(_is_backup_file, place.names())
-    for name in sorted(
-        names, key=lambda name: (name == MANIFEST, name == UNFINISHED, not STATE.fullmatch(name))
-    ):
+    for folder in sorted(filter(INCREMENT.fullmatch, place.folders())):
+        _delete_files(place.child(folder))
+
+    def order(name: str) -> tuple[bool, ...]:
+        is_marker = bool(DONE.fullmatch(name))
+        return name == MANIFEST, name == UNFINISHED, is_marker, not STATE.fullmatch(name)
+
+    for name in sorted(filter(_is_backup_file, place.names()), key=order):
         place.remove(name)
     place.remove_if_empty()
 

@@ -1,4 +1,4 @@
-"""Takes a backup by scanning one partition after another. Nodes keep no state for the backup.
+"""Takes a full backup by scanning one partition after another, as of a consistent cut.
 
 A *range* is the set of keys in one partition that start with one prefix. `READERS` ranges are read
 concurrently, one page at a time. A single task writes the pages to a file in the order in which
@@ -10,17 +10,23 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext, suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import IO, NamedTuple
 
 import trio
 import zstandard
 
+from dynamo_py.backup.chains.positions import current_positions
+from dynamo_py.backup.cuts import Cut, held_cut
 from dynamo_py.backup.fencing import read_token_bound
 from dynamo_py.backup.format import (
+    CHAIN_FORMAT,
     FORMAT,
     BackupFile,
+    LogPosition,
     Manifest,
     Receipt,
     SavedSettings,
@@ -32,7 +38,7 @@ from dynamo_py.backup.format import (
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
 from dynamo_py.client.routing.requests import Requests, ask_for
-from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
+from dynamo_py.client.scans.partition_walk import PartitionWalk, Positions, WalkedRange
 from dynamo_py.client.scans.whole_buckets import RecordPages
 from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import background
@@ -53,6 +59,8 @@ the commits of a node that uses the same disk."""
 LEVEL = 1
 """The zstd compression level. At higher levels, compressing takes longer than the nodes need to
 deliver the data."""
+RESUMED = Cut(b"", 0, "it was interrupted and resumed")
+"""Stands in for the cut of a run that adopts files, which were read as of another cut."""
 
 
 class BackupProgress(NamedTuple):
@@ -63,125 +71,192 @@ class BackupProgress(NamedTuple):
     keys: int
 
 
-class _Page(NamedTuple):
-    """One page of keys and records that was read from a range."""
+class SavedPage(NamedTuple):
+    """One page of keys to write to a backup."""
 
-    range: int
-    keys: Sequence[bytes]
-    records: Sequence[bytes]
-    last: bytes | None
-    """The key after which the next page starts, or None if the range is complete."""
+    rows: Sequence[tuple[bytes, bytes]]
+    """Routing keys with their records. The record of a deleted key is empty."""
+    read: dict[int, bytes | None]
+    """The page's contribution to `Receipt.read`."""
 
 
-class Backup:
-    """One run of the backup command, which reads keys from the cluster and writes them to files."""
+SavePage = Callable[[SavedPage], Awaitable[None]]
 
-    def __init__(
-        self,
-        requests: Requests,
-        place: BackupPlace,
-        scope: Scope,
-        release: str,
-        *,
-        now: Callable[[], str],
-        wait_s: float,
-        on_progress: Callable[[BackupProgress], object],
-    ) -> None:
-        """Prepare a backup of the keys in ``scope`` to ``place``.
 
-        ``now`` returns the current time as a string. If a partition cannot be read, the backup
-        retries it, and gives up on it after ``wait_s`` seconds without progress.
-        """
-        self._requests = requests
-        self._place = place
-        self._scope = scope
-        self._prefixes = scope.prefixes
-        self._release = release
-        self._now = now
-        self._wait_s = wait_s
-        self._on_progress = on_progress
+class UnreadPartitions(Exception):
+    """A backup remains unfinished because some partitions could not be read."""
+
+    def __init__(self, errors: dict[int, DynamoError]) -> None:
+        super().__init__(errors)
+        self.errors = errors
+        """The last error of each of these partitions."""
+
+
+class BackupRun(NamedTuple):
+    """The parameters of one run of the backup command."""
+
+    requests: Requests
+    scope: Scope
+    release: str
+    now: Callable[[], str]
+    """Returns the current time in ISO 8601."""
+    wait_s: float
+    """The time without progress after which the run gives up on a partition."""
+    on_progress: Callable[[BackupProgress], object]
+
+    async def check_rights(self) -> None:
+        """Raise `PermissionDenied` unless the user may read the keys in the scope."""
+        for prefix in self.scope.prefixes:
+            scan = Scan(0, prefix, b"", 1, Quorum(1), self.requests.ring_digest)
+            await ask_for(self.requests, scan, timeout_s=self.wait_s)
+
+    def description(self, version: int) -> Unfinished:
+        """Describe a backup with this format number that starts now."""
+        requests = self.requests
+        cluster = (requests.cluster, requests.cluster_id, requests.partitions)
+        return Unfinished(version, *cluster, self.scope, self.now())
+
+
+async def take_full(
+    run: BackupRun, place: BackupPlace, settings: SavedSettings, *, starts_chain: bool = False
+) -> Manifest:
+    """Take or resume a full backup, and return its manifest. Raises `UnreadPartitions`.
+
+    With ``starts_chain``, all nodes must have a change log, and the backup gets the format of a
+    chain immediately, so that its first increment does not have to overwrite the manifest.
+    """
+    requests = run.requests
+    await run.check_rights()
+    wanted = run.description(FORMAT)
+    wanted.positions = await current_positions(
+        requests, run.scope, wait_s=run.wait_s, needs_logs=starts_chain
+    )
+    with place.writing():
+        if finished := await trio.to_thread.run_sync(recover_finished, place, wanted):
+            return finished
+        files = await trio.to_thread.run_sync(
+            UnfinishedBackup, place, wanted, settings, requests.write_id()
+        )
+        adopted = []
+        while receipt := await trio.to_thread.run_sync(files.adopt_next):
+            adopted.append(receipt)
+        # Created first, so that an unsuccessful wait for a cut counts towards its timeout.
+        current = RecordPages(requests, wait_s=run.wait_s)
+        async with (
+            nullcontext(RESUMED)
+            if adopted
+            else held_cut(requests, run.scope.prefixes, wait_s=run.wait_s)
+        ) as cut:
+            copier = RecordCopier(run, files, cut)
+            for receipt in adopted:
+                copier.count(receipt)
+            pages = copier.new_pages() if cut.id else current
+            await copier.write(partial(copier.scan, pages, {}))
+        positions = (files.description if adopted else wanted).positions
+        version = CHAIN_FORMAT if starts_chain else FORMAT
+        manifest = await copier.manifest(version, files.description.began, positions)
+        await trio.to_thread.run_sync(files.finish, manifest)
+        return manifest
+
+
+class RecordCopier:
+    """Copies records from the cluster to the files of a full backup or an increment."""
+
+    def __init__(self, run: BackupRun, files: UnfinishedBackup, cut: Cut) -> None:
+        self._run = run
+        self._requests = run.requests
+        self._files = files
+        self.cut = cut
+        self.is_cut = bool(cut.id)
+        """Whether all pages so far were read as of the cut."""
+        self.is_degraded = False
+        """See `Manifest.degraded`."""
         self._read: dict[int, bytes | None] = {}
         """The position reached in each range: `Receipt.read`, merged over all completed files."""
         self._keys = 0
-        self._pages = RecordPages(requests, wait_s=wait_s)
-        self.unread: dict[int, DynamoError] = {}
-        """The error for each partition that could not be read."""
+        self._unread: dict[int, DynamoError] = {}
 
-    async def take(self, settings: SavedSettings) -> Manifest | None:
-        """Take or resume the backup, and return its manifest.
-
-        Returns None, and leaves the backup unfinished, if some partitions could not be read.
-        """
-        for prefix in self._prefixes:  # Fail early if the user may not read these keys.
-            scan = Scan(0, prefix, b"", 1, Quorum(1), self._requests.ring_digest)
-            await ask_for(self._requests, scan, timeout_s=self._wait_s)
-        requests = self._requests
-        wanted = Unfinished(
-            FORMAT,
-            requests.cluster,
-            requests.cluster_id,
-            requests.partitions,
-            self._scope,
-            self._now(),
-        )
-        with self._place.writing():
-            if finished := await trio.to_thread.run_sync(recover_finished, self._place, wanted):
-                return finished
-            backup = await trio.to_thread.run_sync(
-                UnfinishedBackup, self._place, wanted, settings, requests.write_id()
-            )
-            while receipt := await trio.to_thread.run_sync(backup.adopt_next):
-                self._count(receipt)
-                self._pages.is_degraded |= receipt.degraded
-            pages, arriving = trio.open_memory_channel[_Page](0)
-            async with background() as nursery:
-                nursery.start_soon(self._read_all, pages)
-                await self._write_all(arriving, backup)
-            if self.unread:
-                return None
-            token_bound = await read_token_bound(requests, wait_s=self._wait_s)
-            manifest = Manifest(
-                FORMAT,
-                self._release,
-                backup.description.cluster,
-                backup.description.cluster_id,
-                backup.description.began,
-                self._now(),
-                self._scope,
-                backup.settings,
-                backup.files,
-                self._pages.is_degraded,
-                token_bound,
-            )
-            await trio.to_thread.run_sync(backup.finish, manifest)
-            return manifest
-
-    def _count(self, receipt: Receipt) -> None:
+    def count(self, receipt: Receipt) -> None:
+        """Account for a completed file of this run or an earlier run."""
         self._read |= receipt.read
         self._keys += sum(receipt.file.keys.values())
+        self.is_degraded |= receipt.degraded
+
+    async def manifest(
+        self, version: int, began: str, positions: dict[str, LogPosition]
+    ) -> Manifest:
+        """Return a manifest with this format number for the files that have been written."""
+        run, files, problem = self._run, self._files, self._cut_problem()
+        token_bound = await read_token_bound(self._requests, wait_s=run.wait_s)
+        time = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self.cut.time_ms)
+        return Manifest(
+            version,
+            run.release,
+            files.description.cluster,
+            files.description.cluster_id,
+            began,
+            run.now(),
+            run.scope,
+            files.settings,
+            files.files,
+            self.is_degraded,
+            token_bound,
+            cut="" if problem else time.isoformat(timespec="milliseconds"),
+            cut_problem=problem,
+            positions=positions,
+        )
+
+    def _cut_problem(self) -> str:
+        if not self.is_cut:
+            return self.cut.problem or "too few replicas kept the cut until all keys were read"
+        return "too few replicas had caught up" if self.is_degraded else ""
 
     # --- reading ----------------------------------------------------------------------------------
 
-    async def _read_all(self, pages: trio.MemorySendChannel[_Page]) -> None:
+    def new_pages(self) -> RecordPages:
+        """Return a reader of the cut, whose timeout starts now."""
+        return RecordPages(self._requests, wait_s=self._run.wait_s, cut=self.cut.id)
+
+    async def scan(self, pages: RecordPages, done: Positions, save: SavePage) -> None:
+        """Pass all pages to ``save`` that neither a completed file nor ``done`` covers."""
+        pages.is_degraded = self.is_degraded
+
         async def read(part: WalkedRange, start: bytes) -> bytes | None:
             try:
-                page = await self._pages.read(part.partition, part.prefix, start)
+                page = await pages.read(part.partition, part.prefix, start)
             except DynamoError as error:
                 if not error.retryable:
                     raise
-                self.unread[part.partition] = error
+                self._unread[part.partition] = error
                 return None
-            await pages.send(_Page(part.number, page.keys, page.records, page.next_start))
+            self.is_degraded |= pages.is_degraded
+            self.is_cut &= pages.is_cut
+            rows = list(zip(page.keys, page.records, strict=True))
+            await save(SavedPage(rows, {part.number: page.next_start}))
             return page.next_start
 
-        walk = PartitionWalk(self._requests, self._prefixes, concurrency=READERS)
-        async with pages:
-            await walk.run(read, dict(self._read))
+        self._read.update(done)
+        walk = PartitionWalk(self._requests, self._run.scope.prefixes, concurrency=READERS)
+        await walk.run(read, dict(self._read))
 
     # --- writing ----------------------------------------------------------------------------------
 
+    async def write(self, read: Callable[[SavePage], Awaitable[None]]) -> None:
+        """Run ``read``, and write the pages that it saves. Raises `UnreadPartitions`."""
+        pages, arriving = trio.open_memory_channel[SavedPage](0)
+
+        async def read_all() -> None:
+            await read(pages.send)
+            pages.close()
+
+        async with background() as nursery:
+            nursery.start_soon(read_all)
+            await self._write_all(arriving, self._files)
+        if self._unread:
+            raise UnreadPartitions(self._unread)
+
     async def _write_all(
-        self, pages: trio.MemoryReceiveChannel[_Page], backup: UnfinishedBackup
+        self, pages: trio.MemoryReceiveChannel[SavedPage], backup: UnfinishedBackup
     ) -> None:
         current: _RecordFile | None = None
         file_s = FILE_S
@@ -189,25 +264,28 @@ class Backup:
             async for page in pages:
                 if current is None:
                     current = _RecordFile(backup.new_file(), self._requests.monotonic())
-                await trio.to_thread.run_sync(current.add, page, self._scope)
+                await trio.to_thread.run_sync(current.add, page, self._run.scope)
                 is_old = self._requests.monotonic() >= current.started_s + file_s
                 if current.size_bytes >= FILE_BYTES or (is_old and current.size_bytes):
-                    await trio.to_thread.run_sync(self._complete, current, backup)
+                    await self._complete(current, backup)
                     current, file_s = None, min(2 * file_s, FILE_S_MAX)
             if current is not None and (current.size_bytes or not backup.files):
-                await trio.to_thread.run_sync(self._complete, current, backup)
+                await self._complete(current, backup)
         finally:
             if current is not None:
                 with suppress(OSError):  # Closing flushes, which fails if the disk is full.
                     current.file.close()
 
-    def _complete(self, current: _RecordFile, backup: UnfinishedBackup) -> None:
-        with current.file:
-            receipt = Receipt(current.end(backup.next_name), current.read, self._pages.is_degraded)
-            backup.add(current.file, receipt)
-        self._count(receipt)
-        done = sum(last is None for last in self._read.values()) // len(self._prefixes)
-        self._on_progress(BackupProgress(self._requests.partitions, done, self._keys))
+    async def _complete(self, current: _RecordFile, backup: UnfinishedBackup) -> None:
+        def store() -> Receipt:
+            with current.file:
+                receipt = Receipt(current.end(backup.next_name), current.read, self.is_degraded)
+                backup.add(current.file, receipt)
+            return receipt
+
+        self.count(await trio.to_thread.run_sync(store))
+        done = sum(last is None for last in self._read.values()) // len(self._run.scope.prefixes)
+        self._run.on_progress(BackupProgress(self._requests.partitions, done, self._keys))
 
 
 class _RecordFile:
@@ -220,25 +298,30 @@ class _RecordFile:
         """The number of bytes added so far, before compression."""
         self.read: dict[int, bytes | None] = {}
         self._keys: Counter[str] = Counter()
+        self._deleted = 0
         self._compressor = zstandard.ZstdCompressor(LEVEL).compressobj()
         self._hash = hashlib.sha256()
         self._written_bytes = 0
 
-    def add(self, page: _Page, scope: Scope) -> None:
+    def add(self, page: SavedPage, scope: Scope) -> None:
         """Write the keys of ``page`` that are in ``scope``."""
-        for key, record in zip(page.keys, page.records, strict=True):
+        for key, record in page.rows:
             if scope.has(key):
                 row = row_of(key, record)
-                self._keys[row.bucket] += 1
+                if row.values:
+                    self._keys[row.bucket] += 1
+                else:
+                    self._deleted += 1
                 line = lines_of([row])
                 self.size_bytes += len(line)
                 self._write(self._compressor.compress(line))
-        self.read[page.range] = page.last
+        self.read |= page.read
 
     def end(self, name: str) -> BackupFile:
         """Flush the compressor, and return the file's entry for the manifest."""
         self._write(self._compressor.flush())
-        return BackupFile(name, self._written_bytes, self._hash.hexdigest(), dict(self._keys))
+        checksum = self._hash.hexdigest()
+        return BackupFile(name, self._written_bytes, checksum, dict(self._keys), self._deleted)
 
     def _write(self, data: bytes) -> None:
         if data:

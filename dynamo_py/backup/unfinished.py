@@ -31,7 +31,6 @@ import msgspec
 
 from dynamo_py.backup.claims import CLAIM, MARK, RunClaim
 from dynamo_py.backup.format import (
-    FORMAT,
     MANIFEST,
     SETTINGS,
     UNFINISHED,
@@ -100,6 +99,8 @@ class UnfinishedBackup:
         # Validate before claiming, so that a rejected command does not stop a running backup.
         if UNFINISHED in names:
             _read_description(place, wanted)
+        elif MANIFEST in names:
+            raise BackupError(f"another command has just finished {place}")
         elif others := [name for name in names if not SCRATCH.fullmatch(name)]:
             raise BackupError(f"the folder has other files, such as {others[0]}: name a new one")
         self._claim = RunClaim(place, names, run_id)
@@ -202,7 +203,7 @@ def _read_description(place: BackupPlace, wanted: Unfinished) -> Unfinished:
         raise BackupError(f"another command has just finished or removed {place}") from None
     except (BackupError, msgspec.MsgspecError):
         raise BackupError(f"{UNFINISHED} is damaged: name another folder") from None
-    if description.format != FORMAT:
+    if description.format != wanted.format:
         difference = f"has format {description.format}"
     elif (description.cluster_id, description.partitions) != (wanted.cluster_id, wanted.partitions):
         difference = f"is of another cluster, {description.cluster}"

@@ -159,3 +159,27 @@ for url in ("s3://backups//monday", "s3://backups/monday?region=eu"):
     with raises(WrongState, match="cannot contain"), place_of(url).writing():
         pass
 """)
+
+
+def test_a_chain_grows_without_the_right_to_delete_and_reveals_damage():
+    run("""
+import tempfile
+from dyn_cli.main import run
+
+def refusal(request):
+    if request["REQUEST_METHOD"] == "DELETE" or "delete" in request["QUERY_STRING"]:
+        return 403, "AccessDenied"
+
+with tempfile.TemporaryDirectory() as data:
+    cli = lambda *words: run([*words, "--data", data])
+    import dynamo_py.sync
+    with dynamo_py.sync.open_node(data_dir=data):
+        pass
+    for key, options in (("a", ()), ("b", ("--incremental",)), ("c", ("--incremental",))):
+        assert cli("set", key, "value") == cli("backup", str(store), *options) == 0
+    assert b'"format": 2' in read(store, "manifest.json")
+    assert cli("restore", str(store), "--verify") == 0
+    folder, name = store.child("increment-000001"), "records-000001.jsonl.zst"
+    folder.overwrite(name, read(folder, name)[::-1])
+    assert cli("backup", str(store), "--incremental") == 5
+""")

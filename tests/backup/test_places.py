@@ -12,6 +12,7 @@ import pytest
 import zstandard
 
 from dynamo_py.backup.format import (
+    CHAIN_FORMAT,
     FORMAT,
     BackupFile,
     BackupRow,
@@ -83,7 +84,7 @@ def test_a_backup_is_for_its_owner_alone_and_written_by_one(place, tmp_path):
 def test_a_newer_format_names_the_release_that_reads_it(place):
     with place.writing():
         place.remove("manifest.json")
-        write(place, "manifest.json", document({"format": FORMAT + 1, "release": "9.1"}))
+        write(place, "manifest.json", document({"format": CHAIN_FORMAT + 1, "release": "9.1"}))
     with pytest.raises(WrongState, match=r"release 9\.1"):
         read_manifest(place)
 

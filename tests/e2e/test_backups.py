@@ -14,13 +14,12 @@ import pytest
 import trio
 
 import dynamo_py
-from backups import ALL, back_up, backup_to, restore
+from backups import back_up, restore
 from dyn_cli.dev.temporary import temporary_cluster
 from dynamo_py.backup import taking
 from dynamo_py.backup.format import BackupRow, bytes_of
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
-from dynamo_py.backup.restore.settings import saved_settings
 from dynamo_py.causality.data_types import TYPE_FIELD, decode_state
 from dynamo_py.client.values.codecs import value_of
 
@@ -139,7 +138,6 @@ async def test_each_key_is_as_it_was_at_some_moment_of_the_backup(cluster, tmp_p
         changes = Changes(store.bucket("changing"))
         await changes.change_all(0)
         place = Waiting(tmp_path / "backup", changes)
-        settings, _ = await saved_settings(store._requests, ALL)
         began_s = trio.current_time()
         async with trio.open_nursery() as nursery:
 
@@ -159,7 +157,7 @@ async def test_each_key_is_as_it_was_at_some_moment_of_the_backup(cluster, tmp_p
 
             nursery.start_soon(change_on)
             nursery.start_soon(kill_one_for_a_while)
-            assert await backup_to(place, store).take(settings)
+            assert await back_up(place, store)
             ended_s = trio.current_time()
             nursery.cancel_scope.cancel()
     found = contents(place)

@@ -4,33 +4,29 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager, closing
 
+from dynamo_py.backup.chains.chain import read_chain
+from dynamo_py.backup.chains.merging import MergedChain
 from dynamo_py.backup.format import Scope
-from dynamo_py.backup.reading import read_manifest, settings_of
+from dynamo_py.backup.increments import take_increment
+from dynamo_py.backup.reading import settings_of
 from dynamo_py.backup.restore.expected import ExpectedKeys
 from dynamo_py.backup.restore.restoring import Restoration, Wanted
 from dynamo_py.backup.restore.settings import Selection, apply_settings, saved_settings
-from dynamo_py.backup.taking import Backup
+from dynamo_py.backup.taking import BackupRun, take_full
 
 ALL = Scope()
 WAIT_S = 20.0
 """How long nodes that are down are waited for."""
 
 
-def backup_to(place, store, scope=ALL, on_progress=lambda taken: None):
-    return Backup(
-        store._requests,
-        place,
-        scope,
-        "0",
-        now=lambda: "now",
-        wait_s=WAIT_S,
-        on_progress=on_progress,
-    )
-
-
-async def back_up(place, store, scope=ALL):
+async def back_up(place, store, scope=ALL, on_progress=lambda taken: None, take=take_full):
     settings, _ = await saved_settings(store._requests, scope)
-    return await backup_to(place, store, scope).take(settings)
+    run = BackupRun(store._requests, scope, "0", lambda: "now", WAIT_S, on_progress)
+    return await take(run, place, settings)
+
+
+async def add_increment(place, store, scope=ALL, **named):
+    return await back_up(place, store, scope, take=take_increment, **named)
 
 
 @asynccontextmanager
@@ -38,12 +34,11 @@ async def restoration(
     place, store, scope=ALL, *, replaces=False, rename_to="", on_progress=lambda step, keys: None
 ):
     """A restoration that has read its backup."""
-    wanted, manifest = Wanted(scope, replaces, rename_to), read_manifest(place)
-    with closing(ExpectedKeys()) as expected:
+    wanted = Wanted(scope, replaces, rename_to)
+    with closing(ExpectedKeys()) as expected, closing(MergedChain(read_chain(place))) as backup:
         run = Restoration(
             store._requests,
-            place,
-            manifest,
+            backup,
             wanted,
             expected,
             wait_s=WAIT_S,
@@ -64,11 +59,9 @@ async def restore(place, store, scope=ALL, **named):
     """Restore keys and settings, check the final comparison, and return how many keys changed."""
     async with restoration(place, store, scope, **named) as run:
         await run.survey()
-        manifest, selection = (
-            read_manifest(place),
-            Selection(run.buckets, scope == ALL, run.replaces),
-        )
-        saved = settings_of(place, manifest)
+        _, folder, manifest = read_chain(place).last
+        selection = Selection(run.buckets, scope == ALL, run.replaces)
+        saved = settings_of(folder, manifest)
         await apply_settings(store._requests, saved, manifest, selection, is_dry_run=False)
         await run.write()
         assert (run.failures, run.differences(await run.verify())) == ({}, {})

@@ -8,14 +8,13 @@ from shutil import copytree
 
 import pytest
 
-from backups import back_up, backup_to, restore, survey
+from backups import back_up, restore, survey
 from dynamo_py.backup import taking
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
 from dynamo_py.backup.restore import restoring
 from dynamo_py.backup.restore.comparing import KeyStatus
-from dynamo_py.backup.restore.settings import saved_settings
 from dynamo_py.causality import timestamp_at
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.backups import (
@@ -222,18 +221,17 @@ async def test_an_interrupted_backup_resumes(make_cluster, tmp_path, monkeypatch
         bucket = store.bucket("plain")
         for key in KEYS:
             await bucket.put(key, key.encode())
-        settings, _ = await saved_settings(store._requests, Scope())
         with pytest.RaisesGroup(KeyboardInterrupt, allow_unwrapped=True, flatten_subgroups=True):
-            await backup_to(place, store, on_progress=interrupt).take(settings)
+            await back_up(place, store, on_progress=interrupt)
         with pytest.raises(WrongState, match="unfinished"):
             read_manifest(place)
         with pytest.raises(WrongState, match="other buckets"):
-            await backup_to(place, store, Scope(("plain",))).take(settings)
-        manifest = await backup_to(place, store).take(settings)
+            await back_up(place, store, Scope(("plain",)))
+        manifest = await back_up(place, store)
         rows = Counter(row.key for file in manifest.records for row in rows_of(place, file))
         assert rows == dict.fromkeys(KEYS, 1)
         with pytest.raises(WrongState, match="finished"):
-            await backup_to(place, store).take(settings)
+            await back_up(place, store)
 
 
 async def test_a_backup_that_was_interrupted_after_its_manifest_is_completed(

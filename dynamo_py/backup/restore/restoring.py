@@ -24,10 +24,12 @@ from typing import NamedTuple
 
 import trio
 
-from dynamo_py.backup.format import BackupFile, Manifest, SavedSettings, Scope, bytes_of
-from dynamo_py.backup.places import BackupPlace
-from dynamo_py.backup.reading import DamagedBackupFile, FileFault, rows_of, settings_of
+from dynamo_py.backup.chains.chain import ChainLink
+from dynamo_py.backup.chains.merging import MergedChain
+from dynamo_py.backup.format import BackupFile, SavedSettings, Scope, bytes_of
+from dynamo_py.backup.reading import DamagedBackupFile, FileFault, settings_of
 from dynamo_py.backup.restore.comparing import SCANNED_PER_GET, Comparison, KeyStatus, prefixes_for
+from dynamo_py.backup.restore.cursors import expire_cursors
 from dynamo_py.backup.restore.expected import ExpectedKey, ExpectedKeys, fingerprint_of
 from dynamo_py.backup.restore.values import ValueChooser
 from dynamo_py.backup.sending import (
@@ -80,8 +82,7 @@ class Restoration:
     def __init__(
         self,
         requests: Requests,
-        place: BackupPlace,
-        manifest: Manifest,
+        backup: MergedChain,
         wanted: Wanted,
         expected: ExpectedKeys,
         *,
@@ -95,8 +96,8 @@ class Restoration:
         prefix that has no keys in common with the backup's prefix.
         """
         self._requests = requests
-        self._place = place
-        self._manifest = manifest
+        self._backup = backup
+        self._manifest = manifest = backup.chain.last.manifest
         self._wanted = wanted
         self.replaces = wanted.replaces
         self._expected = expected
@@ -104,7 +105,7 @@ class Restoration:
         self._on_progress = on_progress
         self.scope = scope = manifest.scope.narrowed(wanted.scope)
         self._target = Scope((wanted.rename_to,), scope.prefix) if wanted.rename_to else scope
-        self._files: list[tuple[BackupFile, range]] = []
+        self._files: list[tuple[ChainLink, BackupFile, range]] = []
         """The intact records files, each with the row numbers of its selected keys."""
         self._statuses = bytearray()
         """The `KeyStatus` that the survey found for each row, indexed by row number. The status is
@@ -115,7 +116,11 @@ class Restoration:
         self._counts_all = False
         self._survey_started = 0
         """The hybrid logical clock time at the start of the survey."""
-        self.faults: list[FileFault] = []
+        self.faults: list[FileFault] = [backup.chain.fault] if backup.chain.fault else []
+        self.saved_buckets: set[str] = set()
+        """The buckets that have keys in the backup, whether or not they are selected."""
+        self.unexpired_buckets: list[str] = []
+        """The buckets whose change feed cursors the user has no permission to expire."""
         self.failures: dict[bytes, str] = {}
         """The error message for each routing key that the cluster has rejected."""
         self.restored = self.deleted = 0
@@ -131,7 +136,7 @@ class Restoration:
     @property
     def has_all_keys(self) -> bool:
         """Whether all records files of the backup are intact."""
-        return len(self._files) == len(self._manifest.records)
+        return len(self._files) == len(self._backup.files) and not self._backup.chain.fault
 
     @property
     def is_exact(self) -> bool:
@@ -162,44 +167,48 @@ class Restoration:
         Damaged files are recorded in `faults`. If ``skips_unreadable`` is true, a file that the
         disk refuses to read is recorded there too, instead of raising `OSError`.
         """
-        settings = SavedSettings()
-        with self._recording_faults(self._manifest.settings, skips_unreadable):
-            settings = settings_of(self._place, self._manifest)
+        settings, last = SavedSettings(), self._backup.chain.last
+        with self._recording_faults(last, self._manifest.settings, skips_unreadable):
+            settings = settings_of(last.place, self._manifest)
         self._chooser = ValueChooser(settings, milliseconds(await hybrid_time(self._requests)))
         count = 0
-        for file in self._manifest.records:
+        for link, file in self._backup.files:
             first = intact_count = count
-            keys = (self._expected_key(*each) for each in enumerate(self._keys(file), first))
-            with self._recording_faults(file, skips_unreadable):
+            keys = (self._expected_key(*each) for each in enumerate(self._keys(link, file), first))
+            with self._recording_faults(link, file, skips_unreadable):
                 while step := list(islice(keys, ROWS_PER_STEP)):
                     self._expected.add(step)
                     count += len(step)
                     self._on_progress("checked", count)
                     await trio.lowlevel.checkpoint()
-                self._files.append((file, range(first, count)))
+                self._files.append((link, file, range(first, count)))
                 intact_count = count
             self._expected.remove_from(count := intact_count)
         self._statuses, self._bounds = bytearray(count), self._expected.bounds()
         return count
 
     @contextmanager
-    def _recording_faults(self, file: BackupFile, skips_unreadable: bool) -> Iterator[None]:
+    def _recording_faults(
+        self, link: ChainLink, file: BackupFile, skips_unreadable: bool
+    ) -> Iterator[None]:
         try:
             yield
         except DamagedBackupFile as error:
-            self.faults.append(error.fault)
+            self.faults.append(link.located(error.fault))
         except OSError as error:
             if not skips_unreadable or error.errno not in _ERRORS_OF_ONE_FILE:
                 raise
-            self.faults.append(
-                FileFault(file.name, f"{UNREADABLE_FILE}: {error.strerror}", file.keys)
-            )
+            what = f"{UNREADABLE_FILE}: {error.strerror}"
+            self.faults.append(FileFault(link.path_of(file.name), what, file.keys))
 
-    def _keys(self, file: BackupFile, *, is_checked: bool = False) -> Iterator[SavedKey]:
+    def _keys(
+        self, link: ChainLink, file: BackupFile, *, is_checked: bool = False
+    ) -> Iterator[SavedKey]:
         """Yield the selected keys of a file, with the names and values to restore but no
         write IDs."""
         is_all, rename_to = self.scope == self._manifest.scope, self._wanted.rename_to
-        for row in rows_of(self._place, file, self._manifest.scope, is_checked=is_checked):
+        for row in self._backup.rows(link, file, is_checked=is_checked):
+            self.saved_buckets.add(row.bucket)
             key = row.routing_key
             if is_all or self.scope.has(key):
                 key = routing_key(rename_to, bytes_of(row.key)) if rename_to else key
@@ -308,7 +317,17 @@ class Restoration:
 
     async def write(self) -> None:
         """Write the keys that the survey found to differ. With ``--replace``, also delete the keys
-        that are not in the backup."""
+        that are not in the backup.
+
+        Cursors of change feeds are expired first, because the restore may be interrupted, and again
+        at the end, because a reader may have started in between.
+        """
+        expire = partial(expire_cursors, self._requests, self._target, self._bounds)
+        await expire(wait_s=self._wait_s)
+        await self._write_keys()
+        self.unexpired_buckets = await expire(wait_s=self._wait_s)
+
+    async def _write_keys(self) -> None:
         assert self._survey is not None, "the survey comes first"
         due = {KeyStatus.MISSING, KeyStatus.OLDER, KeyStatus.SAME_BUT_OLDER}
         if not self.replaces:
@@ -342,11 +361,11 @@ class Restoration:
 
     def _saved(self, statuses: set[int]) -> Iterator[SavedKey]:
         """Yield the backup's keys whose status in the survey is one of ``statuses``."""
-        for file, numbers in self._files:
+        for link, file, numbers in self._files:
             found = self._statuses[numbers.start : numbers.stop]
             if statuses.isdisjoint(found):
                 continue
-            keys = self._keys(file, is_checked=True)
+            keys = self._keys(link, file, is_checked=True)
             for status, (key, timestamp, _, values) in zip(found, keys, strict=True):
                 if status in statuses:
                     yield SavedKey(key, timestamp, self._requests.write_id(), values)

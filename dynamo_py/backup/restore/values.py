@@ -14,10 +14,9 @@ from dynamo_py.causality.data_types import (
     encode_state,
 )
 from dynamo_py.causality.siblings import EXPIRY_FIELD
-from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.backups import SavedValue
-from dynamo_py.wire.client.buckets import INITIAL_PROPERTIES, is_strong, type_of
+from dynamo_py.wire.client.buckets import is_strong
 
 
 class ValueChooser:
@@ -26,9 +25,7 @@ class ValueChooser:
 
     def __init__(self, settings: SavedSettings, now_ms: int) -> None:
         self._now_ms = now_ms
-        self._resolvers = {name: each.resolver for name, each in INITIAL_PROPERTIES.items()} | {
-            each.bucket: each.properties.get("resolver", "") for each in settings.buckets
-        }
+        self._is_last_write_wins = settings.last_write_wins()
 
     def choose(self, row: BackupRow, routing_key: bytes) -> tuple[int, list[SavedValue]]:
         """Return the timestamp and the values to write when restoring ``row`` as ``routing_key``.
@@ -52,8 +49,7 @@ class ValueChooser:
         newest sibling, which is expired.
         """
         alive = [value for value in row.values if not 0 < value.expires_ms <= self._now_ms]
-        resolver = self._resolvers.get(row.bucket) or self._resolvers.get(type_of(row.bucket))
-        is_winner_gone = resolver == LAST_WRITE_WINS and row.values[-1] not in alive
+        is_winner_gone = self._is_last_write_wins(row.bucket) and row.values[-1] not in alive
         return alive if alive and not is_winner_gone else row.values[-1:]
 
 

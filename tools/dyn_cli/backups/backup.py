@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 
+from dyn_cli.backups import backup_report
 from dyn_cli.framework.bulk_options import (
-    DEGRADED,
     WAIT_S,
     buckets_option,
     describe_faults,
@@ -19,15 +18,15 @@ from dyn_cli.framework.bulk_options import (
 )
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store_in_trio
-from dyn_cli.framework.failures import ExitStatus, OutputFailed, TimedOut
+from dyn_cli.framework.failures import ExitStatus, OutputFailed, Refused, TimedOut
 from dyn_cli.framework.options import Settings
-from dyn_cli.framework.output import Answer, TextTable, counted, note
+from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
 
 if TYPE_CHECKING:
     from dynamo_py.backup.format import Manifest, Scope
     from dynamo_py.backup.places import BackupPlace
-    from dynamo_py.backup.taking import BackupProgress
+    from dynamo_py.backup.taking import BackupProgress, BackupRun
     from dynamo_py.client.bucket import Store
 
 
@@ -47,6 +46,12 @@ if TYPE_CHECKING:
     metavar="N",
     help="Back up into a new dated directory in DIR, and keep only the newest N backups.",
 )
+@click.option(
+    "--incremental",
+    "is_incremental",
+    is_flag=True,
+    help="Add the changes since the last run to the backup in DIR.",
+)
 def backup(
     settings: Settings,
     directory: str,
@@ -54,16 +59,20 @@ def backup(
     prefix: str,
     is_check: bool,
     keep: int | None,
+    is_incremental: bool,
 ) -> Answer:
     """Back up a running cluster to DIR.
 
     DIR is a new directory, or a URL such as s3://backups/monday. The backup contains all keys with
-    all their values, bucket properties, users and rights. It is not a point-in-time snapshot: each
-    key is saved as it was at some moment during the backup. After an interruption, run the same
+    all their values, bucket properties, users and rights. It is a consistent cut: the state of all
+    keys at one time. If it is not, the command says why. After an interruption, run the same
     command again to resume.
 
-    With --keep, each run creates a new directory inside DIR. Old backups are deleted only after the
-    new backup has passed its check.
+    With --incremental, the first run takes a full backup, and each later run adds the keys that
+    have changed. `restore --at` can restore the state of any run.
+
+    With --keep, each run creates a new directory inside DIR, or with --incremental adds to the
+    newest one. Old backups are deleted only after the new backup has passed its check.
 
     With --check, no cluster is needed. The command reads every byte of an existing backup, reports
     damaged or missing files, and counts the keys in each bucket.
@@ -75,37 +84,43 @@ def backup(
         raise usage_error("--check reads all of a backup: leave out --bucket and --prefix")
     if is_check and keep:
         raise usage_error("--keep takes a new backup and checks it: leave out --check")
+    if is_check and is_incremental:
+        raise usage_error("--check reads a backup with all its increments: leave out --incremental")
     place, scope = place_of(directory), Scope(buckets, prefix)
     if is_check:
         return _check(place)
     if keep:
-        return _save_in_series(settings, place, scope, keep)
+        return _save_in_series(settings, place, scope, keep, is_incremental)
     manifest = with_store_in_trio(
-        settings, lambda store: _save(store, place, scope, settings), timeout_s=None
+        settings, lambda store: _save(store, place, scope, settings, is_incremental), timeout_s=None
     )
-    return _saved_answer(manifest)
+    return backup_report.of_backup(manifest)
 
 
-def _save_in_series(settings: Settings, parent: BackupPlace, scope: Scope, keep: int) -> Answer:
-    """Take a backup in a new subfolder of ``parent`` and verify it. If both steps succeed, delete
-    old backups."""
+def _save_in_series(
+    settings: Settings, parent: BackupPlace, scope: Scope, keep: int, is_incremental: bool
+) -> Answer:
+    """Take a backup in a subfolder of ``parent`` and verify it. If both steps succeed, delete old
+    backups."""
     from datetime import UTC, datetime
 
     import trio
 
+    from dynamo_py.backup.chains.chain import read_chain
     from dynamo_py.backup.format import MANIFEST
-    from dynamo_py.backup.reading import read_manifest
     from dynamo_py.backup.retention import RECENT_UNFINISHED, Series
 
     def prepare(cluster_id: str) -> Series:
         series = Series(parent, cluster_id, scope, datetime.now(UTC), os.urandom(2), note)
         series.delete_unfinished(spared=RECENT_UNFINISHED)
+        if is_incremental:
+            series.continue_newest()
         return series
 
     async def save(store: Store) -> Series:
         series = await trio.to_thread.run_sync(prepare, store.low_level.requests.cluster_id)
         try:
-            await _save(store, series.new, scope, settings, resumes=False)
+            await _save(store, series.new, scope, settings, is_incremental, resumes=False)
         except Exception as error:
             with suppress(OSError):
                 if MANIFEST not in series.new.names():
@@ -116,18 +131,20 @@ def _save_in_series(settings: Settings, parent: BackupPlace, scope: Scope, keep:
         return series
 
     series = with_store_in_trio(settings, save, timeout_s=None)
-    manifest = read_manifest(series.new)
-    if faults := find_faults(series.new, manifest):
-        series.discard_new()
+    chain = read_chain(series.new)
+    _, folder, manifest = chain.last
+    if faults := [chain.fault] if chain.fault else find_faults(folder, manifest):
+        if manifest.increment is None and not chain.fault:
+            series.discard_new()
         raise OutputFailed(
             f"the new backup in {parent} failed its check, so the old ones are kept:"
             f" {describe_faults(faults)}"
         )
-    answer = _saved_answer(manifest)
+    answer = backup_report.of_backup(manifest)
     series.delete_unfinished()
     if answer.status is ExitStatus.DONE:
         with progress_line("checking and deleting old backups"):
-            series.delete_old(manifest, keep)
+            series.delete_old(chain, keep)
     assert isinstance(answer.document, dict)
     return Answer(
         answer.document
@@ -140,38 +157,51 @@ def _save_in_series(settings: Settings, parent: BackupPlace, scope: Scope, keep:
     )
 
 
-def _saved_answer(manifest: Manifest) -> Answer:
-    """Return the summary of a new backup. The exit status is 1 if a bucket or prefix that the user
-    named has no keys."""
-    answer, prefix = _answer(manifest, "saved"), manifest.scope.prefix
-    missing = [bucket for bucket in manifest.scope.buckets if bucket not in manifest.keys]
-    if missing or (prefix and not manifest.keys):
-        has = f"bucket {missing[0]} has" if missing else "there are"
-        begin = f" that begin with {prefix}" if prefix else ""
-        note(f"{has} no keys{begin}: is that its name?")
-        return answer._replace(status=ExitStatus.ANSWER_IS_NO)
-    return answer
-
-
 async def _save(
-    store: Store, place: BackupPlace, scope: Scope, settings: Settings, *, resumes: bool = True
+    store: Store,
+    place: BackupPlace,
+    scope: Scope,
+    settings: Settings,
+    is_incremental: bool,
+    *,
+    resumes: bool = True,
 ) -> Manifest:
     """Take the backup while showing a progress line.
 
     ``resumes`` says whether error messages should tell the user that running the command again
     resumes the backup.
     """
+    from datetime import UTC, datetime
+
+    from dynamo_py import __version__
+    from dynamo_py.backup.taking import BackupRun, UnreadPartitions
     from dynamo_py.errors import DynamoError
 
-    resume_hint = ", and it goes on" if resumes else ""
+    resume_hint = ", and it goes on" if resumes and not is_incremental else ""
     with progress_line("reading keys") as show:
 
         def on_progress(progress: BackupProgress) -> None:
             share = progress.partitions_done / progress.partitions
             show(f"{counted(progress.keys, 'key')} saved, {share:.0%} of the ring")
 
+        run = BackupRun(
+            store.low_level.requests,
+            scope,
+            __version__,
+            now=lambda: datetime.now(UTC).isoformat(timespec="seconds"),
+            wait_s=settings.timeout_s or WAIT_S,
+            on_progress=on_progress,
+        )
         try:
-            return await _take(store, place, scope, settings, on_progress, resume_hint)
+            return await _take(run, place, is_incremental)
+        except UnreadPartitions as unread:
+            numbers = ", ".join(map(str, sorted(unread.errors)))
+            is_all = len(unread.errors) == run.requests.partitions
+            subject = "no partition could" if is_all else f"partitions {numbers} could not"
+            raise TimedOut(
+                f"{subject} be read: {next(iter(unread.errors.values()))}; give the command"
+                f" again{resume_hint}"
+            ) from None
         except DynamoError:
             raise  # Some of these, such as `PermissionDenied`, are also an OSError.
         except OSError as error:
@@ -181,40 +211,23 @@ async def _save(
             ) from None
 
 
-async def _take(
-    store: Store,
-    place: BackupPlace,
-    scope: Scope,
-    settings: Settings,
-    on_progress: Callable[[BackupProgress], None],
-    resume_hint: str,
-) -> Manifest:
-    from datetime import UTC, datetime
+async def _take(run: BackupRun, place: BackupPlace, is_incremental: bool) -> Manifest:
+    import trio
 
-    from dynamo_py import __version__
+    from dynamo_py.backup.format import MANIFEST
+    from dynamo_py.backup.increments import take_increment
     from dynamo_py.backup.restore.settings import saved_settings
-    from dynamo_py.backup.taking import Backup
+    from dynamo_py.backup.retention import NAME
+    from dynamo_py.backup.taking import take_full
 
-    requests = store.low_level.requests
-    run = Backup(
-        requests,
-        place,
-        scope,
-        __version__,
-        now=lambda: datetime.now(UTC).isoformat(timespec="seconds"),
-        wait_s=settings.timeout_s or WAIT_S,
-        on_progress=on_progress,
-    )
-    saved, lacks_users = await saved_settings(requests, scope)
-    manifest = await run.take(saved)
-    if manifest is None:
-        numbers = ", ".join(map(str, sorted(run.unread)))
-        is_all = len(run.unread) == requests.partitions
-        subject = "no partition could" if is_all else f"partitions {numbers} could not"
-        raise TimedOut(
-            f"{subject} be read: {next(iter(run.unread.values()))}; give the command"
-            f" again{resume_hint}"
-        )
+    saved, lacks_users = await saved_settings(run.requests, run.scope)
+    names = await trio.to_thread.run_sync(place.names) if is_incremental else []
+    if MANIFEST in names:
+        manifest = await take_increment(run, place, saved)
+    elif any(map(NAME.fullmatch, names)):
+        raise Refused(f"{place} has a series of backups: pass --keep N to add to the newest one")
+    else:
+        manifest = await take_full(run, place, saved, starts_chain=is_incremental)
     if lacks_users:
         note("users and rights are not in it: only an admin of everything may read them")
     if manifest.token_bound is None:
@@ -225,31 +238,13 @@ async def _take(
     return manifest
 
 
-def _answer(manifest: Manifest, done: str) -> Answer:
-    """Return a summary with the number of keys in each bucket of the backup."""
-    keys = manifest.keys
-    total = sum(keys.values())
-    if manifest.degraded:
-        note(DEGRADED)
-    return Answer(
-        {"buckets": keys, "keys": total, "began": manifest.began, "degraded": manifest.degraded},
-        (
-            *([TextTable(("bucket", "keys"), list(keys.items()))] if keys else ()),
-            f"{counted(total, 'key')} {done}, as of {manifest.began} or later",
-        ),
-    )
-
-
-# --- checking -------------------------------------------------------------------------------------
-
-
 def _check(place: BackupPlace) -> Answer:
-    from dynamo_py.backup.reading import read_manifest
+    from dynamo_py.backup.chains.chain import read_chain
+    from dynamo_py.backup.chains.checking import check_chain
 
-    manifest = read_manifest(place)
-    if faults := find_faults(place, manifest):
-        text = f"this backup cannot be restored as a whole: {describe_faults(faults)}"
-        return Answer(
-            {"faults": [fault._asdict() for fault in faults]}, (text,), ExitStatus.ANSWER_IS_NO
+    chain = read_chain(place)
+    with progress_line("checking the backup") as show:
+        checked = check_chain(
+            chain, lambda done, total: show(f"{done} of {counted(total, 'file')} checked")
         )
-    return _answer(manifest, "can be restored")
+    return backup_report.of_check(chain, checked)

@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 import click
 
 from dyn_cli.framework.bulk_options import buckets_option, prefix_option
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.key_options import checked_bucket_if_any
 from dyn_cli.framework.options import Settings
-from dyn_cli.framework.output import Answer
+from dyn_cli.framework.output import Answer, note
+
+
+def _checked_time(
+    context: click.Context, option: click.Parameter, value: str | None
+) -> datetime | None:
+    if value is None:
+        return None
+    try:
+        time = datetime.fromisoformat(value)
+        if time.tzinfo is None:
+            time = time.astimezone()
+            note(f"--at has no time zone, so local time is used: {time.isoformat()}")
+    except (ValueError, OverflowError):
+        reason = f"{value!r} is not a time such as 2027-01-31T14:30:00Z or '2027-01-31 14:30'"
+        raise click.BadParameter(reason, context, option) from None
+    return time
 
 
 @command("restore")
@@ -22,6 +40,12 @@ from dyn_cli.framework.output import Answer
     "--replace",
     is_flag=True,
     help="Restore over existing keys, and make the cluster match the backup.",
+)
+@click.option(
+    "--at",
+    metavar="TIME",
+    callback=_checked_time,
+    help="Restore the last consistent cut at or before this ISO 8601 time.",
 )
 @buckets_option
 @click.option(
@@ -46,6 +70,7 @@ def restore(
     buckets: tuple[str, ...],
     rename_to: str | None,
     prefix: str,
+    at: datetime | None,
     **flags: bool,
 ) -> Answer:
     """Restore a backup into a running cluster.
@@ -64,6 +89,9 @@ def restore(
     With --bucket or --prefix, --replace deletes only matching keys. Expired values are not
     restored.
 
+    If the backup has increments, its newest state is restored unless you pass --at. With --at, DIR
+    can also be the parent directory of `backup --keep`.
+
     Finally, the cluster is compared with the backup. The exit status is 1 if any key does not match
     the table above. After an interruption, run the same command again to resume.
     """
@@ -77,4 +105,4 @@ def restore(
         raise usage_error("--dry-run and --verify exclude each other")
     if rename_to and len(buckets) != 1:
         raise usage_error("--as needs one --bucket, whose keys go there")
-    return run_restore(settings, directory, Scope(buckets, prefix), rename_to or "", chosen)
+    return run_restore(settings, directory, Scope(buckets, prefix), rename_to or "", at, chosen)

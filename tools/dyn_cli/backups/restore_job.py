@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import closing, suppress
+from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 import click
+from msgspec.structs import replace
 
-from dyn_cli.backups import restore_report
+from dyn_cli.backups import backup_report, restore_report
 from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, describe_faults
 from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store_in_trio
@@ -18,15 +20,19 @@ from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note, table_text
 from dyn_cli.framework.terminal import progress_line
+from dynamo_py.backup.chains.chain import Chain, read_chain
+from dynamo_py.backup.chains.merging import MergedChain
+from dynamo_py.backup.chains.times import state_at
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
 from dynamo_py.backup.places import BackupPlace, place_of
-from dynamo_py.backup.reading import read_manifest, settings_of
+from dynamo_py.backup.reading import settings_of
 from dynamo_py.backup.restore.comparing import Comparison, KeyStatus
 from dynamo_py.backup.restore.expected import ExpectedKeys, as_os_errors
 from dynamo_py.backup.restore.restoring import UNREADABLE_FILE, Restoration, Wanted
 from dynamo_py.backup.restore.settings import Selection, SettingsReport, apply_settings
+from dynamo_py.backup.retention import chains_in
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError
@@ -50,24 +56,61 @@ class Flags(NamedTuple):
 
 
 def run_restore(
-    settings: Settings, directory: str, scope: Scope, rename_to: str, flags: Flags
+    settings: Settings,
+    directory: str,
+    scope: Scope,
+    rename_to: str,
+    at: datetime | None,
+    flags: Flags,
 ) -> Answer:
     """Restore or compare the keys in ``scope``, and return the summary."""
-    place = place_of(directory)
-    manifest = read_manifest(place)
-    if missing := [bucket for bucket in scope.buckets if bucket not in manifest.keys]:
-        known = ", ".join(list(manifest.keys)[:NAMED_BUCKETS_MAX]) or "nothing"
-        raise Refused(f"this backup has no keys of bucket {missing[0]}: it has {known}")
+    chain, manifest = _chosen_state(place_of(directory), at)
+    if chain.fault and not flags.skip_damaged:
+        raise Refused(
+            f"nothing was restored: {describe_faults([chain.fault])}; --at {manifest.time} selects"
+            " the last state before it"
+        )
+    _check_buckets(scope, chain.buckets)
+    if at is not None or len(chain.links) > 1:
+        note(f"using the state as of {manifest.time}, from {chain.last.place}")
+    backup_report.note_limits(chain)
     if manifest.degraded:
         note(f"this backup is degraded: {DEGRADED}")
     wanted = Wanted(scope, flags.replace or (flags.verify and not flags.merge), rename_to)
 
     async def run(store: Store) -> Answer:
         requests = store.low_level.requests
-        with as_os_errors(), closing(ExpectedKeys()) as expected:
-            return await _Run(settings, flags, requests, place, manifest, wanted, expected).run()
+        with as_os_errors(), closing(ExpectedKeys()) as keys, closing(MergedChain(chain)) as backup:
+            return await _Run(settings, flags, requests, backup, manifest, wanted, keys).run()
 
-    return with_store_in_trio(settings, run, timeout_s=None)
+    answer = with_store_in_trio(settings, run, timeout_s=None)
+    assert isinstance(answer.document, dict)
+    return answer._replace(document=answer.document | backup_report.cut_fields(manifest))
+
+
+def _chosen_state(place: BackupPlace, at: datetime | None) -> tuple[Chain, Manifest]:
+    """Return the chain to restore, and its last manifest with the highest known token bound.
+
+    Fencing tokens must also exceed the tokens that were issued after the chosen state.
+    """
+    chains = [read_chain(place)] if at is None else chains_in(place, note)
+    chain = chains[0] if at is None else state_at(chains, at, datetime.now(UTC), note)
+    manifest = chain.last.manifest
+    bounds = [
+        link.manifest.token_bound
+        for each in chains
+        for link in each.links
+        if link.manifest.token_bound is not None and link.manifest.cluster_id == manifest.cluster_id
+    ]
+    if bounds and manifest.token_bound is None:
+        note("this state does not record the fencing tokens, so another backup's bound is used")
+    return chain, replace(manifest, token_bound=max(bounds, default=None))
+
+
+def _check_buckets(wanted: Scope, saved: Collection[str]) -> None:
+    if missing := [bucket for bucket in wanted.buckets if bucket not in saved]:
+        known = ", ".join(sorted(saved)[:NAMED_BUCKETS_MAX]) or "nothing"
+        raise Refused(f"this backup has no keys of bucket {missing[0]}: it has {known}")
 
 
 class _Run:
@@ -78,7 +121,7 @@ class _Run:
         settings: Settings,
         flags: Flags,
         requests: Requests,
-        place: BackupPlace,
+        backup: MergedChain,
         manifest: Manifest,
         wanted: Wanted,
         expected: ExpectedKeys,
@@ -86,15 +129,14 @@ class _Run:
         self._is_json = settings.is_json
         self._flags = flags
         self._requests = requests
-        self._place = place
+        self._link = backup.chain.last
         self._manifest = manifest
         self._wanted = wanted
         self._wait_s = settings.timeout_s or WAIT_S
         self._show: Callable[[str], None] = lambda text: None
         self._restoration = Restoration(
             requests,
-            place,
-            manifest,
+            backup,
             wanted,
             expected,
             wait_s=self._wait_s,
@@ -178,6 +220,10 @@ class _Run:
             raise Refused(f"no key can be read; check your rights: {describe_faults(faults)}")
         if faults:
             note(f"missing in what is restored: {describe_faults(faults)}")
+        else:  # An increment may have deleted all keys of a bucket.
+            _check_buckets(self._wanted.scope, self._restoration.saved_buckets)
+        if self._link.number and not self._restoration.has_all_keys:
+            note("the keys of a damaged increment get an earlier state, even if they were deleted")
         if prefix and not rows:
             raise AnswerIsNo(
                 f"this backup has no keys that begin with {prefix}: nothing was restored"
@@ -185,12 +231,13 @@ class _Run:
 
     async def _apply_settings(self, *, is_dry_run: bool) -> SettingsReport:
         restoration, manifest = self._restoration, self._manifest
-        if any(fault.file == manifest.settings.name for fault in restoration.faults):
+        path = self._link.path_of(manifest.settings.name)
+        if any(fault.file == path for fault in restoration.faults):
             return SettingsReport([], [], [], [])
         selection = Selection(
             restoration.buckets, restoration.scope == Scope(), restoration.replaces
         )
-        saved = settings_of(self._place, manifest)
+        saved = settings_of(self._link.place, manifest)
         return await apply_settings(
             self._requests, saved, manifest, selection, is_dry_run=is_dry_run
         )

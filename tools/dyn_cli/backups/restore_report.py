@@ -117,6 +117,11 @@ def _answer(
     notes = list(settings.notes)
     if restoration.is_exact and not restoration.has_seen_all_buckets:
         notes.append("only the backup's buckets were compared, because you may not read the others")
+    if buckets := ", ".join(restoration.unexpired_buckets):
+        notes.append(
+            f"change feeds of {buckets} keep their cursors and see this restore as ordinary writes,"
+            " because you may write only some of the keys"
+        )
     if comparison.is_degraded:
         notes.append(_UNCERTAIN)
     for line in (*notes, *problems):

@@ -28,12 +28,18 @@ class Ran(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory) -> Iterator[str]:
+def cluster_options() -> list[str]:
+    """Further options of `dev up`. A module overrides this fixture to get a smaller cluster."""
+    return []
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory, cluster_options) -> Iterator[str]:
     """The addresses of a running cluster."""
     path = tmp_path_factory.mktemp("cluster") / "dev"
     up = ["dev", "up", "--detach", "--base-port", str(free_ports(nodes=3)), "--dir", str(path)]
     try:
-        assert run(up) == 0
+        assert run([*up, *cluster_options]) == 0
         yield ",".join(DevCluster.open(path).addresses)
     finally:
         assert run(["dev", "down", "--purge", "--dir", str(path)]) == 0

@@ -1,0 +1,1 @@
+"""Chains: a full backup, followed by increments that hold only the keys that have changed."""

@@ -1,0 +1,85 @@
+"""Reads the change logs for a backup.
+
+A backup records its position in the logs *before* it takes its cut. The next increment reads the
+logs from that position, so it may save a key again, but cannot miss one.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from dynamo_py.backup.format import LogPosition, Scope
+from dynamo_py.backup.sending import MESSAGE_S, until_answered
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.errors import DynamoError, ProtocolError, WrongState
+from dynamo_py.wire.client.changes import Backlog, ChangePage, FeedPosition, ReadChanges
+from dynamo_py.wire.client.cluster import GetRing
+
+POSITION_S_MAX = 3.0
+"""Maximum time to wait for a position. Without one, the next increment copies all keys."""
+
+
+async def read_page(
+    requests: Requests, prefix: bytes, position: FeedPosition, cut: bytes, *, wait_s: float
+) -> ChangePage:
+    """Return the changes after ``position``, retrying for up to ``wait_s`` seconds.
+
+    Raises `WrongState` with the names of the nodes whose release has no change log.
+    """
+    message = partial(ReadChanges, prefix, position, skips_existing=True, for_backup=True, cut=cut)
+
+    async def ask() -> ChangePage:
+        asked = message(ring=requests.ring_digest)
+        return await ask_for(requests, asked, timeout_s=min(wait_s, MESSAGE_S))
+
+    try:
+        return await until_answered(requests, ask, wait_s=wait_s)
+    except ProtocolError as error:
+        if f"has no {ReadChanges.__name__}" not in error.message:
+            raise
+    # Only a node of this release could tell which members are older, and none has answered.
+    ring = await ask_for(requests, GetRing(), timeout_s=TIMEOUT_S)
+    names = ", ".join(sorted(node.name for node in ring.nodes if node.state != "down"))
+    raise WrongState(f"incremental backups need release 0.4 on every node: upgrade {names}")
+
+
+async def current_positions(
+    requests: Requests, scope: Scope, *, wait_s: float, needs_logs: bool
+) -> dict[str, LogPosition]:
+    """Return `Manifest.positions` for the current time, or none if the logs are unavailable.
+
+    With ``needs_logs``, raise an error that a retry cannot fix, such as a node of an older release.
+    """
+    read = partial(read_page, requests, cut=b"", wait_s=min(wait_s, POSITION_S_MAX))
+    positions = {}
+    try:
+        for bucket, prefix in scope.prefix_by_bucket.items():
+            position = (await read(prefix, FeedPosition())).next
+            while position.until:
+                position = (await read(prefix, position)).next
+            positions[bucket] = with_backlog(LogPosition(position.since), position.backlog)
+    except DynamoError as error:
+        if needs_logs and not error.retryable:
+            raise
+        return {}
+    return positions
+
+
+def with_backlog(position: LogPosition, backlog: Backlog) -> LogPosition:
+    """Move ``position`` back for each node whose log a sweep could not read."""
+    nodes = dict(position.nodes)
+    for node, since in backlog.nodes:
+        nodes[node.hex()] = min(since, nodes.get(node.hex(), position.since))
+    return LogPosition(position.since, nodes)
+
+
+def feed_position(position: LogPosition) -> FeedPosition:
+    """Convert a position from a manifest to the form that nodes accept."""
+    nodes = sorted((bytes.fromhex(node), since) for node, since in position.nodes.items())
+    return FeedPosition(position.since, backlog=Backlog(tuple(nodes)))
+
+
+def deferred_partitions(position: FeedPosition) -> set[int]:
+    """Return the partitions that a finished sweep has skipped because they had no majority."""
+    bitmaps = [int.from_bytes(each, "little") for _, each in position.backlog.partitions]
+    return {at for bits in bitmaps for at in range(bits.bit_length()) if bits >> at & 1}

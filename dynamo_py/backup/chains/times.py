@@ -1,0 +1,67 @@
+"""Chooses the state that ``restore --at`` restores. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from dynamo_py.backup.chains.chain import Chain, ChainLink
+from dynamo_py.backup.format import BackupError
+
+LISTED_TIMES_MAX = 20
+"""Maximum number of times in an error message."""
+
+
+class _State(NamedTuple):
+    time: datetime
+    chain: Chain
+    link: ChainLink
+
+
+def state_at(
+    chains: Sequence[Chain], at: datetime, now: datetime, warn: Callable[[str], object]
+) -> Chain:
+    """Return the part of a chain that ends with the last cut at or before ``at``.
+
+    A link that is not a cut is chosen only if ``at`` is exactly its time. Raises `BackupError` if
+    there is no such state, or if ``at`` is in the future.
+    """
+    states = [_State(_time_of(link), chain, link) for chain in chains for link in chain.links]
+    states.sort(key=lambda each: each.time)
+    # The cluster's clock may be ahead of this machine's clock.
+    if at > max(now, states[-1].time):
+        raise BackupError(f"{at.isoformat()} is in the future; {_available(states)}")
+    earlier = [each for each in states if each.time <= at]
+    usable = [each for each in earlier if each.link.manifest.cut or each.time == at]
+    if not usable:
+        raise BackupError(f"there is no cut at or before {at.isoformat()}; {_available(states)}")
+    time, chain, link = usable[-1]
+    if len({each.link.manifest.identity for each in usable}) > 1:
+        raise BackupError(
+            "these backups are of different clusters, buckets or prefixes: name one of them, such"
+            f" as {chain.links[0].place}"
+        )
+    if earlier[-1].link is not link:
+        skipped = earlier[-1].link.manifest.time
+        warn(f"a later backup is skipped because it is not a cut; --at {skipped} selects it")
+    # The time of an unreadable increment is unknown, so it could be the state that was asked for.
+    fault = chain.fault if link is chain.last and time < at else None
+    return Chain(chain.links[: link.number + 1], fault)
+
+
+def _time_of(link: ChainLink) -> datetime:
+    try:
+        time = datetime.fromisoformat(link.manifest.time)
+    except ValueError:
+        raise BackupError(f"the manifest in {link.place} has no valid time") from None
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+def _available(states: Sequence[_State]) -> str:
+    manifests = [each.link.manifest for each in states]
+    times = [each.cut or f"{each.time} (not a cut)" for each in manifests]
+    if (more := len(times) - LISTED_TIMES_MAX) > 0:
+        half = LISTED_TIMES_MAX // 2
+        times[half:-half] = [f"{more} more that `backup --check` lists"]
+    return f"the available times are {', '.join(times)}"

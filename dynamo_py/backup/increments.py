@@ -1,0 +1,237 @@
+"""Adds an increment to a finished backup. These are the steps, in order:
+
+1. Check that the chain is intact, and that it has this cluster and scope.
+2. Record the current position in the change logs, and then take a cut.
+3. Without a cut, wait for replicas that lack acknowledged writes, because their logs lack them too.
+4. Read the logs from the previous link's position, and save each listed key as of the cut.
+5. Copy the partitions whose logs do not reach back that far.
+6. Make sure that release 0.3 rejects the chain, and store the increment's manifest.
+
+An interrupted increment is started again instead of resumed, so that it can still be a cut.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import closing, suppress
+
+import trio
+from msgspec.structs import replace
+
+from dynamo_py.backup.chains.chain import Chain, folder_of, marker_of, read_chain
+from dynamo_py.backup.chains.checking import first_fault
+from dynamo_py.backup.chains.merging import KeyTable
+from dynamo_py.backup.chains.positions import (
+    current_positions,
+    deferred_partitions,
+    feed_position,
+    read_page,
+    with_backlog,
+)
+from dynamo_py.backup.claims import MARK
+from dynamo_py.backup.cuts import held_cut
+from dynamo_py.backup.format import (
+    CHAIN_FORMAT,
+    FORMAT,
+    MANIFEST,
+    BackupError,
+    Increment,
+    LogPosition,
+    Manifest,
+    SavedSettings,
+    document,
+)
+from dynamo_py.backup.places import BackupPlace, write
+from dynamo_py.backup.reading import settings_of
+from dynamo_py.backup.sending import PAUSE_S
+from dynamo_py.backup.taking import BackupRun, RecordCopier, SavedPage, SavePage
+from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
+from dynamo_py.causality import EMPTY, decode_record
+from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
+from dynamo_py.client.scans.whole_buckets import RecordPages
+from dynamo_py.errors import CursorExpired
+from dynamo_py.wire.client.changes import Backlog, ChangePage
+from dynamo_py.wire.keys import split_routing_key
+
+DEFERRED_S_MAX = 10.0
+"""Maximum time to wait for the logs of a partition before copying the partition instead."""
+PAST_MOST_KEYS = b"\xff" * 8
+"""The start of a scan that is only sent to learn whether its replicas are in sync."""
+
+
+async def take_increment(run: BackupRun, place: BackupPlace, settings: SavedSettings) -> Manifest:
+    """Save the changes since the last link of the chain in ``place``, and return the new manifest.
+
+    Raises `BackupError` without changing anything if the chain is damaged, or is of another cluster
+    or scope. After any other error, the chain's earlier states can still be restored.
+    """
+    requests = run.requests
+    await run.check_rights()
+    with place.writing():
+        chain = await trio.to_thread.run_sync(_checked_chain, run, place)
+        run = run._replace(scope=chain.last.manifest.scope)  # It may order the buckets differently.
+        reason = await trio.to_thread.run_sync(_reason_to_copy_all, chain, settings)
+        description = run.description(CHAIN_FORMAT)
+        positions = await current_positions(requests, run.scope, wait_s=run.wait_s, needs_logs=True)
+        folder = place.child(folder_of(len(chain.links)))
+        with folder.writing(), closing(KeyTable()) as saved:
+            files = await trio.to_thread.run_sync(
+                UnfinishedBackup, folder, description, settings, requests.write_id()
+            )
+            # Created first, so that an unsuccessful wait for a cut counts towards its timeout.
+            probes = RecordPages(requests, wait_s=run.wait_s, is_background=False)
+            async with held_cut(requests, run.scope.prefixes, wait_s=run.wait_s) as cut:
+                copier = RecordCopier(run, files, cut)
+                copier.is_degraded = not cut.id and await _wait_for_replicas(run, probes)
+                previous = {} if reason else chain.last.manifest.positions
+                changes = _ChangeReader(run, copier, settings, previous, saved)
+                await copier.write(changes.read)
+            for bucket in positions.keys() & changes.backlogs.keys():
+                positions[bucket] = with_backlog(positions[bucket], changes.backlogs[bucket])
+            if changes.copied and not reason:
+                reason = "the change logs do not reach back to the previous backup"
+            manifest = await copier.manifest(CHAIN_FORMAT, description.began, positions)
+            manifest.increment = Increment(
+                chain.last.digest, requests.partitions, changes.copied, reason
+            )
+            await trio.to_thread.run_sync(_finish, run, chain, files, manifest)
+    return manifest
+
+
+def _checked_chain(run: BackupRun, place: BackupPlace) -> Chain:
+    chain = read_chain(place)
+    manifest = chain.last.manifest
+    if manifest.cluster_id != run.requests.cluster_id:
+        raise BackupError(
+            f"the backup here is of another cluster, {manifest.cluster} with the id"
+            f" {manifest.cluster_id}: name another folder"
+        )
+    if manifest.scope.identity != run.scope.identity:
+        options = [f"--bucket {bucket}" for bucket in manifest.scope.buckets]
+        options += [f"--prefix {manifest.scope.prefix}"] if manifest.scope.prefix else []
+        advice = f"pass {' '.join(options)}" if options else "leave out --bucket and --prefix"
+        raise BackupError(
+            f"the backup here is of other buckets, or another prefix: {advice}, or name another"
+            " folder"
+        )
+    if fault := first_fault(chain):
+        raise BackupError(
+            f"cannot add to a damaged backup: {fault.file} is {fault.what}; take a new full backup"
+        )
+    return chain
+
+
+def _reason_to_copy_all(chain: Chain, settings: SavedSettings) -> str:
+    """Return why the change logs cannot bring the chain up to date, or "" if they can."""
+    last = chain.last
+    if not last.manifest.positions:
+        return "the previous backup has no position in the change logs"
+    if last.manifest.degraded:
+        return "the previous backup is degraded"
+    # Last-write-wins hides the values that are concurrent with a later delete. A change of resolver
+    # therefore hides or reveals keys without any entry in the logs.
+    before, with_keys = settings_of(last.place, last.manifest), set(chain.buckets)
+    was_hiding, is_hiding = before.last_write_wins(), settings.last_write_wins()
+    named = {each.bucket for each in (*before.buckets, *settings.buckets)}
+    for bucket in sorted(with_keys | named):
+        if was_hiding(bucket) != is_hiding(bucket) and (was_hiding(bucket) or bucket in with_keys):
+            return f"the resolver of {bucket} has changed"
+    return ""
+
+
+async def _wait_for_replicas(run: BackupRun, pages: RecordPages) -> bool:
+    """Wait until each partition has a majority in sync. Return whether the wait timed out."""
+
+    async def probe(part: WalkedRange, start: bytes) -> None:
+        await pages.read(part.partition, part.prefix, part.prefix + PAST_MOST_KEYS)
+
+    await PartitionWalk(run.requests, run.scope.prefixes).run(probe)
+    return pages.is_degraded
+
+
+def _finish(run: BackupRun, chain: Chain, files: UnfinishedBackup, manifest: Manifest) -> None:
+    _, place, base = chain.links[0]
+    with suppress(BackupError):  # There is normally nothing to clean up.
+        recover_finished(place, run.description(FORMAT))
+    if not base.is_chained:
+        # Release 0.3 would otherwise restore the full backup and ignore the increments.
+        place.overwrite(MANIFEST, document(replace(base, format=CHAIN_FORMAT, release=run.release)))
+    files.finish(manifest)
+    with suppress(FileExistsError):
+        write(place, marker_of(len(chain.links)), MARK)
+
+
+class _ChangeReader:
+    """Reads the keys of one increment, each of them once."""
+
+    def __init__(
+        self,
+        run: BackupRun,
+        copier: RecordCopier,
+        settings: SavedSettings,
+        previous: dict[str, LogPosition],
+        saved: KeyTable,
+    ) -> None:
+        self._run = run
+        self._copier = copier
+        self._is_last_write_wins = settings.last_write_wins()
+        self._previous = previous
+        self._saved = saved
+        self.copied: dict[str, list[int]] = {}
+        """See `Increment.copied`."""
+        self.backlogs: dict[str, Backlog] = {}
+        """The logs that could not be read, by bucket as in `Manifest.positions`."""
+
+    async def read(self, save: SavePage) -> None:
+        """Pass the changed keys to ``save``, and then the partitions that have to be copied."""
+        prefixes = self._run.scope.prefix_by_bucket
+        partitions = set(range(self._run.requests.partitions))
+        done: dict[int, bytes | None] = {}
+        for index, (bucket, prefix) in enumerate(prefixes.items()):
+            to_copy = partitions
+            if bucket in self._previous:
+                with suppress(CursorExpired):
+                    to_copy = await self._sweep(bucket, prefix, save)
+            if to_copy:
+                self.copied[bucket] = sorted(to_copy)
+            done |= {each * len(prefixes) + index: None for each in partitions - to_copy}
+
+        async def save_rest(page: SavedPage) -> None:
+            # The logs of a partition can expire after some of its keys have been saved.
+            rest = [row for row in page.rows if row[0] not in self._saved]
+            await save(page._replace(rows=rest))
+
+        await self._copier.scan(self._copier.new_pages(), done, save_rest)
+
+    async def _sweep(self, bucket: str, prefix: bytes, save: SavePage) -> set[int]:
+        """Save the keys in the logs, and return the partitions whose logs are not sufficient."""
+        requests, wait_s = self._run.requests, self._run.wait_s
+        position, cut = feed_position(self._previous[bucket]), self._copier.cut.id
+        expired: set[int] = set()
+        pending = set(range(requests.partitions))
+        deadline_s = None
+        while True:
+            page = await read_page(requests, prefix, position, cut, wait_s=wait_s)
+            self._copier.is_cut &= page.is_cut
+            expired |= pending.intersection(page.expired)
+            if rows := list(self._new_rows(page, pending)):
+                await save(SavedPage(rows, {}))
+            position = page.next
+            if position.until:
+                continue
+            pending &= deferred_partitions(position) - expired
+            earlier = self.backlogs.get(bucket, Backlog())
+            self.backlogs[bucket] = Backlog((*earlier.nodes, *position.backlog.nodes))
+            deadline_s = deadline_s or requests.monotonic() + min(wait_s, DEFERRED_S_MAX)
+            if not pending or requests.monotonic() >= deadline_s:
+                return expired | pending
+            await requests.pause(PAUSE_S)
+
+    def _new_rows(self, page: ChangePage, partitions: set[int]) -> Iterable[tuple[bytes, bytes]]:
+        for (partition, _, _, key), encoded in zip(page.offsets, page.records, strict=True):
+            if partition in partitions and self._run.scope.has(key) and self._saved.add(key):
+                record = EMPTY if encoded is None else decode_record(encoded)
+                exists = bool(record.values(page.now_ms))
+                if len(record.siblings) > 1 and self._is_last_write_wins(split_routing_key(key)[0]):
+                    exists = record.winner(page.now_ms) is not None
+                yield key, encoded if encoded and exists else b""

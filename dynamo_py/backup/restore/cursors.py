@@ -1,0 +1,48 @@
+"""Expires the cursors of the change feeds whose keys a restore replaces."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from dynamo_py.backup.format import Scope
+from dynamo_py.backup.sending import MESSAGE_S, until_answered
+from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.errors import PermissionDenied, ProtocolError
+from dynamo_py.wire.client.changes import ExpireCursors
+
+
+async def expire_cursors(
+    requests: Requests, target: Scope, bounds: Mapping[str, tuple[bytes, bytes]], *, wait_s: float
+) -> list[str]:
+    """Expire the cursors of ``target``, and return the buckets for which that is not permitted.
+
+    ``bounds`` has each bucket's lowest and highest restored routing key. Their common prefix is
+    used if the user may write only a part of the bucket.
+    """
+
+    async def expire(prefix: bytes) -> bool:
+        ask = partial(ask_for, requests, ExpireCursors(prefix), timeout_s=MESSAGE_S)
+        try:
+            await until_answered(requests, ask, wait_s=wait_s)
+        except PermissionDenied:
+            return False
+        except ProtocolError as error:  # Nodes of older releases have no feeds.
+            if f"has no {ExpireCursors.__name__}" not in error.message:
+                raise
+        return True
+
+    if target == Scope() and await expire(b""):
+        return []
+    return [
+        bucket
+        for bucket in target.buckets or bounds
+        if not await expire(Scope((bucket,), target.prefix).prefixes[0])
+        and not (bucket in bounds and await expire(_common_prefix(*bounds[bucket])))
+    ]
+
+
+def _common_prefix(low: bytes, high: bytes) -> bytes:
+    while not high.startswith(low):
+        low = low[:-1]
+    return low

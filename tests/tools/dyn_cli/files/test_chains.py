@@ -1,0 +1,163 @@
+"""`backup --incremental` and `restore --at`, as users type them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+from shutil import copytree, rmtree
+
+import pytest
+from msgspec.structs import replace
+
+from dyn_cli.framework.failures import ExitStatus
+from dynamo_py.backup.format import CHAIN_FORMAT, FORMAT, MANIFEST, document
+from dynamo_py.backup.places import Folder
+from dynamo_py.backup.reading import read_manifest
+
+CHAIN = Path("chain")
+FIRST, LAST = CHAIN / "increment-000001", CHAIN / "increment-000002"
+RECORDS = "records-000001.jsonl.zst"
+STATES = [{"a": b"1", "b": b"1"}, {"a": b"2", "c": b"2"}, {"b": b"3", "c": b"2"}]
+ADD = ("backup", CHAIN, "--bucket=carts", "--incremental")
+
+
+@pytest.fixture(scope="module")
+def cluster_options():
+    return ["--nodes=1", "--partitions=8"]
+
+
+@pytest.fixture
+def save(dyn_cli, store):
+    """Gives the bucket a state, backs it up, and returns the JSON output."""
+
+    def save(state, *options):
+        carts, before = store.bucket("carts"), values(store)
+        carts.overwrite_many(dict(state.items() - before.items()))
+        for key in before.keys() - state.keys():
+            carts.delete(key)
+        ran = dyn_cli("backup", CHAIN, "--bucket=carts", "--json", *options)
+        assert ran.status == 0, ran.err
+        return ran.document
+
+    return save
+
+
+@pytest.fixture
+def times(save) -> list[str]:
+    return [save(state, "--incremental")["time"] for state in STATES]
+
+
+def values(store, bucket="carts"):
+    return {each.key: each.one() for each in store.bucket(bucket).scan(values=True)}
+
+
+def files() -> dict[Path, object]:
+    return {path: path.is_dir() or path.read_bytes() for path in CHAIN.rglob("*")}
+
+
+def edit_manifest(folder: Path, **changes) -> None:
+    (folder / MANIFEST).write_bytes(document(replace(read_manifest(Folder(folder)), **changes)))
+
+
+def test_every_state_can_be_restored_next_to_the_live_bucket(times, dyn_cli, store):
+    checked = dyn_cli("backup", CHAIN, "--check", "--json").document
+    assert (checked["keys"], [each["time"] for each in checked["states"]]) == (2, times)
+    assert times[1] in dyn_cli("backup", CHAIN, "--check").out
+    for number, time in enumerate(times):
+        ran = dyn_cli("restore", CHAIN, "--at", time, "--bucket=carts", f"--as=past{number}")
+        assert (ran.status, values(store, f"past{number}")) == (0, STATES[number])
+    assert dyn_cli("restore", CHAIN, "--verify").status == 0
+    plan = dyn_cli("restore", CHAIN, "--at", times[0], "--dry-run", "--replace", "--json").document
+    assert (plan["restored"], plan["deleted"], plan["cut"]) == (2, 1, True)
+    assert "only an increment" in dyn_cli("restore", LAST).err
+
+
+def test_wrong_times_are_explained_and_a_state_that_is_no_cut_is_skipped(times, dyn_cli):
+    def at(time):
+        return dyn_cli("restore", CHAIN, "--dry-run", "--json", "--at", time)
+
+    for time, reason in (("2001-01-01T00:00Z", "no cut at or before"), ("2999-01-01", "future")):
+        ran = dyn_cli("restore", CHAIN, "--at", time)
+        assert ran.status == ExitStatus.REFUSED
+        assert all(each in ran.err for each in (reason, *times))
+    assert at("yesterday").status == ExitStatus.USAGE
+    ran = at(datetime.fromisoformat(times[1]).astimezone().replace(tzinfo=None).isoformat())
+    assert ("local time" in ran.err, ran.document["time"]) == (True, times[1])
+    edit_manifest(LAST, cut="", ended=times[2])
+    ran = at(datetime.now(UTC).isoformat())
+    assert ("not a cut" in ran.err, ran.document["time"]) == (True, times[1])
+    assert at(times[2]).document["cut"] is False
+
+
+def test_any_damage_is_found_and_leaves_the_earlier_states_usable(times, dyn_cli):
+    copytree(CHAIN, "intact")
+    for damage in (
+        lambda: (FIRST / RECORDS).write_bytes((FIRST / RECORDS).read_bytes()[::-1]),
+        lambda: (LAST / MANIFEST).unlink(),
+        lambda: rmtree(FIRST),
+        lambda: rmtree(LAST),
+        lambda: copytree(FIRST, LAST, dirs_exist_ok=True),
+    ):
+        copytree("intact", CHAIN, dirs_exist_ok=True)
+        damage()
+        before = files()
+        assert dyn_cli("backup", CHAIN, "--check").status == ExitStatus.ANSWER_IS_NO
+        for ran in (dyn_cli(*ADD), dyn_cli("restore", CHAIN, "--merge")):
+            assert (ran.status, "increment-00000" in ran.err) == (ExitStatus.REFUSED, True)
+        assert files() == before
+        assert dyn_cli("restore", CHAIN, "--dry-run", "--at", times[0]).status == 0
+    plan = dyn_cli("restore", CHAIN, "--dry-run", "--replace", "--skip-damaged", "--json").document
+    assert (plan["time"], plan["deleted"]) == (times[1], 0)
+
+
+def test_a_backup_of_other_keys_or_another_cluster_is_not_continued(save, dyn_cli):
+    save(STATES[0])
+    assert "pass --bucket carts" in dyn_cli("backup", CHAIN, "--incremental").err
+    edit_manifest(CHAIN, cluster_id="other")
+    before, ran = files(), dyn_cli(*ADD)
+    assert (ran.status, "another cluster" in ran.err, files()) == (ExitStatus.REFUSED, True, before)
+
+
+def test_a_backup_of_release_0_3_is_copied_whole_and_gets_the_new_format(save, dyn_cli, store):
+    save(STATES[0])
+    assert read_manifest(Folder(CHAIN)).format == FORMAT
+    edit_manifest(CHAIN, positions={}, cut="")
+    store.bucket("carts").delete("a")
+    assert "copied whole, because the previous backup has no position" in dyn_cli(*ADD).err
+    assert {read_manifest(Folder(each)).format for each in (CHAIN, FIRST)} == {CHAIN_FORMAT}
+    assert dyn_cli("restore", CHAIN, "--verify").status == 0
+    assert save({}, "--incremental")["copied_partitions"] == []
+    assert "no keys of bucket carts" in dyn_cli("restore", CHAIN, "--bucket=carts").err
+
+
+def test_each_state_has_its_own_bucket_properties(dyn_cli, store):
+    store.bucket("notes").put("k", b"v")
+    times = {}
+    for ttl in (1000, 2000):
+        store.admin.set_bucket("notes", ttl=ttl)
+        ran = dyn_cli("backup", CHAIN, "--bucket=notes", "--incremental", "--json")
+        times[ttl] = ran.document["time"]
+    statuses = [dyn_cli("restore", CHAIN, "--verify", "--at", at).status for at in times.values()]
+    assert statuses == [ExitStatus.ANSWER_IS_NO, 0]
+
+
+def test_a_past_state_raises_fencing_tokens_above_those_of_later_states(save, dyn_cli, store):
+    first, second = (save(state, "--keep=2") for state in STATES[:2])
+    edit_manifest(Path(first["folder"]), cluster_id="other")
+    assert "different clusters" in dyn_cli("restore", CHAIN, "--at", second["time"]).err
+    edit_manifest(Path(second["folder"]), cluster_id="other", token_bound=2**50)
+    assert dyn_cli("restore", CHAIN, "--at", first["time"], "--merge").status == 0
+    assert store.admin.fencing_token_bound() > 2**50
+
+
+def test_a_series_counts_and_deletes_whole_chains(save, dyn_cli, store):
+    first, second = (save(state, "--keep=2", "--incremental") for state in STATES[:2])
+    assert (second["folder"], second["incremental"]) == (first["folder"], True)
+    assert "pass --keep" in dyn_cli(*ADD).err
+    save(STATES[2], "--keep=2")
+    newer = Path(save(STATES[0], "--keep=2", "--incremental")["folder"])
+    assert dyn_cli("restore", CHAIN, "--at", second["time"], "--replace", "--force").status == 0
+    assert values(store) == STATES[1]
+    (newer / FIRST.name / RECORDS).unlink()
+    assert save(STATES[0], "--keep=2")["deleted"] == []
+    assert len(save(STATES[0], "--keep=2")["deleted"]) == len(list(CHAIN.iterdir())) == 2

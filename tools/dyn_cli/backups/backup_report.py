@@ -1,0 +1,117 @@
+"""Builds the summary and exit status of a new or checked backup."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dyn_cli.framework.bulk_options import DEGRADED, describe_faults
+from dyn_cli.framework.failures import ExitStatus
+from dyn_cli.framework.output import Answer, TextTable, counted, note
+
+if TYPE_CHECKING:
+    from dynamo_py.backup.chains.chain import Chain
+    from dynamo_py.backup.chains.checking import CheckedChain
+    from dynamo_py.backup.format import Manifest
+
+
+def of_backup(manifest: Manifest) -> Answer:
+    """Return the summary of a new backup. The exit status is 1 if a bucket or prefix that the user
+    named has no keys in a full backup."""
+    _note_if_no_cut(manifest)
+    if (increment := manifest.increment) is not None:
+        if copied := len(_copied(manifest)):
+            note(
+                f"{copied} of {increment.partitions} partitions were copied whole, because"
+                f" {increment.copy_reason}"
+            )
+        done = f"and {counted(manifest.deleted, 'delete')} saved in an increment"
+        return _answer(manifest, manifest.keys, done, _run_fields(manifest))
+    answer = _answer(manifest, manifest.keys, "saved", _run_fields(manifest))
+    prefix = manifest.scope.prefix
+    missing = [bucket for bucket in manifest.scope.buckets if bucket not in manifest.keys]
+    if missing or (prefix and not manifest.keys):
+        has = f"bucket {missing[0]} has" if missing else "there are"
+        begin = f" that begin with {prefix}" if prefix else ""
+        note(f"{has} no keys{begin}: is that its name?")
+        return answer._replace(status=ExitStatus.ANSWER_IS_NO)
+    return answer
+
+
+def of_check(chain: Chain, checked: CheckedChain) -> Answer:
+    """Return the summary of ``--check``, which lists the states of a chain."""
+    note_limits(chain)
+    manifests = [link.manifest for link in chain.links]
+    states = [_run_fields(each) | cut_fields(each) for each in manifests]
+    if checked.faults:
+        text = f"this backup cannot be restored as a whole: {describe_faults(checked.faults)}"
+        faults = [fault._asdict() for fault in checked.faults]
+        answer = Answer({"faults": faults, "states": states}, (text,), ExitStatus.ANSWER_IS_NO)
+    else:
+        answer = _answer(manifests[-1], checked.keys, "can be restored", {"states": states})
+    if len(manifests) == 1:
+        return answer
+    rows = [
+        (
+            f"increment {number}" if number else "full",
+            each.time,
+            "yes" if each.cut else "no",
+            sum(each.keys.values()),
+            each.deleted,
+        )
+        for number, each in enumerate(manifests)
+    ]
+    table = TextTable(("backup", "time", "cut", "keys", "deletes"), rows)
+    return answer._replace(text=(table, "", *answer.text))
+
+
+def note_limits(chain: Chain) -> None:
+    """Warn if the last state of a chain is not a cut, or if a later increment is unfinished."""
+    _note_if_no_cut(chain.last.manifest)
+    if chain.has_unfinished:
+        note("an unfinished increment is ignored: `backup --incremental` starts it again")
+
+
+def cut_fields(manifest: Manifest) -> dict[str, object]:
+    """Return the JSON fields that say which time a backup shows, and whether it is a cut."""
+    return {"time": manifest.time, "cut": bool(manifest.cut), "cut_problem": _cut_problem(manifest)}
+
+
+def _cut_problem(manifest: Manifest) -> str | None:
+    return None if manifest.cut else manifest.cut_problem or "an earlier release took it"
+
+
+def _note_if_no_cut(manifest: Manifest) -> None:
+    if problem := _cut_problem(manifest):
+        note(f"this backup is not a cut, so its keys may be from different moments: {problem}")
+
+
+def _copied(manifest: Manifest) -> list[int]:
+    copied = {} if manifest.increment is None else manifest.increment.copied
+    return sorted({partition for each in copied.values() for partition in each})
+
+
+def _run_fields(manifest: Manifest) -> dict[str, object]:
+    return {
+        "incremental": manifest.increment is not None,
+        "keys": sum(manifest.keys.values()),
+        "deleted_keys": manifest.deleted,
+        "copied_partitions": _copied(manifest),
+        "bytes": sum(file.bytes for file in (manifest.settings, *manifest.records)),
+    }
+
+
+def _answer(manifest: Manifest, keys: dict[str, int], done: str, more: dict[str, object]) -> Answer:
+    """Return a summary with the number of keys in each bucket."""
+    total = sum(keys.values())
+    if manifest.degraded:
+        note(DEGRADED)
+    time = f"{manifest.cut} (a consistent cut)" if manifest.cut else f"{manifest.began} or later"
+    return Answer(
+        {"buckets": keys, "keys": total, "began": manifest.began, "degraded": manifest.degraded}
+        | cut_fields(manifest)
+        | more,
+        (
+            *([TextTable(("bucket", "keys"), list(keys.items()))] if keys else ()),
+            f"{counted(total, 'key')} {done}, as of {time}",
+        ),
+    )
