@@ -2,9 +2,9 @@
 are checked.
 
 1. The seed selects the conditions: latencies, zones, and perhaps a scenario, which plays first.
-2. Clients run a mix of workloads, while faults start and end.
+2. Clients run a mix of workloads and read the change feed, while faults start and end.
 3. All faults end, and the cluster has 30 s to converge and repair itself.
-4. The workloads check the clients' history against the final data on the nodes.
+4. The workloads and the feed's readers check their results against the final data on the nodes.
 
 At each fault and at the end, the monitors report their violations, and each node checks its own
 invariants. The `StandardRun` determines everything, so the same parameters give the same `Report`.
@@ -34,6 +34,7 @@ from dynamo_py.testing.checkers.cluster import (
 from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
 from dynamo_py.testing.faults import KINDS, FaultInjector
+from dynamo_py.testing.feed_readers import CheckedReader
 from dynamo_py.testing.final_state import (
     FinalState,
     hints_of,
@@ -205,19 +206,25 @@ class _Execution:
             self._record_event(str(self.conditions.distance))
         if self.conditions.zones:
             self._record_event(f"zones: {' '.join(self.conditions.zones)}")
+        absent = CheckedReader(self.sim, "absent feed reader", ())
+        await absent.start_now(self.sim.store)
         if not await self._play_scenario():
             return self._report()
         self.workloads += [workload for _, workload in self.mix]
         self._start_monitors()
+        follower = CheckedReader(self.sim, "feed reader", self.workloads if self.is_bounded else ())
         async with AsyncExitStack() as stack:
             clients = [await self._client(f"c{k}", stack) for k in range(1, self.run.clients + 1)]
             tasks = [partial(self._run_client, client) for client in clients]
+            store = clients[0].store if clients else self.sim.store
+            tasks.append(partial(follower.follow, store, self.conditions.duration_s))
             if any(kind in KINDS for kind in self.kinds):
                 tasks.append(partial(self._schedule().run, self.conditions.duration_s))
             left = iter(tasks)
             await in_parallel(lambda: next(left)(), len(tasks))
             await self._heal()
             await self._check_workloads()
+            await self._check_feeds(follower, absent)
         return self._report()
 
     async def _play_scenario(self) -> bool:
@@ -348,6 +355,16 @@ class _Execution:
             except DynamoError as error:
                 self.violations.append(f"{workload.name}: no get in the end: {error.message}")
             self.violations += workload.violations(checkers, is_lossless=self.is_bounded)
+
+    async def _check_feeds(self, *readers: CheckedReader) -> None:
+        if not self.is_bounded:
+            return  # If a majority loses a state, the feed goes back to an older one.
+        if self.sim.is_converged():  # Otherwise `_heal` has reported a violation.
+            async with self.sim.client("feed") as store:
+                for reader in readers:
+                    await reader.finish(store)
+        for reader in readers:
+            self.violations += reader.violations[:SHOWN_MAX]
 
     def _report(self) -> Report:
         names = ("operations", "acknowledged", "unknown", "not_applied", "degraded")

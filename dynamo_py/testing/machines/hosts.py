@@ -31,14 +31,13 @@ from dynamo_py.storage.engine import Address
 from dynamo_py.storage.node_storage import open_storage
 from dynamo_py.testing.machines.clocks import SimulatedClock
 from dynamo_py.testing.machines.disk import Disk, RowFile, Snapshot
-from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.testing.machines.network import Network
-from dynamo_py.testing.machines.older_release import EngineWithoutBallots, OlderNode
+from dynamo_py.testing.machines.older_release import OlderNode, engine_at
 from dynamo_py.testing.machines.processor import Processor
 from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.machines.trace_hash import TraceHash
 from dynamo_py.testing.machines.virtual_time import Scheduler
-from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_STRONG
+from dynamo_py.wire.levels import LEVEL
 
 T = TypeVar("T")
 
@@ -114,6 +113,8 @@ class Host:
         """The protocol level of the release to run. A change takes effect at the next start."""
         self.boots = 0
         """The number of processes that have been started."""
+        self.older_boots = 0
+        """The number of these processes that ran an earlier release."""
         self.booted_s = 0.0
         """The virtual time at which the latest process started."""
         self.is_retired = False
@@ -315,11 +316,12 @@ class Host:
         if self._process.cancel_called:
             return  # The process crashed before its first step.
         self.boots += 1
+        self.older_boots += self.level < LEVEL
         self.booted_s = trio.current_time()
         generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
         transport = self._world.network.transport(self.machine, self.processor)
         node_type = Node if self.level == LEVEL else partial(OlderNode, level=self.level)
-        engine_type = SimulatedEngine if self.level >= LEVEL_WITH_STRONG else EngineWithoutBallots
+        engine_type = engine_at(self.level)
         look_up = self._world.network.look_up
         environment = Environment(
             self.clock,

@@ -8,7 +8,7 @@ receives a message that its release could not read, the sender has a bug, and th
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -18,15 +18,16 @@ from dynamo_py.causality import HybridClock, timestamp_at
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import ProtocolError
 from dynamo_py.node.node import Node
+from dynamo_py.replica.change_log.rows import CHANGES
 from dynamo_py.replica.index.index import ENTRIES
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.large_values import Segments
-from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowPage, Space
+from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, RowPage, Space
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder, encode_frame
-from dynamo_py.wire.levels import release_of, terms_at
+from dynamo_py.wire.levels import LEVEL_WITH_CHANGES, LEVEL_WITH_STRONG, release_of, terms_at
 from dynamo_py.wire.messages import DECLARED, Hello, Welcome
 
 _PROMISE = b"ballot"  # These names are stored on disk, so they never change.
@@ -34,7 +35,28 @@ _PROPOSAL = b"proposal/"
 """The key of a promise and the prefix of proposals in `Space.META`, as release 0.3 stores them."""
 
 
-class EngineWithoutBallots(SimulatedEngine):
+def engine_at(level: int) -> type[SimulatedEngine]:
+    """Return the storage engine of the release with protocol ``level``."""
+    if level >= LEVEL_WITH_CHANGES:
+        return SimulatedEngine
+    return EngineWithoutChangeLog if level >= LEVEL_WITH_STRONG else EngineWithoutBallots
+
+
+class EngineWithoutChangeLog(SimulatedEngine):
+    """The storage engine of a release that neither reads nor writes the change log's rows."""
+
+    def scan(
+        self, space: Space, partition: int, start: bytes, limit: int, within: KeyRange = ALL_KEYS
+    ) -> RowPage:
+        if partition == CHANGES:
+            return RowPage((), (), None)
+        return super().scan(space, partition, start, limit, within)
+
+    def apply(self, batch: Sequence[RowChange]) -> None:
+        super().apply([change for change in batch if change.partition != CHANGES])
+
+
+class EngineWithoutBallots(EngineWithoutChangeLog):
     """The storage engine of a release without strong buckets, which never sees Paxos promises or
     proposals.
 

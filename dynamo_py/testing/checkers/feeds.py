@@ -1,0 +1,51 @@
+"""Checks the states that one reader of the change feed receives.
+
+A state is older than an earlier one if it has a value that the earlier state had superseded, or if
+it lacks a value that has not been superseded. The second case looks like a delete whose tombstone
+has been collected, so it is detected only when the value returns, or at the end of the run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from dynamo_py.causality import EMPTY, Dot, Record
+
+
+class FeedView:
+    """The latest state of each key according to one reader."""
+
+    def __init__(self) -> None:
+        self.records: dict[bytes, Record] = {}
+        self._replaced: set[tuple[bytes, Dot, bytes]] = set()
+        """The key, dot and write ID of each value that was shown and has disappeared since."""
+
+    def apply(self, key: bytes, record: Record) -> list[str]:
+        """Store the key's next state. Return a violation if it is older than an earlier state."""
+        before, self.records[key] = self.records.get(key, EMPTY), record
+        had, has = _writes(before), _writes(record)
+        self._replaced |= {(key, *write) for write in had.keys() - has.keys()}
+        return [
+            f"{key!r} had an older state after a newer one: {value!r:.40} was gone and is back"
+            for (dot, write_id), value in has.items()
+            if (dot, write_id) not in had
+            and (before.vector.covers(dot) or (key, dot, write_id) in self._replaced)
+        ]
+
+    def differences(self, final: Mapping[bytes, Record], now_ms: int) -> list[str]:
+        """Return a violation for each key whose values differ from its ``final`` values."""
+        found = []
+        for key in sorted(self.records.keys() | final.keys()):
+            shown, stored = (values_at(at.get(key, EMPTY), now_ms) for at in (self.records, final))
+            if shown != stored:
+                found.append(f"{key!r} ends as {stored!r:.60}, but was last shown as {shown!r:.60}")
+        return found
+
+
+def values_at(record: Record, now_ms: int) -> list[bytes]:
+    """Return the record's distinct values that have not expired, sorted."""
+    return sorted({each.value or b"" for each in record.siblings if each.is_value_at(now_ms)})
+
+
+def _writes(record: Record) -> dict[tuple[Dot, bytes], bytes]:
+    return {(s.dot, s.write_id): s.value for s in record.siblings if s.value is not None}

@@ -1,0 +1,161 @@
+"""The readers that follow the change feed of all buckets during a standard run.
+
+`dynamo_py.testing.checkers.feeds` checks the order of the states, and the final states. A reader
+also adds reads to the histories of the register workloads, whose checkers then verify two rules:
+
+- Each value that it receives from a strong bucket was the key's value at some earlier time.
+- Once it has caught up, its view is as recent as a scan. Otherwise a key's next write would hide
+  that the reader has missed a change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import trio
+
+from dynamo_py.causality import EMPTY, decode_record
+from dynamo_py.client.bucket import Store
+from dynamo_py.client.changes.cursors import NOW
+from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLimits
+from dynamo_py.errors import CursorExpired, DynamoError, WrongState
+from dynamo_py.testing.checkers.feeds import FeedView, values_at
+from dynamo_py.testing.final_state import replicas_of
+from dynamo_py.testing.history import RecordedRead
+from dynamo_py.testing.simulation import Simulation
+from dynamo_py.testing.workloads import Workload
+from dynamo_py.testing.workloads.history_workload import HistoryWorkload, write_of
+from dynamo_py.testing.workloads.workload import TIMEOUT_S
+from dynamo_py.wire.keys import routing_key
+
+PAUSE_S = 4.0
+"""Mean pause between two visits. A sweep repairs replicas and resolves proposals, so a reader that
+never paused would hide other bugs."""
+PAGE_KEYS = (12, 500, 500)
+"""The page sizes from which each visit draws one."""
+INTERRUPT_SHARE = 0.01
+"""The probability that a visit ends after a change, usually in the middle of a page."""
+FOLLOW_SHARE = 0.3
+"""The probability that a visit waits for more changes after it has caught up or stalled."""
+WAIT_S = 0.5
+
+
+class CheckedReader:
+    """A consumer that keeps its cursor, and resumes with a new `FeedReader` at each visit."""
+
+    def __init__(self, sim: Simulation, name: str, workloads: Sequence[Workload]) -> None:
+        """The reader adds its reads to the histories of ``workloads``."""
+        self._sim = sim
+        self._name = name
+        self._random = sim.streams.named(name)
+        self._registers = {
+            routing_key(each.name, key): (each, key)
+            for each in workloads
+            if isinstance(each, HistoryWorkload)
+            for key in each.keys
+        }
+        self._initial_logs = min(len(sim.nodes), sim.hosts[0].config.replicas)
+        self._older_boots = {host: host.older_boots for host in sim.hosts}
+        self._cursor: str | None = None
+        self._view = FeedView()
+        self.violations: list[str] = []
+        """The violations so far. They count only if the run's faults are bounded."""
+
+    async def start_now(self, store: Store) -> None:
+        """Take a cursor of a healthy cluster that has no keys yet."""
+        self._cursor = NOW
+        await self._read_all(store)
+
+    async def follow(self, store: Store, duration_s: float) -> None:
+        """Alternate between reading and pausing for ``duration_s``."""
+        with trio.move_on_after(duration_s):
+            while True:
+                await trio.sleep(self._random.uniform(0, 2 * PAUSE_S))
+                try:
+                    await self._visit(store)
+                except CursorExpired as error:
+                    self._start_again(error)
+                except DynamoError as error:
+                    has_older = any(host.older_boots for host in self._sim.hosts)
+                    if not (error.retryable or (has_older and isinstance(error, WrongState))):
+                        self._report(f"the feed failed: {error.message}")
+
+    async def finish(self, store: Store) -> None:
+        """Read the remaining changes of a healed cluster, and compare the view with its nodes."""
+        try:
+            try:
+                await self._read_all(store)
+            except CursorExpired as error:
+                self._start_again(error)
+                await self._read_all(store)
+        except DynamoError as error:
+            self._report(f"no feed in the end: {error.message}")
+            return
+        final = {
+            key: decode_record(record)
+            for replicas in replicas_of(self._sim)
+            for key, record in next(iter(replicas.held.values())).items()
+        }
+        now_ms = next(iter(self._sim.nodes.values())).clock.wall_ms()
+        self._report(*self._view.differences(final, now_ms))
+
+    def _open(self, store: Store, limits: ReaderLimits, *, follow: bool) -> FeedReader:
+        requests = store.low_level.requests
+        return FeedReader(
+            requests, b"", self._cursor, follow=follow, timeout_s=TIMEOUT_S, limits=limits
+        )
+
+    async def _read_all(self, store: Store) -> None:
+        reader = self._open(store, ReaderLimits(), follow=False)
+        while not reader.is_caught_up:
+            await reader.fill()
+            for change in iter(reader.take, None):
+                self._receive(change)
+        self._cursor = reader.cursor
+
+    async def _visit(self, store: Store) -> None:
+        reader = self._open(store, ReaderLimits(self._random.choice(PAGE_KEYS)), follow=True)
+        began_s = self._sim.now
+        while True:
+            await reader.fill(WAIT_S)
+            change = None
+            for change in iter(reader.take, None):
+                self._receive(change)
+                if self._random.random() < INTERRUPT_SHARE:
+                    return
+            self._cursor = reader.cursor
+            # With a single complete log, a change may have to wait for repair.
+            if reader.is_caught_up and self._complete_logs_min() > 1:
+                for key in self._registers:
+                    self._record_read(key, began_s)
+            if (reader.is_caught_up or change is None) and self._random.random() > FOLLOW_SHARE:
+                return
+
+    def _receive(self, change: ChangedRecord) -> None:
+        key, record = change.key, EMPTY if change.record is None else decode_record(change.record)
+        self._cursor = change.cursor
+        self._report(*self._view.apply(key, record))
+        if key in self._registers and self._registers[key][0].is_strong and values_at(record, 0):
+            self._record_read(key, began_s=0.0)
+
+    def _record_read(self, routed: bytes, began_s: float) -> None:
+        workload, key = self._registers[routed]
+        found = frozenset(map(write_of, values_at(self._view.records.get(routed, EMPTY), 0)))
+        workload.history.reads.append(
+            RecordedRead(key, self._name, found, began_s, self._sim.now, False, is_listed=True)
+        )
+
+    def _complete_logs_min(self) -> int:
+        """Return how many logs of each partition must have survived since the reader's start."""
+        return self._initial_logs - sum(
+            host.has_lost or host.older_boots > self._older_boots.get(host, 0)
+            for host in self._sim.hosts
+        )
+
+    def _start_again(self, error: CursorExpired) -> None:
+        if self._complete_logs_min() > 0:
+            self._report(f"no fault justifies this error: {error.message}")
+        self._cursor, self._view = None, FeedView()
+
+    def _report(self, *problems: str) -> None:
+        self.violations += [f"{self._name}: at {self._sim.now:.3f} s {each}" for each in problems]
