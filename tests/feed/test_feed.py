@@ -2,51 +2,17 @@
 
 from __future__ import annotations
 
-import functools
+from unittest.mock import patch
 
 import pytest
 import trio
 
-from dynamo_py import CursorExpired, InvalidRequest, QuorumNotMet
+from dynamo_py import CursorExpired, InvalidRequest, NodeUnavailable, QuorumNotMet
 from dynamo_py.client.changes.cursors import CursorCodec
-from dynamo_py.testing import Simulation
-from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.wire.client.changes import ExpireCursors, FeedPosition
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
-
-NO_REPAIR = {"exchange_interval_s": 86_400}
-
-
-def simulated(nodes=3, **settings):
-    """Run the test with small bounds, and pass it the simulation and a JSON bucket."""
-
-    def decorate(test):
-        def run():
-            with small_bounds():
-                sim = Simulation(1, nodes, **{"partitions": 8} | settings)
-                sim.run(lambda sim: test(sim, sim.store.bucket("b", codec="json")))
-
-        functools.update_wrapper(run, test)
-        del run.__wrapped__
-        return run
-
-    return decorate
-
-
-async def fill(bucket, count, value=0):
-    values = {f"k{number}": value for number in range(count)}
-    for key in values:
-        await bucket.overwrite(key, value)
-    return values
-
-
-async def until(condition):
-    for _ in range(1200):
-        if condition():
-            return
-        await trio.sleep(0.5)
-    pytest.fail("the condition did not hold within ten simulated minutes")
+from simulated_feeds import NO_REPAIR, fill, simulated, until
 
 
 def records_on(sim):
@@ -125,13 +91,13 @@ async def test_a_write_is_seen_although_each_replica_stores_it_while_it_is_skipp
     record = (await sim.store.low_level.get(b"other\0k")).record
     feed = bucket.changes(await cursor_now(bucket))
     seen = []
-    for k, node in sim.nodes.items():
-        node.in_sync_replicas.suspend()  # The node now rejects the feed's requests.
+    for node in sim.nodes.values():
         put = ReplicaPut(node.view.partition_of(b"b\0k"), b"b\0k", 0, record)
         node.replica.merge([put], lambda error: None)
         await trio.sleep(0.1)
-        seen.append(await feed.poll())
-        sim.nodes[k].in_sync_replicas.resume()
+        with patch.object(node.copies.change_log, "promise", side_effect=NodeUnavailable("no")):
+            seen.append(await feed.poll())
+    assert seen[0] is None
     assert [change.one() for change in seen if change is not None] == [1]
 
 

@@ -1,0 +1,252 @@
+"""The change feed under wrong clocks, lost and full disks, older releases and growth."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py import CursorExpired, DynamoError, WrongState
+from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.client.changes.cursors import CursorCodec
+from dynamo_py.maintenance.change_log.trimming import CHECK_S
+from dynamo_py.replica.change_log.clock import PROMISE_AHEAD
+from dynamo_py.testing.machines.clocks import EPOCH_MS
+from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_CHANGES
+from dynamo_py.wire.peer.replicas import ReplicaPut
+from feeds import cursor_now, read_all
+from simulated_feeds import NO_REPAIR, fill, simulated, until
+
+DAY_S = 86_400
+KEYS = 12
+
+
+async def write_and_read(bucket, cursor, value):
+    """Check that new writes arrive immediately, and return the next cursor."""
+    values = await fill(bucket, KEYS, value)
+    seen, cursor = await read_all(bucket, cursor)
+    assert dict(seen) == values
+    return cursor
+
+
+async def restart(sim, *numbers, level=LEVEL):
+    for k in numbers:
+        sim.crash(k)
+        sim.host(k).level = level
+        sim.restart(k)
+    await sim.wait_converged()
+
+
+async def grow(sim, count):
+    for _ in range(count):
+        sim.add()
+    await until(lambda: all(len(node.view.nodes) == len(sim.hosts) for node in sim.nodes.values()))
+    await sim.wait_converged()
+
+
+def check_is_on_time(sim, cursor):
+    position = CursorCodec(sim.store.low_level.requests.cluster_id, b"b\0").decode(cursor)
+    ahead_ms = milliseconds(position.since) - EPOCH_MS - sim.now * 1000
+    assert -1000 < ahead_ms <= milliseconds(PROMISE_AHEAD)
+    assert not any(position.backlog)
+
+
+# --- clocks -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("step_s", [DAY_S, -DAY_S, 3, -3])
+@simulated()
+async def test_a_clock_that_is_stepped_and_corrected_does_not_move_the_cursor(sim, bucket, step_s):
+    cursor = await cursor_now(bucket)
+    for value, seconds in enumerate((step_s, 0, -step_s, 0)):
+        sim.host(2).clock.jump(seconds)
+        cursor = await write_and_read(bucket, cursor, value)
+        check_is_on_time(sim, cursor)
+        await trio.sleep(4)
+
+
+@pytest.mark.parametrize("step_s", [DAY_S, -DAY_S])
+@pytest.mark.parametrize("start", ["restart", "upgrade", "wipe", "all"])
+@simulated()
+async def test_a_start_with_a_wrong_clock_does_not_move_the_cursor(sim, bucket, step_s, start):
+    async def keep_writing():
+        while True:
+            await sim.store.bucket("other").put(f"{sim.now}", b"v", timeout=30)
+            await trio.sleep(0.1)
+
+    cursor = await write_and_read(bucket, await cursor_now(bucket), 0)
+    if start == "upgrade":
+        await restart(sim, 2, level=LEVEL_WITH_CHANGES - 1)
+    for seconds in (step_s, -step_s):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_writing)
+            sim.crash(2)
+            sim.host(2).clock.jump(seconds)
+            if start == "wipe":
+                sim.host(2).disk.wipe()
+            await restart(sim, *((1, 2, 3) if start == "all" else (2,)))
+            nursery.cancel_scope.cancel()
+        cursor = await write_and_read(bucket, cursor, seconds)
+        check_is_on_time(sim, cursor)
+
+
+@pytest.mark.parametrize("step_s", [DAY_S, -DAY_S])
+@simulated()
+async def test_a_node_that_joins_with_a_wrong_clock_does_not_move_the_cursor(sim, bucket, step_s):
+    cursor = await write_and_read(bucket, await cursor_now(bucket), 0)
+    sim.host(sim.add()).clock.jump(step_s)
+    await grow(sim, 0)
+    check_is_on_time(sim, await write_and_read(bucket, cursor, 1))
+
+
+@simulated(1)
+async def test_a_single_node_misses_nothing_if_it_restarts_with_an_earlier_time(sim, bucket):
+    sim.host(1).clock.jump(DAY_S)
+    cursor = await cursor_now(bucket)
+    sim.host(1).clock.correct()
+    await restart(sim, 1)
+    await write_and_read(bucket, cursor, 1)
+
+
+# --- lost logs ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("loss", ["wipe", "rollback", "removal"])
+@simulated(4)
+async def test_a_cursor_survives_the_loss_of_one_disk(sim, bucket, loss):
+    host = sim.host(2)
+    cursor = await write_and_read(bucket, await cursor_now(bucket), 0)
+    host.copy_disk()
+    values = await fill(bucket, KEYS, 1) | {"k0": None}
+    await bucket.delete("k0")
+    await trio.sleep(4)
+    host.crash()
+    if loss == "removal":
+        await sim.wait_converged()
+        await sim.store.admin.remove("n2", force=True)
+        await until(lambda: all(len(node.view.nodes) == 3 for node in sim.nodes.values()))
+    elif loss == "wipe":
+        host.disk.wipe()
+        host.start()
+    else:
+        host.roll_back(host.copies[-1])
+        host.start()
+    await sim.wait_converged()
+    seen, cursor = await read_all(bucket, cursor)
+    assert dict(seen) == values
+    check_is_on_time(sim, await write_and_read(bucket, cursor, 2))
+
+
+@pytest.mark.parametrize("loss", ["wipe", "rollback"])
+@simulated()
+async def test_a_cursor_expires_once_every_replica_has_lost_its_log(sim, bucket, loss):
+    cursor = await cursor_now(bucket)
+    for host in sim.hosts:
+        host.copy_disk()
+    values = await fill(bucket, KEYS)
+    for host in sim.hosts:
+        assert dict((await read_all(bucket, cursor))[0]) == values
+        await trio.sleep(4)
+        host.crash()
+        if loss == "wipe":
+            host.disk.wipe()
+        else:
+            host.roll_back(host.copies[-1])
+        host.start()
+        await sim.wait_converged()
+    with pytest.raises(CursorExpired):
+        await bucket.changes(cursor).start()
+
+
+@simulated(**NO_REPAIR)
+async def test_a_state_that_was_shown_survives_the_loss_of_its_first_replica(sim, bucket):
+    await sim.store.bucket("other", codec="json").put("k", 1)
+    record = (await sim.store.low_level.get(b"other\0k")).record
+    cursor, partition = await cursor_now(bucket), sim.nodes[1].view.partition_of(b"b\0k")
+    sim.nodes[1].replica.merge([ReplicaPut(partition, b"b\0k", 0, record)], lambda error: None)
+    seen, cursor = await read_all(bucket, cursor)
+    assert seen == [("k", 1)]
+    sim.crash(1)
+    await bucket.put("k", 2)
+    assert sorted((await bucket.changes(cursor).poll(10)).values) == [1, 2]
+
+
+@simulated()
+async def test_a_cursor_expires_once_every_replica_has_run_an_older_release(sim, bucket):
+    cursor = await cursor_now(bucket)
+    await restart(sim, 2, level=LEVEL_WITH_CHANGES - 1)
+    values = await fill(bucket, KEYS)
+    with pytest.raises(WrongState, match=r"upgrade n2$"):
+        await read_all(bucket, cursor)
+    await restart(sim, 2)
+    seen, cursor = await read_all(bucket, cursor)
+    assert dict(seen) == values
+    await restart(sim, 1, 2, 3, level=LEVEL_WITH_CHANGES - 1)
+    await bucket.delete("k0")
+    await restart(sim, 1, 2, 3)
+    with pytest.raises(CursorExpired):
+        await read_all(bucket, cursor)
+
+
+# --- disk space ---------------------------------------------------------------------------------
+
+
+@simulated()
+async def test_a_log_is_complete_after_its_disk_was_full(sim, bucket):
+    start = await cursor_now(bucket)
+    values = await fill(bucket, 3 * KEYS)
+    await trio.sleep(1)
+    cursor = await cursor_now(bucket)
+    sim.host(2).disk.fill(reserve_bytes=0)
+    await write_and_read(bucket, cursor, 1)
+    sim.host(2).disk.empty()
+    await trio.sleep(5)
+    for k in (1, 3):
+        sim.crash(k)
+        sim.host(k).disk.wipe()
+        await restart(sim, k)
+    assert dict((await read_all(bucket, start))[0]).keys() == values.keys()
+
+
+@simulated(1)
+async def test_a_node_that_has_room_only_for_deletes_serves_its_feed(sim, bucket):
+    cursor = await cursor_now(bucket)
+    values = await fill(bucket, KEYS)
+    sim.host(1).disk.fill(reserve_bytes=8000)
+    await restart(sim, 1)
+    with pytest.raises(DynamoError, match="disk"):
+        await bucket.put("rejected", 1)
+    await bucket.delete("k0")
+    await trio.sleep(10)
+    assert dict((await read_all(bucket, cursor))[0]) == values | {"k0": None}
+
+
+@simulated(1, change_log_bytes=1024 * 1024)
+async def test_trimming_by_size_expires_only_the_oldest_cursors(sim, bucket):
+    random, cursors, keys = sim.streams.named("keys"), [], []
+    log = sim.nodes[1].copies.change_log.entries
+    while log.size_bytes < 1.2 * 1024 * 1024:
+        cursors.append(await cursor_now(bucket))
+        keys = [b"\xff" + random.randbytes(900) for _ in range(100)]
+        await bucket.overwrite_many(dict.fromkeys(keys, 0))
+    await trio.sleep(2 * CHECK_S)
+    assert 0.9 < log.size_bytes / (1024 * 1024) <= 1
+    await restart(sim, 1)
+    with pytest.raises(CursorExpired, match="change_log_bytes"):
+        await bucket.changes(cursors[0]).start()
+    assert dict((await read_all(bucket, cursors[-1]))[0]) == dict.fromkeys(keys, 0)
+
+
+# --- growth -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("steps", [(1, 1), (2,), (4,), (2, 2)], ids=str)
+@simulated(1, partitions=16)
+async def test_a_cursor_of_a_single_node_survives_the_growth_of_the_cluster(sim, bucket, steps):
+    cursor = await write_and_read(bucket, await cursor_now(bucket), 0)
+    values = await fill(bucket, KEYS, 1) | {"k0": None}
+    await bucket.delete("k0")
+    for count in steps:
+        await grow(sim, count)
+    seen, cursor = await read_all(bucket, cursor)
+    assert dict(seen) == values
+    await write_and_read(bucket, cursor, 2)

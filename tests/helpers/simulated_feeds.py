@@ -1,0 +1,45 @@
+"""Helpers for tests of the change feed on simulated clusters."""
+
+from __future__ import annotations
+
+import functools
+from inspect import Signature, signature
+
+import pytest
+import trio
+
+from dynamo_py.testing import Simulation
+from dynamo_py.testing.small_bounds import small_bounds
+
+NO_REPAIR = {"exchange_interval_s": 86_400}
+
+
+def simulated(nodes=3, **settings):
+    """Run the test with small bounds, and pass it the simulation and a JSON bucket."""
+
+    def decorate(test):
+        def run(**parameters):
+            with small_bounds():
+                sim = Simulation(1, nodes, **{"partitions": 8} | settings)
+                sim.run(lambda sim: test(sim, sim.store.bucket("b", codec="json"), **parameters))
+
+        functools.update_wrapper(run, test)
+        run.__signature__ = Signature(list(signature(test).parameters.values())[2:])
+        return run
+
+    return decorate
+
+
+async def fill(bucket, count, value=0):
+    values = {f"k{number}": value for number in range(count)}
+    for key in values:
+        await bucket.overwrite(key, value)
+    return values
+
+
+async def until(condition):
+    for _ in range(1200):
+        if condition():
+            return
+        await trio.sleep(0.5)
+    pytest.fail("the condition did not hold within ten simulated minutes")
