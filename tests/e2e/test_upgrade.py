@@ -19,6 +19,7 @@ import trio
 import dynamo_py
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.levels import RELEASES
+from feeds import cursor_now, read_all
 from ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -297,6 +298,23 @@ def test_release_03_cannot_decide_a_retry_after_nine_other_writes(released):
         assert process.communicate(timeout=60)[0] == "9 unknown\n"
 
 
+async def check_feed_names_older_nodes(cluster: Cluster, older: set[int]) -> None:
+    names = ", ".join(f"n{number}" for number in sorted(older))
+    async with dynamo_py.connect(*cluster.addresses) as store:
+        with pytest.raises(dynamo_py.WrongState, match=f"upgrade {names}$"):
+            await read_all(store.bucket("followed"))
+
+
+async def check_feed_after_an_upgrade(cluster: Cluster) -> None:
+    """Check that a feed starts with the key that the older release has stored, and resumes."""
+    async with dynamo_py.connect(*cluster.addresses) as store:
+        bucket = store.bucket("followed")
+        seen, cursor = await read_all(bucket)
+        assert seen == [("old", b"1")]
+        await bucket.delete("old")
+        assert (await read_all(bucket, cursor))[0] == [("old", None)]
+
+
 @pytest.mark.long
 async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp_path):
     has_strong = commit in WITH_STRONG_BUCKETS
@@ -306,6 +324,9 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
         for number in range(NODES):
             cluster.start(number, released)
         await cluster.wait_ready()
+        async with dynamo_py.connect(*cluster.addresses) as store:
+            await store.bucket("followed").put("old", b"1", timeout=30)
+        older = set(range(NODES))
         programs = [(source, CLIENT, []) for source in (released, ROOT)]
         if has_strong:
             programs += [
@@ -324,7 +345,12 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
                 await cluster.wait_ready()
                 if has_strong:
                     await wait_for_strong_progress(cluster)
+                older ^= {number}
+                if older:
+                    await check_feed_names_older_nodes(cluster, older)
             await cluster.wait_ready(release)
+            if not older:
+                await check_feed_after_an_upgrade(cluster)
         reports = [json.loads(client.communicate(timeout=60)[0]) for client in clients]
         for operations, done, failed in reports[:2]:
             assert operations > 50
@@ -332,6 +358,44 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
             assert failed == []
         if has_strong:
             await check_strong_reports(cluster, dict(zip(WEIGHTS, reports[2:], strict=True)))
+
+
+async def install(cluster: Cluster, source: Path, numbers: range) -> None:
+    for number in numbers:
+        await trio.to_thread.run_sync(cluster.stop, number)
+        cluster.start(number, source)
+        await cluster.wait_ready()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", ["cfbaeca"], indirect=True)
+async def test_a_cursor_from_before_a_downgrade_gives_every_change_or_expires(released, tmp_path):
+    cluster = Cluster(tmp_path, free_ports(nodes=NODES))
+
+    async def write_while_downgraded(numbers: range) -> dict[str, bytes]:
+        values = {f"{len(numbers)}-{number}": b"v" for number in range(40)}
+        await install(cluster, released, numbers)
+        for key, value in values.items():
+            await bucket.put(key, value, timeout=30)
+        await install(cluster, ROOT, numbers)
+        await cluster.wait_ready(RELEASES[-1])
+        return values
+
+    with ExitStack() as stack:
+        stack.callback(cluster.kill_all)
+        for number in range(NODES):
+            cluster.start(number, ROOT)
+        await cluster.wait_ready(RELEASES[-1])
+        async with dynamo_py.connect(*cluster.addresses) as store:
+            bucket = store.bucket("followed")
+            cursor = await cursor_now(bucket)
+            values = await write_while_downgraded(range(1))
+            seen, cursor = await read_all(bucket, cursor)
+            assert dict(seen) == values
+            values |= await write_while_downgraded(range(NODES))
+            with pytest.raises(dynamo_py.CursorExpired):
+                await read_all(bucket, cursor)
+            assert dict((await read_all(bucket))[0]) == values
 
 
 async def write_indexed(store: dynamo_py.Store, keys: str) -> None:
