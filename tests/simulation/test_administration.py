@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from dynamo_py.server.admin.metrics import LEGACY_NAMES
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cluster import GetRing, Ring
@@ -36,7 +38,9 @@ def test_the_status_shows_stored_keys_and_what_the_cluster_waits_for():
 def test_clients_get_the_same_ring_from_every_node():
     async def main(sim: Simulation) -> None:
         rings = [await node.requests.ask(GetRing(), timeout_s=5) for node in sim.nodes.values()]
-        assert rings[0] == rings[1] == rings[2]
+        times = [ring.now_ms for ring in rings]
+        assert max(times) - min(times) <= 1  # Each node reads its own clock.
+        assert [replace(ring, now_ms=times[0]) for ring in rings] == [rings[0]] * 3
         (ring, *_) = rings
         assert isinstance(ring, Ring)
         assert ring.digest == sim.nodes[1].view.table.digest

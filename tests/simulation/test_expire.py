@@ -21,6 +21,7 @@ from dynamo_py.errors import ConditionFailed, InvalidRequest, ProtocolError, Wro
 from dynamo_py.replica.expiry import FAR_FUTURE, with_new_expiry
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.testing import Simulation
+from dynamo_py.testing.final_state import hints_of
 from dynamo_py.wire.client.backups import saved_value
 from dynamo_py.wire.client.values import Put, Quorum, ScanPage
 from dynamo_py.wire.codec import decode_body, encode_body
@@ -173,6 +174,9 @@ def test_the_later_change_wins_after_a_split_even_if_it_is_shorter() -> None:
         await right.counter("visits").add(1)
         sim.heal()
         await sim.wait_converged()
+        with trio.fail_after(60):  # Until then, a quorum can miss the writes of one half.
+            while any(hints_of(sim).values()):  # noqa: ASYNC110
+                await trio.sleep(0.2)
         for node in sim.nodes:
             bucket = on_node(sim, node)
             assert await bucket.ttl("k") == about(300)

@@ -6,6 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
+from dynamo_py.client.bucket import Store
+from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ProtocolError, WrongState
 from dynamo_py.testing import Simulation
 
@@ -42,10 +44,11 @@ async def downgraded(sim: Simulation, *numbers: int):
 
 def test_a_find_during_the_build_misses_no_key() -> None:
     async def main(sim: Simulation) -> None:
-        bucket = sim.store.bucket("b", codec="json")
+        store = Store(EmbeddedRequests(sim.nodes[1]))  # Other nodes learn of the index later.
+        bucket = store.bucket("b", codec="json")
         values = {f"{number:03}": {"a": 1, "in": {"n": number}} for number in range(100)}
         await bucket.overwrite_many(values)
-        await sim.store.admin.set_bucket("b", codec="json", index="a+in.n")
+        await store.admin.set_bucket("b", codec="json", index="a+in.n")
         found = bucket.find("a+in.n", (1,))
         assert [each.key async for each in found] == list(values)
 
