@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import dynamo_py
-from dynamo_py import InvalidRequest, WrongState, aio, sync
+from dynamo_py import DeadlineExceeded, InvalidRequest, WrongState, aio, sync
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.feed.watches import WaitingReaders
 
@@ -171,3 +171,16 @@ def test_a_feed_continues_while_each_node_is_killed_in_turn(dynamo_cluster):
         bucket.overwrite(str(number), b"1", timeout=PLENTY_S)
         assert feed.poll(PLENTY_S).key == str(number)
         dynamo_cluster.restart(number)
+
+
+def test_hung_nodes_are_noticed_within_the_timeout(dynamo_store, monkeypatch):
+    async def hang(requests, message, *, timeout_s):
+        assert timeout_s <= 3
+        raise DeadlineExceeded("no answer", outcome="not_applied")
+
+    feed = dynamo_store.bucket("b").changes(timeout=3)
+    assert (feed.poll(), feed.caught_up) == (None, True)
+    with monkeypatch.context() as outage:
+        outage.setattr("dynamo_py.client.changes.reader.ask_for", hang)
+        assert (feed.poll(1.2), feed.caught_up) == (None, False)
+    assert (feed.poll(), feed.caught_up) == (None, True)

@@ -143,12 +143,14 @@ class FeedReader:
         self._stuck_s = 0.0
         """The time spent in failed requests and in retries since the feed last made progress."""
         self._problem = ""
+        self._has_failed = False
+        """Whether a request has failed since the last page arrived."""
 
     @property
     def is_caught_up(self) -> bool:
         """Whether all changes from before the start of this reader's last sweep were taken."""
         position = self._position
-        is_swept = self._swept_s is not None and not position.until
+        is_swept = self._swept_s is not None and not position.until and not self._has_failed
         return is_swept and not position.backlog.partitions and not self._buffer
 
     def take(self) -> ChangedRecord | None:
@@ -188,6 +190,7 @@ class FeedReader:
                     await self._wait(self._swept_s, max(0.0, deadline - started_s))
                 await self._read_page(min(self._timeout_s, REQUEST_S))
             except DynamoError as error:
+                self._has_failed = True
                 if not error.retryable:
                     raise
                 failure = error
@@ -212,6 +215,8 @@ class FeedReader:
         if (early_s := swept_s + SWEEP_S - requests.monotonic()) > 0:
             await requests.pause(min(wait_s, 2 * early_s))
         limit_s = RETRY_S if position.backlog.partitions else WAIT_MS_MAX / 1000
+        # A hung node looks like a quiet bucket until the request times out, after three waits.
+        limit_s = min(limit_s, max(RETRY_S, self._timeout_s / 3))
         if self._is_idle and (wait_ms := int(min(wait_s, limit_s) * 1000)):
             self._is_idle = False  # If waiting is not possible, the next attempt reads instead.
             waiting = AwaitChanges(self._prefix, position.since, wait_ms)
@@ -231,7 +236,7 @@ class FeedReader:
         if not self._position.until:
             self._swept_s, self._is_idle = started_s, True
         self._is_idle &= not page.offsets
-        self._position, self._is_started = page.next, True
+        self._position, self._is_started, self._has_failed = page.next, True, False
         if page.problem or not (page.next.until or page.next.backlog.partitions):
             self._problem = page.problem
         self._buffer_changes(page)
