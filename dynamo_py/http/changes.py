@@ -7,10 +7,10 @@ client holds one small page. `dynamo_py.http.serving.event_streams` bounds all s
 
 from __future__ import annotations
 
+import base64
 import math
 from typing import Any
 
-import msgspec
 import trio
 
 from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLimits
@@ -21,7 +21,7 @@ from dynamo_py.http.riak.found import found_in
 from dynamo_py.http.riak.names import key_of, requested_bucket, text_of, view_of
 from dynamo_py.http.scans import json_value
 from dynamo_py.http.serving.descriptions import EVENTS, EXPIRED
-from dynamo_py.http.serving.event_streams import COMMENT_S, event_response
+from dynamo_py.http.serving.event_streams import COMMENT_S, error_event, event_data, event_response
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.parameters import TIMEOUT_S, is_true, timeout_s_of
 from dynamo_py.http.serving.resource import Resource, route
@@ -32,7 +32,6 @@ from dynamo_py.wire.messages import Message
 
 LIMITS = ReaderLimits(page_keys=200, page_bytes=32 * 1024, remembered_keys=1000)
 """Smaller than a client's limits, because a node runs the readers of all its streams."""
-_LINE_BREAKS = bytes.maketrans(b"\r\n", b"  ")
 
 
 class ChangeRoutes(Resource):
@@ -138,7 +137,7 @@ class _Events:
             with trio.move_on_at(self._comment_at_s):
                 await reader.fill()
         while (change := reader.take()) is not None:
-            events.append(f"id: {change.cursor}\n".encode() + _data(self._document(change)))
+            events.append(f"id: {change.cursor}\n".encode() + event_data(self._document(change)))
             self._sent_cursor = change.cursor
         self._is_ended = reader.is_caught_up and not self._follow
         if reader.cursor != self._sent_cursor:
@@ -153,18 +152,15 @@ class _Events:
     def _document(self, change: ChangedRecord) -> dict[str, Any]:
         properties = self._node.view.buckets.properties_of_key(change.key)
         values = found_in(Fetched(change.record, change.now_ms, [], False, 0), properties).values
-        document = {"key": text_of(change.key.partition(SEPARATOR)[2]), "exists": bool(values)}
+        key = change.key.partition(SEPARATOR)[2]
+        text = text_of(key)
+        document = {"key": text, "exists": bool(values)}
+        if text.encode() != key:  # The escaped text could also be the name of another key.
+            document["key_base64"] = base64.b64encode(key).decode()
         if self._has_values:
             document["values"] = [json_value(value) for value in values]
         return document
 
     def _end_with(self, error: DynamoError) -> bytes:
         self._is_ended = True
-        described = {"type": type(error).__name__, "message": error.message}
-        return b"event: error\n" + _data({**described, "retryable": error.retryable})
-
-
-def _data(document: dict[str, Any]) -> bytes:
-    """Return the line with an event's data, and the blank line that ends the event."""
-    # Stored JSON is embedded unchanged, and a line break in it would end the data.
-    return b"data: %b\n\n" % msgspec.json.encode(document).translate(_LINE_BREAKS)
+        return error_event(error)

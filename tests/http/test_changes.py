@@ -209,3 +209,32 @@ def test_streams_and_native_feeds_need_read_on_the_prefix_until_they_end(tmp_pat
             assert (event["event"], event["data"]["type"]) == ("error", "PermissionDenied")
             with pytest.raises(PermissionDenied):
                 list(feed)
+
+
+@pytest.mark.parametrize("cause", ["drained", "too many streams"])
+def test_an_event_source_gets_an_error_status_only_if_it_should_give_up(node, monkeypatch, cause):
+    browser = {"Accept": "text/event-stream"}
+    with get(node, "/buckets/b/changes?cursor=soon", browser) as response:
+        assert response.status == 400
+    if cause == "drained":
+        node.store.admin.drain("n", force=True)
+    else:
+        monkeypatch.setattr(event_streams, "STREAMS_MAX", 0)
+    with get(node, "/buckets/b/changes", browser) as response:
+        (event,) = events(response)
+    assert response.getheader("Content-Type").startswith("text/event-stream")
+    assert (response.status, event["event"], event["data"]["retryable"]) == (200, "error", True)
+
+
+def test_a_binary_key_can_be_told_from_the_text_of_its_escapes(node):
+    node.store.bucket("b").overwrite_many({b"\xff": b"binary", rb"\xff": b"text"})
+    with get(node, "/buckets/b/changes?follow=false") as response:
+        data = [event["data"] for event in events(response)]
+    found = {each["values"][0]: each.get("key_base64") for each in data}
+    assert found == {"binary": "/w==", "text": None}
+
+
+def test_event_data_is_one_line_for_clients_that_split_at_unicode_line_breaks():
+    document = {"key": "".join(map(chr, range(0x3000)))}
+    line, _ = event_streams.event_data(document).decode().splitlines()
+    assert json.loads(line.removeprefix("data: ")) == document

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from typing import Any
 
+import msgspec
+
+from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.http.protocol.connection import HttpConnection
-from dynamo_py.http.protocol.exchange import HttpError, HttpResponse
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse
 
 STREAMS_MAX = 500
 """Maximum number of event streams that one server sends concurrently."""
@@ -22,6 +26,37 @@ _HEADERS = (
     ("Cache-Control", "no-store"),
     ("X-Accel-Buffering", "no"),  # Otherwise nginx holds events back until its buffer is full.
 )
+_LINE_BREAKS = bytes.maketrans(b"\r\n", b"  ")
+_UNICODE_LINE_BREAKS = {chr(code).encode(): b"\\u%04x" % code for code in (0x85, 0x2028, 0x2029)}
+"""JSON escapes for the characters at which ``iter_lines`` of httpx and requests also splits."""
+
+
+def event_data(document: dict[str, Any]) -> bytes:
+    """Return the line with an event's data, and the blank line that ends the event."""
+    # Stored JSON is embedded unchanged, and a line break in it would end the data.
+    line = msgspec.json.encode(document).translate(_LINE_BREAKS)
+    if not line.isascii():
+        for character, escape in _UNICODE_LINE_BREAKS.items():
+            line = line.replace(character, escape)
+    return b"data: %b\n\n" % line
+
+
+def error_event(error: DynamoError) -> bytes:
+    """Return the event that ends a failed stream."""
+    described = {"type": type(error).__name__, "message": error.message}
+    return b"event: error\n" + event_data({**described, "retryable": error.retryable})
+
+
+def is_event_source(request: HttpRequest) -> bool:
+    """Return whether the request asks only for events, as a browser's ``EventSource`` does."""
+    return request.method == "GET" and request.headers.get("accept") == "text/event-stream"
+
+
+def reconnect_response(error: DynamoError | HttpError) -> HttpResponse:
+    """Return a temporary error as an event, because ``EventSource`` never retries after a 503."""
+    if isinstance(error, HttpError):
+        error = NodeUnavailable(error.text, outcome="not_applied")
+    return HttpResponse(200, error_event(error), _HEADERS)
 
 
 def event_response(events: AsyncIterator[bytes]) -> HttpResponse:

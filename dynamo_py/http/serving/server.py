@@ -24,7 +24,7 @@ from dynamo_py.http.protocol.responses import (
     is_compressible,
     takes_gzip,
 )
-from dynamo_py.http.serving.event_streams import EventStreams
+from dynamo_py.http.serving.event_streams import EventStreams, is_event_source, reconnect_response
 from dynamo_py.http.serving.failures import response_to
 from dynamo_py.http.serving.logins import Logins
 from dynamo_py.http.serving.routes import Routes
@@ -291,4 +291,6 @@ def _response_to(error: Exception, request: HttpRequest) -> HttpResponse:
     response = response_to(error)
     if response.status >= 500 and isinstance(error, DynamoError):
         log_request("request failed", request, status=response.status, reason=error.message)
+    if response.status == 503 and is_event_source(request):
+        return reconnect_response(error)
     return response
