@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +16,7 @@ import click
 from dyn_cli.data.keys import found_document, value_lines
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
+from dyn_cli.framework.failures import OutputClosed
 from dyn_cli.framework.key_options import bucket_option
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import (
@@ -83,17 +87,42 @@ def changes(
         await feed.start()
         await _print_changes(feed, progress, bucket, follow=follow, is_json=settings.is_json)
 
-    try:
-        with_store(settings, print_feed, timeout_s=settings.timeout_s)
-    except CursorExpired as error:
-        advice = "omit --cursor" if cursor_file is None else f"delete {cursor_file}"
-        raise CursorExpired(error.message.replace("cursor=None", advice)) from None
-    except (KeyboardInterrupt, TimeoutError):
+    with _cleanup_at_signals():
+        try:
+            with_store(settings, print_feed, timeout_s=settings.timeout_s)
+        except CursorExpired as error:
+            advice = "omit --cursor" if cursor_file is None else f"delete {cursor_file}"
+            raise CursorExpired(error.message.replace("cursor=None", advice)) from None
+        except OutputClosed:
+            raise  # `changes | head` ends silently.
+        except BaseException:
+            progress.report()
+            raise
+        finally:
+            progress.save()
         progress.report()
-        raise
+
+
+@contextmanager
+def _cleanup_at_signals() -> Iterator[None]:
+    """Let the block clean up before SIGTERM or SIGHUP ends the process, as it can after Ctrl-C."""
+    received: list[int] = []
+
+    def interrupt(number: int, _frame: object) -> None:
+        if not received:  # timeout(1) sends its signal twice.
+            received.append(number)
+            raise KeyboardInterrupt
+
+    is_main = threading.current_thread() is threading.main_thread()
+    try:
+        with ExitStack() as handlers:
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                if is_main and signal.getsignal(number) is signal.SIG_DFL:
+                    handlers.callback(signal.signal, number, signal.signal(number, interrupt))
+            yield
     finally:
-        progress.save()
-    progress.report()
+        if received:
+            signal.raise_signal(received[0])
 
 
 class _Progress:

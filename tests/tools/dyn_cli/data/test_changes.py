@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from dyn_cli.main import run
-from dynamo_py import sync
+from dynamo_py import PermissionDenied, sync
+from dynamo_py.client.changes.reader import FeedReader
 
 CHANGES = ["--data", "data", "changes"]
 
@@ -60,17 +61,26 @@ def test_wrong_cursors_are_rejected_and_their_file_is_kept(bucket, dynamo_store,
     assert run([*CHANGES, "--cursor-file", "pipe"]) == 2
 
 
-@pytest.mark.parametrize(("end", "status"), [("interrupt", 130), ("close", 141)])
+@pytest.mark.parametrize(("end", "status"), [("SIGINT", 130), ("SIGTERM", -15), ("close", 141)])
 def test_follow_prints_each_line_immediately_until_it_is_ended(bucket, end, status):
     command = [sys.executable, "-m", "dyn_cli", *CHANGES, "--follow", "--timeout", "60"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         for key in (b"a", b"b"):
             bucket.overwrite(key, b"1")
             assert process.stdout.readline() == key + b"\t1\n"
-        if end == "interrupt":
-            process.send_signal(signal.SIGINT)
+        if end != "close":
+            process.send_signal(signal.Signals[end])
             assert b"resume with --cursor c1" in process.stderr.read()
         else:
             process.stdout.close()
             assert process.stderr.read() == b""
     assert process.returncode == status
+
+
+def test_a_feed_that_fails_prints_its_cursor(bucket, capsys, monkeypatch):
+    async def deny(*_):
+        raise PermissionDenied("the right was revoked")
+
+    monkeypatch.setattr(FeedReader, "fill", deny)
+    assert run([*CHANGES, "--follow", "--cursor", "now"]) == 5
+    assert "resume with --cursor c1" in capsys.readouterr().err
