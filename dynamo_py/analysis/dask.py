@@ -13,8 +13,8 @@ except ImportError as error:
 
 from dynamo_py.analysis.tasks import PARTS, AnyBucket, TableWriter, checked_bucket, read_table
 from dynamo_py.client.bucket import Key
-from dynamo_py.client.parts.columns import pyarrow
 from dynamo_py.client.parts.part import SAMPLE_KEYS, BucketPart
+from dynamo_py.client.parts.tables import VALUE
 from dynamo_py.client.properties import TtlLike
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.loop.real_clock import clock_and_random
@@ -64,7 +64,7 @@ def write_bucket(
     `Bucket.overwrite_many`, so a retried task is harmless. After an error, some rows may be stored.
     """
     if isinstance(frame, dask.dataframe.Series):
-        frame = frame.to_frame()
+        frame = frame.to_frame(VALUE if frame.name is None else frame.name)
     if not isinstance(frame, dask.dataframe.DataFrame):
         raise InvalidRequest("frame: pass a Dask DataFrame or Series, without calling compute()")
     task = _Write(TableWriter(bucket, key, value, ttl))
@@ -107,8 +107,7 @@ class _Write(_Task):
         self.writer = writer
 
     def __call__(self, frame: Any) -> Any:
-        table = pyarrow.Table.from_pandas(_with_index(frame), preserve_index=False)
-        return pandas.Series([self.writer.write(table)], name="rows")
+        return pandas.Series([self.writer.write(_with_index(frame))], name="rows")
 
 
 def _frame(table: Any) -> Any:
@@ -118,5 +117,14 @@ def _frame(table: Any) -> Any:
 
 def _with_index(frame: Any) -> Any:
     """Turn the named levels of the index, such as the groups of a group-by, into columns."""
+    for name in set(frame.index.names) & set(frame.columns):
+        if _differs(frame.index.get_level_values(name), frame[name]):
+            raise InvalidRequest(
+                f"the index and a different column are both called {name!r}: rename the column"
+            )
     levels = [name for name in frame.index.names if name is not None and name not in frame.columns]
     return frame.reset_index(levels) if levels else frame
+
+
+def _differs(level: Any, column: Any) -> bool:
+    return not level.astype(object).equals(pandas.Index(column, dtype=object))

@@ -102,7 +102,13 @@ class _BucketSink(ray.data.Datasink):
         return "Bucket"
 
     def write(self, blocks: Iterable[Any], ctx: object) -> int:
-        return sum(self._writer.write(BlockAccessor.for_block(each).to_arrow()) for each in blocks)
+        return sum(self._writer.write(_table(each)) for each in blocks)
 
     def on_write_complete(self, write_result: Any) -> None:
         self.rows = int(sum(write_result.write_returns))
+
+
+def _table(block: Any) -> Any:
+    """Return a block as an Arrow table, unless it has pandas columns that Arrow could coerce."""
+    has_objects = any(each.name == "object" for each in getattr(block, "dtypes", ()))
+    return block if has_objects else BlockAccessor.for_block(block).to_arrow()

@@ -6,17 +6,15 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any
 
-import msgspec
-
 from dynamo_py import sync
+from dynamo_py.analysis.instances import instance_of
 from dynamo_py.client.bucket import Bucket
-from dynamo_py.client.parts.columns import pyarrow
-from dynamo_py.client.parts.connection import connect_worker
+from dynamo_py.client.parts.columns import plain_column, pyarrow
 from dynamo_py.client.parts.part import BucketPart, bucket_of
+from dynamo_py.client.parts.sources import open_source
 from dynamo_py.client.parts.tables import declared_columns
 from dynamo_py.client.properties import TtlLike, ttl_ms
-from dynamo_py.client.values.codecs import Codec
-from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
+from dynamo_py.errors import InvalidRequest
 
 AnyBucket = Bucket | sync.Bucket
 """A bucket of any of the three clients."""
@@ -40,7 +38,7 @@ def read_table(part: BucketPart, schema: Any, columns: Sequence[str] | None, key
 
 
 class TableWriter:
-    """Stores each row of an Arrow table under its key. Writing a table again is harmless."""
+    """Stores each row of an Arrow or pandas table under its key. Writing again is harmless."""
 
     def __init__(self, bucket: AnyBucket, key: str, value: str | None, ttl: TtlLike) -> None:
         ttl_ms(ttl)  # Reject an invalid TTL before any task starts.
@@ -62,21 +60,22 @@ class TableWriter:
         """Overwrite the keys of all rows, and return the number of rows."""
         if not len(table):
             return 0
-        self.check_columns(table.column_names)
+        self.check_columns(_names(table))
         keys = self._keys(table)
-        with closing(connect_worker(self._bucket.contact)) as requests:
-            bucket: Bucket = self._bucket.reopen(requests)
+        with closing(open_source(self._bucket.source)) as requests:
+            bucket: Bucket = self._bucket.on(requests)
             for first in range(0, len(keys), WRITE_ROWS_MAX):
                 rows = slice(first, first + WRITE_ROWS_MAX)
-                values = dict(zip(keys[rows], self._values(table[rows]), strict=True))
+                share = table[rows] if isinstance(table, pyarrow.Table) else table.iloc[rows]
+                values = dict(zip(keys[rows], self._values(share), strict=True))
                 if (typed := self._bucket.typed) is not None:
-                    values = {key: _instance(typed, key, row) for key, row in values.items()}
+                    values = {key: instance_of(typed, key, row) for key, row in values.items()}
                 requests.run(bucket.overwrite_many(values, ttl=self._ttl))
         return len(keys)
 
     def _keys(self, table: Any) -> list[str | bytes]:
         keys: dict[str | bytes, None] = {}
-        for cell in table[self._key].to_pylist():
+        for cell in _cells(table[self._key]):
             key = str(cell) if type(cell) is int else cell
             if not isinstance(key, str | bytes):
                 raise InvalidRequest(
@@ -88,9 +87,11 @@ class TableWriter:
         return list(keys)
 
     def _values(self, table: Any) -> list[Any]:
-        rows: list[Any] = table.to_pylist(maps_as_pydicts="strict")
         if self._value is not None:
-            return [row[self._value] for row in rows]
+            return _cells(table[self._value])
+        names = _names(table)
+        columns = [_cells(table[name]) for name in names]
+        rows = [dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]
         typed = self._bucket.typed
         if typed is None or self._key not in declared_columns(typed.model):
             for row in rows:
@@ -98,21 +99,29 @@ class TableWriter:
         return rows
 
 
-def _instance(typed: Codec, key: str | bytes, row: Any) -> Any:
-    """Validate a row with the bucket's model, and reject columns that the model would drop."""
-    document = msgspec.json.encode(row, enc_hook=_iso_time)
-    try:
-        instance = typed.decode(document)
-    except UnreadableValue as error:
-        raise naming_key(error, key) from None
-    stored = typed.encode(instance)
-    if typed.keep_unknown is not None and typed.keep_unknown(stored, [document]) != stored:
-        raise InvalidRequest(
-            f"the row of {key!r} has fields that the bucket's model lacks: drop those columns"
-        )
-    return instance
+def _names(table: Any) -> list[Any]:
+    return list(table.column_names if isinstance(table, pyarrow.Table) else table.columns)
 
 
-def _iso_time(cell: Any) -> Any:
-    """Format the timestamps and durations of pandas, which msgspec does not recognize."""
-    return cell.isoformat()
+def _cells(column: Any) -> list[Any]:
+    """Return an Arrow column or a pandas Series as Python values."""
+    if not isinstance(column, pyarrow.ChunkedArray):
+        if column.dtype == object:
+            # Arrow would coerce the objects to one type, for example datetimes to dates.
+            pairs = zip(column, column.isna(), strict=True)
+            return [None if is_missing else _python_value(cell) for cell, is_missing in pairs]
+        column = pyarrow.array(column)
+    return list(column.to_pylist(maps_as_pydicts="strict"))
+
+
+def _python_value(cell: Any) -> Any:
+    """Replace the arrays and scalars of NumPy and pandas in an object, and turn sets into lists."""
+    if isinstance(cell, dict):
+        return {_python_value(name): _python_value(each) for name, each in cell.items()}
+    if isinstance(cell, set | frozenset):
+        cell = plain_column([cell])[0]
+    if isinstance(cell, list | tuple) or getattr(cell, "ndim", 0) > 0:
+        return list(map(_python_value, cell))
+    if type(cell).__module__.partition(".")[0] in ("numpy", "pandas"):
+        return pyarrow.scalar(cell, from_pandas=True).as_py()
+    return cell

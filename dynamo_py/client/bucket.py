@@ -32,6 +32,7 @@ from dynamo_py.client.foreign_names import (
 from dynamo_py.client.locks import ClaimAges, Lease
 from dynamo_py.client.low_level import LowLevelClient, too_large
 from dynamo_py.client.parts.part import BucketPart, PortableBucket, split
+from dynamo_py.client.parts.sources import source_of
 from dynamo_py.client.properties import QuorumLike, TtlLike, read_quorum, ttl_ms, write_quorum
 from dynamo_py.client.results import (
     ContextLike,
@@ -907,8 +908,8 @@ class Bucket(Generic[V]):
 
         ``timeout`` is how long a part retries a page whose replicas are down or out of date.
 
-        Raises `WrongState` for an embedded store, and `InvalidRequest` if the store was connected
-        with an `ssl.SSLContext`, which cannot be pickled.
+        The parts of an embedded or simulated store work only in this process: pickling them raises
+        `WrongState`. This call raises `InvalidRequest` if the store uses an `ssl.SSLContext`.
         """
         reopen = partial(
             Bucket,
@@ -918,8 +919,10 @@ class Bucket(Generic[V]):
             model=self._model,
             resolver=self._resolver,
         )
-        contact = self._requests.contact()
-        portable = PortableBucket(self.name, contact, self._model, reopen, Bucket._scanned)
+        source = source_of(self._requests)
+        portable = PortableBucket(
+            self.name, source, self._model, reopen, Bucket._scanned, Bucket._current_codec
+        )
         return split(portable, self._requests, scan_range(self._prefix, prefix), n, timeout)
 
     async def count(

@@ -1287,8 +1287,8 @@ class Bucket(Generic[V]):
 
         ``timeout`` is how long a part retries a page whose replicas are down or out of date.
 
-        Raises `WrongState` for an embedded store, and `InvalidRequest` if the store was connected
-        with an `ssl.SSLContext`, which cannot be pickled.
+        The parts of an embedded or simulated store work only in this process: pickling them raises
+        `WrongState`. This call raises `InvalidRequest` if the store uses an `ssl.SSLContext`.
         """
         return self._calls.parts(n, prefix, timeout=timeout)
 

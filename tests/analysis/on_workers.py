@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from dyn_cli.dev.temporary import cluster_directory, start_on_free_ports
-from dynamo_py import PermissionDenied, UnreadableValue, sync
+from dynamo_py import InvalidRequest, PermissionDenied, UnreadableValue, sync
 from loopback import MARKER
 
 pytestmark = pytest.mark.skipif(MARKER not in os.environ, reason="run test_engines.py instead")
@@ -190,3 +190,22 @@ def test_a_new_read_ignores_persisted_rows_on_dask(on_dask, store):
     assert rows_of(earlier) == [{"key": "k", "value": 1}]
     bucket.overwrite("k", 2)
     assert rows_of(on_dask.read_bucket(bucket, 1)) == [{"key": "k", "value": 2}]
+
+
+def test_a_column_never_replaces_the_index_of_the_same_name_on_dask(on_dask, store):
+    groups = on_dask.read_bucket(store.bucket("orders"), 1, prefix="o0001").groupby("city")
+    sizes = store.bucket("sizes")
+    with pytest.raises(InvalidRequest, match="rename the column"):
+        on_dask.write_bucket(groups.city.count(), sizes, key="city")
+    on_dask.write_bucket(groups.size(), sizes, key="city")
+    assert stored(sizes) == {"city 1": {"value": 1}}
+
+
+def test_a_pandas_block_keeps_its_objects_on_ray(on_ray, store):
+    import numpy
+    import pandas
+    import ray.data
+
+    frame = pandas.DataFrame({"key": ["a", "b"], "v": [{"x": numpy.arange(2)}, {"y": 2}]})
+    on_ray.write_bucket(ray.data.from_pandas(frame), store.bucket("objects"), value="v")
+    assert stored(store.bucket("objects")) == {"a": {"x": [0, 1]}, "b": {"y": 2}}

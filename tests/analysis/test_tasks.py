@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import UTC, date, datetime
 
+import msgspec
 import pyarrow as pa
+import pydantic
 import pytest
 
 from dynamo_py import InvalidRequest, sync
@@ -52,3 +55,55 @@ def test_a_table_with_duplicate_or_missing_keys_is_not_written(store, columns):
     with pytest.raises(InvalidRequest, match="key"):
         TableWriter(bucket, "id", None, None).write(pa.table(columns))
     assert bucket.count() == 0
+
+
+class Cat(msgspec.Struct, tag=True):
+    age: int
+
+
+class Dog(Cat):
+    pass
+
+
+class File(pydantic.BaseModel):
+    data: bytes
+    owner: str = pydantic.Field("", alias="Owner")
+
+
+@pytest.mark.parametrize(
+    ("model", "first", "second"),
+    [
+        (Cat | Dog, Cat(1), Dog(1)),
+        (File, File(data=b"hi", Owner="ann"), File(data=b"")),
+        (dict[str, int], {"x": 1}, {"y": 2}),
+    ],
+)
+def test_instances_survive_a_round_trip(store, model, first, second):
+    bucket = store.bucket("instances", model=model)
+    bucket.overwrite_many({"a": first, "b": second})
+    table = pa.Table.from_batches(bucket.parts(1)[0].batches())
+    TableWriter(bucket, "key", None, None).write(table)
+    assert [bucket.get(key).one() for key in "ab"] == [first, second]
+
+
+@pytest.mark.parametrize("cell", [b"bytes", float("inf")])
+def test_a_model_never_changes_a_cell_that_json_lacks(store, cell):
+    bucket = store.bucket("changed", model=dict[str, str | float | None])
+    with pytest.raises(InvalidRequest, match="would change"):
+        TableWriter(bucket, "key", None, None).write(pa.table({"key": ["k"], "v": [cell]}))
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        [date(2026, 1, 2), datetime(2026, 1, 2, 12, tzinfo=UTC)],
+        ["text", b"bytes"],
+        [{"x": 1}, {"y": 2}],
+        [2**70, None],
+    ],
+)
+def test_the_objects_in_a_pandas_column_are_not_coerced(store, cells):
+    frame = pytest.importorskip("pandas").DataFrame({"key": ["a", "b"], "v": cells}, dtype=object)
+    bucket = store.bucket("objects", codec="cbor")
+    TableWriter(bucket, "key", None, None).write(frame)
+    assert [bucket.get(key).one()["v"] for key in "ab"] == cells

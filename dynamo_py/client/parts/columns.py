@@ -67,7 +67,12 @@ def fields_of(value: Any) -> Mapping[Any, Any] | None:
     if isinstance(value, Mapping):
         return value
     if isinstance(value, msgspec.Struct):
-        return dict(zip(kind.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
+        config = kind.__struct_config__
+        fields = zip(kind.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
+        # Only the tag distinguishes the members of a union that have the same fields.
+        return (
+            dict(fields) if config.tag is None else {config.tag_field: config.tag, **dict(fields)}
+        )
     if dataclasses.is_dataclass(kind):
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(kind)}
     if hasattr(kind, "__attrs_attrs__"):

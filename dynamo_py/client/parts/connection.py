@@ -6,12 +6,12 @@ import math
 
 from dynamo_py.client.arguments import ClusterContact, access_of
 from dynamo_py.client.backends.on_threads import ThreadedRequests
+from dynamo_py.client.parts.pages import complete_page
 from dynamo_py.client.routing.distances import FAR_S, TRIALS
 from dynamo_py.client.routing.node_stats import LockedDistances, NodeStats
 from dynamo_py.client.routing.requests import PROBE_S
 from dynamo_py.client.routing.router import Router
-from dynamo_py.client.scans.whole_buckets import RecordPages
-from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.client.values import ScanPage
@@ -32,17 +32,9 @@ class WorkerRequests(ThreadedRequests):
     async def read_page(
         self, partition: int, prefix: bytes, start: bytes, wait_s: float
     ) -> ScanPage:
-        """Read a page at low priority. Raises `WrongState` instead of returning a degraded page."""
+        """Read a `complete_page` through a nearby replica."""
         await self._find_near_primary(partition)
-        # Each page has its own timeout, so that the caller's time between pages does not count.
-        page = await RecordPages(self, wait_s=wait_s).read(partition, prefix, start)
-        if page.degraded:
-            raise WrongState(
-                f"partition {partition} has had no majority of in-sync replicas for {wait_s:g} s,"
-                " so keys could be missing: check `dyn-cli cluster status`, and retry when its"
-                " nodes have caught up"
-            )
-        return page
+        return await complete_page(self, partition, prefix, start, wait_s)
 
     async def _find_near_primary(self, partition: int) -> None:
         """Probe the partition's primaries until one is near.

@@ -10,18 +10,22 @@ from __future__ import annotations
 import sys
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, SupportsIndex
 
+from dynamo_py.causality import Sibling, decode_record
+from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.client.arguments import ClusterContact
+from dynamo_py.client.parts.pages import ReadAhead
+from dynamo_py.client.parts.sources import LocalSource, open_source
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import Requests, store_closed
 from dynamo_py.client.scans.scan_ranges import ScanRange
-from dynamo_py.client.scans.scanned import Found
+from dynamo_py.client.scans.scanned import Found, key_of
 from dynamo_py.client.values.codecs import Codec
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.client.values import ScanPage
 
@@ -39,13 +43,19 @@ class PortableBucket(NamedTuple):
     """A picklable description of a `Bucket`."""
 
     name: str
-    contact: ClusterContact
+    source: ClusterContact | LocalSource
     typed: Codec | None
     """The codec of the bucket's model, if it has one."""
     reopen: Callable[[Requests], Any]
     """Creates an equal `Bucket` on another connection."""
     decode: Callable[[Any, Found], Fetched]
     """Lets that `Bucket` decode a record, and resolve its siblings."""
+    codec: Callable[[Any], Codec]
+    """Returns the current codec of that `Bucket`."""
+
+    def on(self, opened: WorkerRequests | LocalSource) -> Any:
+        """Return a `Bucket` that uses the result of `open_source`."""
+        return self.reopen(opened.requests if isinstance(opened, LocalSource) else opened)
 
 
 class _Selection(NamedTuple):
@@ -169,8 +179,7 @@ class _Reader:
         self._partitions, self._start = partitions, b""
         """The remaining partitions, and the position in the first of them."""
         self._found: deque[Found] = deque()
-        self._read_bytes = 0
-        self._requests: WorkerRequests | None = None
+        self._requests: WorkerRequests | LocalSource | None = None
         self._bucket: Any = None
 
     def __iter__(self) -> Self:
@@ -190,19 +199,63 @@ class _Reader:
         while (result := self._next_buffered()) is None:
             if not self._partitions:
                 raise StopAsyncIteration
-            self._accept(await _in_thread(self._read_page))
+            source = self._selection.bucket.source
+            if isinstance(source, LocalSource) and source.is_async:
+                self._accept(await self._page(self._open()))
+            else:
+                self._accept(await _in_thread(self._read_page))
         return result
 
-    def chunks(self, limit: int | None) -> Iterator[list[Fetched]]:
-        """Yield up to ``limit`` results, in lists of the size of an Arrow batch."""
-        chunk: list[Fetched] = []
-        for result in islice(self, limit):
-            chunk.append(result)
-            if len(chunk) == BATCH_ROWS_MAX or self._read_bytes >= BATCH_BYTES:
+    def chunks(self, limit: int | None) -> Iterator[dict[str | bytes, Any]]:
+        """Yield up to ``limit`` values by key, in dicts of the size of an Arrow batch."""
+        chunk, size_bytes = {}, 0
+        for found, value in islice(self._values(reads_ahead=limit is None), limit):
+            chunk[key_of(found)] = value
+            size_bytes += len(found.record)
+            if len(chunk) == BATCH_ROWS_MAX or size_bytes >= BATCH_BYTES:
                 yield chunk
-                chunk, self._read_bytes = [], 0
+                chunk, size_bytes = {}, 0
         if chunk:
             yield chunk
+
+    def _values(self, *, reads_ahead: bool) -> Iterator[tuple[Found, Any]]:
+        """Yield each record with its value.
+
+        A record with one plain value needs no `Fetched`, which costs more than decoding the value.
+        """
+        portable = self._selection.bucket
+        for page in self._pages(reads_ahead):
+            self._accept(page)
+            decode = portable.codec(self._bucket).decode
+            while self._found:
+                found = self._found.popleft()
+                record = decode_record(found.record)
+                live = record.values(found.now_ms)
+                if len(record.siblings) == len(live) == 1 and (
+                    type(live[0]) is Sibling or not data_type_of(live[0])
+                ):
+                    try:
+                        yield found, decode(live[0].value or b"")
+                        continue
+                    except UnreadableValue:
+                        pass  # The bucket raises the error again, with the key.
+                if (result := portable.decode(self._bucket, found)).exists:
+                    yield found, result.one()
+
+    def _pages(self, reads_ahead: bool) -> Iterator[ScanPage]:
+        """Yield the remaining pages. The caller must accept each page."""
+        _, keys, _, timeout_s = self._selection
+        if not self._partitions:
+            return
+        requests = self._open()
+        if isinstance(requests, LocalSource) or not reads_ahead:
+            while self._partitions:
+                yield self._read_page()
+            return
+        ahead = ReadAhead(requests, requests.read_page)
+        while self._partitions:
+            task = ahead.next_page(self._partitions, keys.prefix, self._start, timeout_s)
+            yield requests.run(task)
 
     def close(self) -> None:
         if self._requests is not None:
@@ -211,7 +264,6 @@ class _Reader:
     def _next_buffered(self) -> Fetched | None:
         while self._found:
             found = self._found.popleft()
-            self._read_bytes += len(found.record)
             result = self._selection.bucket.decode(self._bucket, found)
             if result.exists:  # With last_write_wins, a delete may have won.
                 return result
@@ -219,16 +271,19 @@ class _Reader:
 
     def _read_page(self) -> ScanPage:
         """Read the next page without advancing, because a cancelled caller discards it."""
-        # Imported here, so that trio and asyncio programs do not load the synchronous backend.
-        from dynamo_py.client.parts.connection import connect_worker
+        requests = self._open()
+        return requests.run(self._page(requests))
 
-        bucket, keys, _, timeout_s = self._selection
-        partition, start, requests = self._partitions[0], self._start, self._requests
-        if requests is None:
-            requests = connect_worker(bucket.contact)
+    def _open(self) -> WorkerRequests | LocalSource:
+        if self._requests is None:
+            requests = open_source(self._selection.bucket.source)
             weakref.finalize(self, requests.close)
-            self._bucket, self._requests = bucket.reopen(requests), requests
-        return requests.run(requests.read_page(partition, keys.prefix, start, timeout_s))
+            self._bucket, self._requests = self._selection.bucket.on(requests), requests
+        return self._requests
+
+    def _page(self, requests: WorkerRequests | LocalSource) -> Coroutine[Any, Any, ScanPage]:
+        _, keys, _, timeout_s = self._selection
+        return requests.read_page(self._partitions[0], keys.prefix, self._start, timeout_s)
 
     def _accept(self, page: ScanPage) -> None:
         skipped = len(self._selection.keys.bucket)

@@ -23,10 +23,11 @@ from dynamo_py.client.parts.columns import (
     pyarrow,
     widened,
 )
-from dynamo_py.client.results import Fetched
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
 from dynamo_py.wire.keys import key_bytes
 
+Chunk = dict[str | bytes, Any]
+"""The values of one batch, by key."""
 VALUE = "value"
 """The column for values that have no fields."""
 _ADVICE = (
@@ -36,7 +37,7 @@ _ADVICE = (
 
 
 def infer_schema(
-    chunks: Iterable[list[Fetched]],
+    chunks: Iterable[Chunk],
     model: object,
     columns: Sequence[str] | None,
     types: Mapping[str, Any] | None,
@@ -88,14 +89,14 @@ def _declared_type(hint: Any) -> Any:
 
 
 def record_batches(
-    chunks: Iterable[list[Fetched]], schema: Any, columns: Sequence[str] | None, key: str
+    chunks: Iterable[Chunk], schema: Any, columns: Sequence[str] | None, key: str
 ) -> Iterator[Any]:
     """Yield a batch for each chunk, or one empty batch. See `BucketPart.batches`."""
     _check_names(columns, key)
     if not isinstance(schema, pyarrow.Schema):
         raise InvalidRequest(f"schema: pass a pyarrow.Schema, not a {type(schema).__name__}")
     schema, remaining = _selected(schema, columns), iter(chunks)
-    for chunk in chain([next(remaining, [])], remaining):
+    for chunk in chain([next(remaining, {})], remaining):
         rows = _Rows(chunk, key)
         if columns is None:
             rows.require_columns(set(schema.names))
@@ -123,10 +124,10 @@ def _selected(schema: Any, columns: Sequence[str] | None) -> Any:
 class _Rows:
     """The keys and fields of one batch."""
 
-    def __init__(self, results: list[Fetched], key_column: str) -> None:
+    def __init__(self, chunk: Chunk, key_column: str) -> None:
         self._key_column = key_column
-        self.keys = [each.key for each in results]
-        values = [each.one() for each in results]
+        self.keys = list(chunk)
+        values = list(chunk.values())
         self._rows: list[Any] = values
         if set(map(type, values)) != {dict} or set(map(type, self._names())) - {str}:
             self._rows = list(map(_row_of, values))

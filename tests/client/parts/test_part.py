@@ -128,21 +128,35 @@ def test_the_store_of_the_pytest_fixture_has_parts(dynamo_store):
     assert read(dynamo_store.bucket("b").parts(2)) == [("k", b"v")]
 
 
-def test_an_embedded_store_explains_how_to_get_parts():
-    with sync.open_node(None) as node, pytest.raises(WrongState, match="listen="):
-        node.store.bucket("b").parts(2)
-
-
-async def test_a_store_embedded_in_trio_explains_it_too():
-    async with dynamo_py.open_node(None) as node:
+def test_the_parts_of_an_embedded_store_work_only_in_its_process():
+    with sync.open_node(None) as node:
+        node.store.bucket("b").put("k", b"v")
+        parts = node.store.bucket("b").parts(2)
+        assert [each.one() for part in parts for each in part] == [b"v"]
         with pytest.raises(WrongState, match="listen="):
-            node.store.bucket("b").parts(2)
+            pickle.dumps(parts)
 
 
-def test_a_simulated_cluster_has_no_parts():
+async def check_local_parts(store):
+    await store.bucket("b").put("k", b"v")
+    parts = store.bucket("b").parts(2)
+    assert [each.one() for part in parts async for each in part] == [b"v"]
+    with pytest.raises(WrongState, match="async for"):
+        list(parts[0])
+
+
+@pytest.mark.parametrize("client", [dynamo_py, aio])
+def test_the_parts_of_an_async_embedded_store_use_its_event_loop(client):
+    async def main():
+        async with client.open_node(None) as node:
+            await check_local_parts(node.store)
+
+    asyncio.run(main()) if client is aio else trio.run(main)
+
+
+def test_a_simulated_cluster_has_parts():
     async def main(sim):
-        with pytest.raises(WrongState, match="simulated"):
-            sim.store.bucket("b").parts(2)
+        await check_local_parts(sim.store)
 
     Simulation(nodes=3, seed=1).run(main)
 

@@ -133,3 +133,11 @@ def test_the_keys_do_not_replace_a_field_of_the_same_name(bucket):
 def test_an_invalid_option_is_named(bucket, options):
     with pytest.raises(InvalidRequest, match=next(iter(options))):
         bucket.parts(1)[0].schema(**options)
+
+
+def test_batches_that_read_ahead_keep_the_order_of_an_iteration(bucket):
+    bucket.overwrite_many({f"k{n}": n for n in range(2000)})
+    part = bucket.parts(1)[0]
+    rows = pa.Table.from_batches(part.batches()).to_pylist()
+    assert rows == [{"key": each.key, "value": each.one()} for each in part]
+    assert len(rows) == 2000

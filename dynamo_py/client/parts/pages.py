@@ -1,0 +1,83 @@
+"""Reads the pages of a part."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from dynamo_py.client.routing.requests import Requests
+from dynamo_py.client.scans.whole_buckets import RECORDS_PAGE_KEYS, RecordPages
+from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.wire.client.values import ScanPage
+
+AHEAD_PARTITIONS_MAX = 7
+"""Maximum number of later partitions that are read concurrently with the current partition."""
+AHEAD_BYTES = 8 * 1024 * 1024
+"""Reading ahead pauses once the buffered records have this many bytes."""
+
+
+async def complete_page(
+    requests: Requests, partition: int, prefix: bytes, start: bytes, wait_s: float
+) -> ScanPage:
+    """Read a page at low priority. Raises `WrongState` instead of returning a degraded page."""
+    # Each page has its own timeout, so that the caller's time between pages does not count.
+    page = await RecordPages(requests, wait_s=wait_s).read(partition, prefix, start)
+    if page.degraded:
+        raise WrongState(
+            f"partition {partition} has had no majority of in-sync replicas for {wait_s:g} s,"
+            " so keys could be missing: check `dyn-cli cluster status`, and retry when its"
+            " nodes have caught up"
+        )
+    return page
+
+
+class ReadAhead:
+    """Reads later partitions concurrently, but returns all pages in their usual order."""
+
+    def __init__(
+        self, requests: Requests, read: Callable[[int, bytes, bytes, float], Awaitable[ScanPage]]
+    ) -> None:
+        self._requests = requests
+        self._read = read
+        self._pages: defaultdict[int, deque[ScanPage]] = defaultdict(deque)
+        self._buffered_bytes = 0
+        self._may_read_ahead = False
+
+    async def next_page(
+        self, partitions: range, prefix: bytes, start: bytes, wait_s: float
+    ) -> ScanPage:
+        """Return the page of the first partition that follows ``start``. Ask for each page once."""
+        current = partitions[0]
+        if not self._pages[current]:
+            wanted = deque([(current, start), *self._starts(partitions[1:])])
+
+            async def read_one() -> None:
+                partition, after = wanted.popleft()
+                if partition == current:
+                    self._keep(partition, await self._read(partition, prefix, after, wait_s))
+                else:
+                    with suppress(DynamoError):  # It is retried when it is the current partition.
+                        self._keep(partition, await self._read(partition, prefix, after, 0))
+
+            self._may_read_ahead = True
+            await self._requests.in_parallel(read_one, len(wanted))
+        page = self._pages[current].popleft()
+        self._buffered_bytes -= sum(map(len, page.records))
+        return page
+
+    def _starts(self, later: range) -> list[tuple[int, bytes]]:
+        if not self._may_read_ahead or self._buffered_bytes >= AHEAD_BYTES:
+            return []
+        starts = {
+            each: self._pages[each][-1].next_start if self._pages[each] else b""
+            for each in later[:AHEAD_PARTITIONS_MAX]
+        }
+        return [(each, start) for each, start in starts.items() if start is not None]
+
+    def _keep(self, partition: int, page: ScanPage) -> None:
+        self._pages[partition].append(page)
+        self._buffered_bytes += sum(map(len, page.records))
+        if page.next_start is not None and len(page.keys) < RECORDS_PAGE_KEYS // 2:
+            # Nodes shorten pages if they are serving other clients, or if the values are large.
+            self._may_read_ahead = False
