@@ -19,19 +19,28 @@ from functools import cached_property
 
 import msgspec
 
-from dynamo_py.backup.chains.chain import DONE, INCREMENT, Chain, read_chain
+from dynamo_py.backup.chains.chain import (
+    DONE,
+    INCREMENT,
+    Chain,
+    ChainLink,
+    is_unfinished,
+    read_chain,
+)
+from dynamo_py.backup.chains.times import UnreadableBackup
 from dynamo_py.backup.claims import CLAIM
 from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError, Scope, Unfinished
 from dynamo_py.backup.places import BackupPlace, is_intact, read_document
-from dynamo_py.backup.reading import read_manifest, settings_of
+from dynamo_py.backup.reading import FileFault, read_manifest, settings_of
 from dynamo_py.backup.unfinished import COMMIT_MARKER, DATA, FINISHED, STATE
 
 NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z-(\d{6,})-[0-9a-f]{4}")
+NAME_TIME = "%Y-%m-%dT%H%M%SZ"
 OLD_RESTORE_PROGRESS = re.compile(r"restoring-\w+\.json")
 """Matches the progress files that a restore by release 0.3 left in the backup's folder."""
 RECENT_UNFINISHED = 2
-"""Number of most recent unfinished backups that the cleanup before a new backup keeps, because they
-may still be in progress."""
+"""Number of most recent unfinished backups that are kept before a new backup and after an
+increment, because they may still be in progress."""
 
 _UNREADABLE = (BackupError, OSError, msgspec.MsgspecError)
 
@@ -44,14 +53,23 @@ class _Finished:
     chain: Chain
     warn: Callable[[str], object]
 
-    @cached_property
-    def gaps(self) -> set[str]:
-        """Labels for the kinds of content that this backup lacks, such as "users".
+    def lacks(self, old: _Finished) -> set[str]:
+        """Return the kinds of content, such as "users", that this backup needs to replace ``old``.
 
-        This backup cannot replace an older backup that has any of that content.
+        Each state of ``old`` needs a state in this backup that is at least as good.
         """
-        keys, (_, folder, manifest) = self.chain.buckets, self.chain.last
-        gaps = {f"bucket {name}" for name in manifest.scope.buckets if name not in keys}
+        closest = (min((own - its for own in self.gaps), key=len) for its in old.gaps)
+        return {gap for each in closest for gap in each}
+
+    @cached_property
+    def gaps(self) -> set[frozenset[str]]:
+        """For each state of this backup, labels for the kinds of content that the state lacks."""
+        buckets = set(self.chain.buckets)
+        return {frozenset(self._gaps_of(link, buckets)) for link in self.chain.links}
+
+    def _gaps_of(self, link: ChainLink, buckets: set[str]) -> set[str]:
+        _, folder, manifest = link
+        gaps = {f"bucket {name}" for name in manifest.scope.buckets if name not in buckets}
         try:
             has_users = bool(settings_of(folder, manifest).access)
         except (BackupError, FileNotFoundError, msgspec.MsgspecError):
@@ -61,7 +79,12 @@ class _Finished:
         except OSError:
             has_users = True
             gaps.add(f"readable settings ({self.place})")
-        has = {"keys": bool(keys), "users": has_users, "all writes": not manifest.degraded}
+        has = {
+            "keys": bool(buckets),
+            "users": has_users,
+            "all writes": not manifest.degraded,
+            "a consistent cut": bool(manifest.cut),
+        }
         return gaps | {name for name, is_there in has.items() if not is_there}
 
     @cached_property
@@ -79,18 +102,30 @@ class _Finished:
         return True
 
 
-def chains_in(place: BackupPlace, warn: Callable[[str], object]) -> list[Chain]:
-    """Return the backup in ``place``, or the finished backups of the series in it.
+def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[Chain | UnreadableBackup]:
+    """Return the backup in ``place``, or the finished backups of the series in it, oldest first.
 
-    Raises `BackupError` if there is none.
+    Raises `BackupError` if there is no readable backup.
     """
-    chains = []
-    for folder in map(place.child, sorted(filter(NAME.fullmatch, place.folders()))):
+    backups: list[Chain | UnreadableBackup] = []
+    names = [(int(each[1]), each[0]) for each in map(NAME.fullmatch, place.folders()) if each]
+    for _, name in sorted(names):
+        folder = place.child(name)
         try:
-            chains.append(read_chain(folder))
+            backups.append(read_chain(folder))
         except BackupError as error:
-            warn(f"{folder} is skipped: {error.message}")
-    return chains or [read_chain(place)]
+            warn(f"{folder} cannot be used: {error.message}")
+            if not is_unfinished(folder):
+                fault = FileFault(f"{name}/{MANIFEST}", "missing or unusable", {})
+                backups.append(UnreadableBackup(_start_of(name), fault))
+    return backups if any(isinstance(each, Chain) for each in backups) else [read_chain(place)]
+
+
+def _start_of(name: str) -> datetime:
+    try:
+        return datetime.strptime(name.rsplit("-", 2)[0], NAME_TIME).replace(tzinfo=UTC)
+    except ValueError:
+        return datetime.fromtimestamp(0, UTC)
 
 
 class Series:
@@ -125,7 +160,7 @@ class Series:
                 warn(f"{parent.child(name)} is left alone: {_reason(error)}")
         self._recent = list(self._found)[:RECENT_UNFINISHED]
         serial = 1 + max(serials.values(), default=0)
-        time = f"{now.astimezone(UTC):%Y-%m-%dT%H%M%SZ}"
+        time = now.astimezone(UTC).strftime(NAME_TIME)
         self.new = parent.child(f"{time}-{serial:06}-{run_id[:2].hex()}")
         self.deleted: list[str] = []
         """The names of the finished backups that this run has deleted."""
@@ -185,13 +220,13 @@ class Series:
         for name in [name for name, files in self._found.items() if MANIFEST in files]:
             if (old := self._finished(name)) is None:
                 continue
-            newer = [each for each in kept if each.gaps <= old.gaps]
+            newer = [each for each in kept if not each.lacks(old)]
             # The first condition avoids reading any backup while the series is still short.
             if len(newer) >= keep and sum(each.is_undamaged for each in newer) >= keep:
                 if self._delete(name):
                     self.deleted.append(name)
                 continue
-            if len(kept) >= keep and (lacking := newest.gaps - old.gaps):
+            if len(kept) >= keep and (lacking := newest.lacks(old)):
                 self._warn(
                     f"{old.place} is kept: the new backup lacks {', '.join(sorted(lacking))}"
                 )

@@ -110,7 +110,7 @@ def read_chain(place: BackupPlace) -> Chain:
     )
     for number in range(1, max(started, finished) + 1):
         folder = place.child(folder_of(number))
-        if finished < number == started and _is_unfinished(folder):
+        if finished < number == started and is_unfinished(folder):
             return Chain(links, has_unfinished=True)
         try:
             links.append(_next_link(links[-1], folder))
@@ -120,7 +120,8 @@ def read_chain(place: BackupPlace) -> Chain:
     return Chain(links)
 
 
-def _is_unfinished(folder: BackupPlace) -> bool:
+def is_unfinished(folder: BackupPlace) -> bool:
+    """Return whether a manifest has yet to be written, as opposed to being present or lost."""
     names = folder.names()
     has_data = any(name.startswith(("records", "settings")) for name in names)
     return MANIFEST not in names and (UNFINISHED in names or not has_data)

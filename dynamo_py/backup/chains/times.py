@@ -8,9 +8,17 @@ from typing import NamedTuple
 
 from dynamo_py.backup.chains.chain import Chain, ChainLink
 from dynamo_py.backup.format import BackupError
+from dynamo_py.backup.reading import FileFault
 
 LISTED_TIMES_MAX = 20
 """Maximum number of times in an error message."""
+
+
+class UnreadableBackup(NamedTuple):
+    """A backup in a series whose manifest is lost or damaged."""
+
+    started: datetime
+    fault: FileFault
 
 
 class _State(NamedTuple):
@@ -20,13 +28,20 @@ class _State(NamedTuple):
 
 
 def state_at(
-    chains: Sequence[Chain], at: datetime, now: datetime, warn: Callable[[str], object]
+    backups: Sequence[Chain | UnreadableBackup],
+    at: datetime,
+    now: datetime,
+    warn: Callable[[str], object],
 ) -> Chain:
     """Return the part of a chain that ends with the last cut at or before ``at``.
 
     A link that is not a cut is chosen only if ``at`` is exactly its time. Raises `BackupError` if
     there is no such state, or if ``at`` is in the future.
+
+    ``backups`` must be ordered oldest first. The result has a fault if an unreadable backup or
+    increment may hold a state that is closer to ``at``.
     """
+    chains = [each for each in backups if isinstance(each, Chain)]
     states = [_State(_time_of(link), chain, link) for chain in chains for link in chain.links]
     states.sort(key=lambda each: each.time)
     # The cluster's clock may be ahead of this machine's clock.
@@ -45,9 +60,23 @@ def state_at(
     if earlier[-1].link is not link:
         skipped = earlier[-1].link.manifest.time
         warn(f"a later backup is skipped because it is not a cut; --at {skipped} selects it")
-    # The time of an unreadable increment is unknown, so it could be the state that was asked for.
-    fault = chain.fault if link is chain.last and time < at else None
+    faults = (_fault_before(at, each, chain) for each in backups[backups.index(chain) :])
+    fault = next(filter(None, faults), None) if time < at else None
     return Chain(chain.links[: link.number + 1], fault)
+
+
+def _fault_before(
+    at: datetime, backup: Chain | UnreadableBackup, chosen: Chain
+) -> FileFault | None:
+    """Return the fault of ``backup`` unless the unreadable state is known to be after ``at``."""
+    if isinstance(backup, UnreadableBackup):
+        return backup.fault if backup.started <= at else None
+    fault, last = backup.fault, backup.last
+    if not fault or _time_of(last) > at or last.manifest.identity != chosen.last.manifest.identity:
+        return None
+    return (
+        fault if backup is chosen else fault._replace(file=f"{backup.links[0].place}/{fault.file}")
+    )
 
 
 def _time_of(link: ChainLink) -> datetime:

@@ -5,11 +5,13 @@ The node decides which entries to add (see `dynamo_py.server.admin.restored_user
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from dynamo_py.backup.chains.chain import ChainLink
 from dynamo_py.backup.format import Manifest
+from dynamo_py.backup.reading import DamagedBackupFile, settings_of
 from dynamo_py.backup.restore.bucket_plans import shown
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER
@@ -74,6 +76,34 @@ async def restore_users(
     return report
 
 
+def without_revoked(
+    saved: list[AccessEntry], later: Sequence[ChainLink], warn: Callable[[str], object]
+) -> list[AccessEntry]:
+    """Return the entries of a past state that the newest ``later`` state with users still has.
+
+    ``later`` are states of the same cluster, oldest first. A new cluster cannot apply this rule
+    itself, because it does not know the old cluster's revocations.
+    """
+    for link in reversed(later):
+        try:
+            current = set(map(_identity, settings_of(link.place, link.manifest).access))
+        except (DamagedBackupFile, OSError) as error:
+            warn(f"the revocations in {link.place} cannot be read: {error}")
+            continue
+        if current:
+            reason = f"it was revoked or changed before the backup of {link.manifest.time}"
+            for entry in saved:
+                if _identity(entry) not in current:
+                    warn(f"{_subject(entry)} is not restored: {reason}")
+            return [entry for entry in saved if _identity(entry) in current]
+    return saved
+
+
+def _identity(entry: AccessEntry) -> AccessEntry:
+    # A right that is granted again is the same right, but a new user may be a different person.
+    return entry if entry.kind == USER else entry._replace(version=0)
+
+
 def all_left_out(saved: Iterable[AccessEntry], reason: str) -> str:
     """Return the message that says that none of the backup's users are restored, and why."""
     names = sorted({shown(entry.user) for entry in saved})
@@ -115,7 +145,7 @@ def _ms(text: str) -> int:
     return max(0, round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000))
 
 
-def _subject(outcome: AccessOutcome) -> str:
+def _subject(outcome: AccessOutcome | AccessEntry) -> str:
     user, kind, scope = f"user {shown(outcome.user)}", outcome.kind, outcome.scope
     if kind == USER:
         return user

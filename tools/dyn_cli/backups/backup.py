@@ -110,6 +110,9 @@ def _save_in_series(
     from dynamo_py.backup.format import MANIFEST
     from dynamo_py.backup.retention import RECENT_UNFINISHED, Series
 
+    # An increment can be so quick that a concurrent full backup writes no file in the meantime.
+    spared = RECENT_UNFINISHED if is_incremental else 0
+
     def prepare(cluster_id: str) -> Series:
         series = Series(parent, cluster_id, scope, datetime.now(UTC), os.urandom(2), note)
         series.delete_unfinished(spared=RECENT_UNFINISHED)
@@ -126,7 +129,7 @@ def _save_in_series(
                 if MANIFEST not in series.new.names():
                     series.discard_new()
             if isinstance(error, OutputFailed):  # Unfinished backups may be filling the disk.
-                series.delete_unfinished()
+                series.delete_unfinished(spared=spared)
             raise
         return series
 
@@ -141,7 +144,7 @@ def _save_in_series(
             f" {describe_faults(faults)}"
         )
     answer = backup_report.of_backup(manifest)
-    series.delete_unfinished()
+    series.delete_unfinished(spared=spared)
     if answer.status is ExitStatus.DONE:
         with progress_line("checking and deleting old backups"):
             series.delete_old(chain, keep)

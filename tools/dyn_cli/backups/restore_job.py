@@ -20,7 +20,7 @@ from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note, table_text
 from dyn_cli.framework.terminal import progress_line
-from dynamo_py.backup.chains.chain import Chain, read_chain
+from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain
 from dynamo_py.backup.chains.merging import MergedChain
 from dynamo_py.backup.chains.times import state_at
 from dynamo_py.backup.fencing import raise_tokens_after
@@ -32,7 +32,8 @@ from dynamo_py.backup.restore.comparing import Comparison, KeyStatus
 from dynamo_py.backup.restore.expected import ExpectedKeys, as_os_errors
 from dynamo_py.backup.restore.restoring import UNREADABLE_FILE, Restoration, Wanted
 from dynamo_py.backup.restore.settings import Selection, SettingsReport, apply_settings
-from dynamo_py.backup.retention import chains_in
+from dynamo_py.backup.restore.users import without_revoked
+from dynamo_py.backup.retention import backups_in
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError
@@ -55,6 +56,14 @@ class Flags(NamedTuple):
     verify: bool
 
 
+class _ChosenState(NamedTuple):
+    chain: Chain
+    manifest: Manifest
+    """The chain's last manifest, with the highest token bound of any state."""
+    later: list[ChainLink]
+    """The later states of the same cluster, oldest first."""
+
+
 def run_restore(
     settings: Settings,
     directory: str,
@@ -64,7 +73,8 @@ def run_restore(
     flags: Flags,
 ) -> Answer:
     """Restore or compare the keys in ``scope``, and return the summary."""
-    chain, manifest = _chosen_state(place_of(directory), at)
+    state = _chosen_state(place_of(directory), at)
+    chain, manifest = state.chain, state.manifest
     if chain.fault and not flags.skip_damaged:
         raise Refused(
             f"nothing was restored: {describe_faults([chain.fault])}; --at {manifest.time} selects"
@@ -81,30 +91,33 @@ def run_restore(
     async def run(store: Store) -> Answer:
         requests = store.low_level.requests
         with as_os_errors(), closing(ExpectedKeys()) as keys, closing(MergedChain(chain)) as backup:
-            return await _Run(settings, flags, requests, backup, manifest, wanted, keys).run()
+            return await _Run(settings, flags, requests, backup, state, wanted, keys).run()
 
     answer = with_store_in_trio(settings, run, timeout_s=None)
     assert isinstance(answer.document, dict)
     return answer._replace(document=answer.document | backup_report.cut_fields(manifest))
 
 
-def _chosen_state(place: BackupPlace, at: datetime | None) -> tuple[Chain, Manifest]:
-    """Return the chain to restore, and its last manifest with the highest known token bound.
-
-    Fencing tokens must also exceed the tokens that were issued after the chosen state.
-    """
-    chains = [read_chain(place)] if at is None else chains_in(place, note)
-    chain = chains[0] if at is None else state_at(chains, at, datetime.now(UTC), note)
+def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
+    """Choose the state to restore. Fencing tokens and revocations also depend on later states."""
+    if at is None:
+        chains = [chain := read_chain(place)]
+    else:
+        backups = backups_in(place, note)
+        chains = [each for each in backups if isinstance(each, Chain)]
+        chain = state_at(backups, at, datetime.now(UTC), note)
     manifest = chain.last.manifest
-    bounds = [
-        link.manifest.token_bound
+    links = [
+        link
         for each in chains
         for link in each.links
-        if link.manifest.token_bound is not None and link.manifest.cluster_id == manifest.cluster_id
+        if link.manifest.cluster_id == manifest.cluster_id
     ]
+    bounds = [bound for link in links if (bound := link.manifest.token_bound) is not None]
     if bounds and manifest.token_bound is None:
         note("this state does not record the fencing tokens, so another backup's bound is used")
-    return chain, replace(manifest, token_bound=max(bounds, default=None))
+    later = links[links.index(chain.last) + 1 :]
+    return _ChosenState(chain, replace(manifest, token_bound=max(bounds, default=None)), later)
 
 
 def _check_buckets(wanted: Scope, saved: Collection[str]) -> None:
@@ -122,7 +135,7 @@ class _Run:
         flags: Flags,
         requests: Requests,
         backup: MergedChain,
-        manifest: Manifest,
+        state: _ChosenState,
         wanted: Wanted,
         expected: ExpectedKeys,
     ) -> None:
@@ -130,7 +143,8 @@ class _Run:
         self._flags = flags
         self._requests = requests
         self._link = backup.chain.last
-        self._manifest = manifest
+        self._manifest = manifest = state.manifest
+        self._later = state.later
         self._wanted = wanted
         self._wait_s = settings.timeout_s or WAIT_S
         self._show: Callable[[str], None] = lambda text: None
@@ -238,6 +252,8 @@ class _Run:
             restoration.buckets, restoration.scope == Scope(), restoration.replaces
         )
         saved = settings_of(self._link.place, manifest)
+        if saved.access and selection.is_everything and not self._flags.verify:
+            saved.access = without_revoked(saved.access, self._later, note)
         return await apply_settings(
             self._requests, saved, manifest, selection, is_dry_run=is_dry_run
         )

@@ -5,14 +5,29 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from pathlib import Path
 from shutil import copytree, rmtree
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from dyn_cli.framework.failures import ExitStatus
-from dynamo_py.backup.format import CHAIN_FORMAT, FORMAT, MANIFEST, document
+from dynamo_py.backup.chains.chain import read_chain
+from dynamo_py.backup.format import (
+    CHAIN_FORMAT,
+    FORMAT,
+    MANIFEST,
+    UNFINISHED,
+    SavedSettings,
+    Unfinished,
+    document,
+)
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest
+from dynamo_py.backup.restore import settings
+from dynamo_py.backup.restore.users import UsersReport
+from dynamo_py.backup.retention import Series
+from dynamo_py.backup.taking import RecordCopier
+from dynamo_py.wire.peer.membership import AccessEntry
 
 CHAIN = Path("chain")
 FIRST, LAST = CHAIN / "increment-000001", CHAIN / "increment-000002"
@@ -161,3 +176,72 @@ def test_a_series_counts_and_deletes_whole_chains(save, dyn_cli, store):
     (newer / FIRST.name / RECORDS).unlink()
     assert save(STATES[0], "--keep=2")["deleted"] == []
     assert len(save(STATES[0], "--keep=2")["deleted"]) == len(list(CHAIN.iterdir())) == 2
+
+
+def test_a_backup_that_is_no_cut_does_not_replace_the_last_cut(save, monkeypatch):
+    save(STATES[0], "--keep=1")
+    with monkeypatch.context() as patch:
+        patch.setattr(RecordCopier, "_cut_problem", lambda self: "the replicas restarted")
+        assert save(STATES[1], "--keep=1")["deleted"] == []
+    assert len(save(STATES[1], "--keep=1", "--incremental")["deleted"]) == 1
+
+
+def test_a_degraded_increment_does_not_make_the_good_states_before_it_replaceable(save):
+    *_, old = (save(state, "--keep=9", "--incremental")["folder"] for state in STATES[:2])
+    edit_manifest(Path(old) / FIRST.name, degraded=True)
+    newer = read_chain(Folder(Path(old)))
+    newer = newer._replace(links=[newer.last])
+    manifest = newer.last.manifest
+    now = datetime.now(UTC)
+    series = Series(Folder(CHAIN), manifest.cluster_id, manifest.scope, now, b"id", print)
+    series.delete_old(newer, 1)
+    assert series.deleted == []
+
+
+def test_an_increment_spares_a_full_backup_in_progress_on_another_machine(save):
+    manifest = read_manifest(Folder(Path(save(STATES[0], "--keep=2")["folder"])))
+    (running := CHAIN / "2027-01-31T020000Z-000002-9f3c").mkdir()
+    description = Unfinished(FORMAT, "", manifest.cluster_id, 8, manifest.scope, "now")
+    (running / UNFINISHED).write_bytes(document(description))
+    save(STATES[1], "--keep=2", "--incremental")
+    assert running.exists()
+    save(STATES[1], "--keep=2")
+    assert not running.exists()
+
+
+@pytest.mark.parametrize("lost", ["manifest", "content", "increment"])
+def test_an_unreadable_state_is_not_silently_replaced_by_an_earlier_one(save, dyn_cli, lost):
+    def restore(time):
+        return dyn_cli("restore", CHAIN, "--dry-run", "--at", time).status
+
+    first, second = (save(state, "--keep=9") for state in STATES[:2])
+    wanted, folder = save(STATES[2], "--keep=9", "--incremental")["time"], Path(second["folder"])
+    if lost == "manifest":
+        (folder / MANIFEST).unlink()
+    elif lost == "content":
+        (folder / MANIFEST).write_bytes(b"")
+    else:
+        edit_manifest(folder, cut="", ended=second["time"])
+        rmtree(folder / FIRST.name)
+    save(STATES[0], "--keep=9")
+    assert restore(wanted) == ExitStatus.REFUSED
+    assert restore(first["time"]) == restore(datetime.now(UTC).isoformat()) == 0
+
+
+def test_a_past_state_lacks_the_access_that_was_revoked_later(dyn_cli, monkeypatch):
+    ann, bob = AccessEntry("ann", 0, "user", b"", 1), AccessEntry("bob", 0, "user", b"", 3)
+    password, right = AccessEntry("ann", 1, "password", b"", 5, "a"), ("ann", 1, "read", b"")
+    times = []
+    for access in (
+        [ann, bob, password, AccessEntry(*right, 7)],
+        [ann, bob._replace(version=9), password._replace(secret="b"), AccessEntry(*right, 11)],
+        [],  # Taken by a user who is not an admin.
+    ):
+        saved = AsyncMock(return_value=(SavedSettings([], access), False))
+        monkeypatch.setattr(settings, "saved_settings", saved)
+        times.append(dyn_cli("backup", CHAIN, "--incremental", "--json").document["time"])
+    restored = AsyncMock(return_value=UsersReport([], [], []))
+    monkeypatch.setattr(settings, "restore_users", restored)
+    ran = dyn_cli("restore", CHAIN, "--at", times[0], "--merge")
+    assert restored.call_args.args[1] == [ann, AccessEntry(*right, 7)]
+    assert "user bob is not restored" in ran.err + ran.out
