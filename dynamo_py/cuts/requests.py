@@ -13,7 +13,7 @@ from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.errors import StorageError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.paging import ROWS_MAX, keys_of
-from dynamo_py.replica.snapshots import PartitionSnapshot, Snapshot
+from dynamo_py.replica.snapshots import CutSnapshot, PartitionSnapshot
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.loop.timers import Timers
@@ -103,7 +103,9 @@ class SnapshotRequests:
             partition: self._snapshot_of(partition, asked.prefixes)
             for partition in self._in_sync_replicas.voting()
         }
-        snapshot = Snapshot(asked.user, asked.prefixes, partitions, is_complete=not self._is_hinted)
+        snapshot = CutSnapshot(
+            asked.user, asked.prefixes, partitions, is_complete=not self._is_hinted
+        )
         self._snapshots.add(asked.cut, snapshot)
         self._gate.close(asked.cut, asked.user)
         reply(self._status_of(asked.cut))

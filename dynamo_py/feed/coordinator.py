@@ -18,13 +18,14 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from dynamo_py.causality import decode_outline
+from dynamo_py.causality import decode_outline, timestamp_at
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import check_members
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.cuts import CutLost, decode_cut_id
 from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import STARTS_MAX, PlacementChanged
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, cursor_expired
 from dynamo_py.feed.rounds import Rounds
@@ -35,7 +36,6 @@ from dynamo_py.feed.sweep import (
     Verdict,
     common_end,
     is_before,
-    majority_of,
     rewound,
     started,
     verdict_of,
@@ -55,6 +55,9 @@ from dynamo_py.wire.client.values import Get, Quorum
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.levels import LEVEL_WITH_CHANGES
 from dynamo_py.wire.peer.change_log import ChangedKeys, GetLogTime, ListChanges, ListingEnd, LogTime
+
+CLOCK_LEAD_MAX = timestamp_at(60_000)
+"""The time by which the log of a silent node may plausibly be ahead of all other logs."""
 
 
 def partitions_with(view: ClusterView, prefix: bytes) -> range:
@@ -157,12 +160,19 @@ class _PageReader:
         times = await self._rounds.ask(dict.fromkeys(nodes, GetLogTime()), LogTime)
         until = max((each.now for each in times.values()), default=0)
         if until <= position.since:
-            if self._rounds.silent:
+            # A majority has promised the time of a real cursor, so its clocks are not far behind.
+            if not self._has_majorities() or (
+                self._rounds.silent and position.since - until < CLOCK_LEAD_MAX
+            ):
                 raise self._no_majority()
             raise cursor_expired("it is ahead of the cluster, whose data may be an old copy")
         if position.since:
             return FeedPosition(position.since, until, backlog=position.backlog)
         return started(until, () if asked.skips_existing else self._partitions)
+
+    def _has_majorities(self) -> bool:
+        lists = {self._view.route(partition).replicas for partition in self._partitions}
+        return all(len(set(each) - self._rounds.silent) >= majority(len(each)) for each in lists)
 
     async def _list(self) -> dict[bytes, ChangedKeys]:
         sweep = self._sweep
@@ -215,7 +225,7 @@ class _PageReader:
         for partition in set(self._partitions) - self._deferred - self._expired:
             primaries = self._view.route(partition).primaries
             holders = sum(node in lost and partition not in lost[node] for node in primaries)
-            if holders < majority_of(len(primaries)):
+            if holders < majority(len(primaries)):
                 raise CutLost
 
     def _logs(self, partition: int) -> dict[bytes, LogState]:
@@ -284,6 +294,9 @@ class _PageReader:
             sweep.skip_node(node)
         for partition in self._deferred.intersection(visited):
             logs = self._logs(partition).items()
+            for node, log in logs:
+                if log is LogState.UNKNOWN and sweep.was_skipped(node):
+                    sweep.skip_node(node)  # Its older entries for this partition are still unread.
             sweep.defer(partition, [node for node, log in logs if log is LogState.COMPLETE])
         for partition in sweep.resumed_partitions:
             if partition in visited and partition not in self._deferred:
@@ -304,6 +317,6 @@ class _PageReader:
         reason = f"no answer from {names}" if names else "replicas are being moved or repaired"
         return QuorumNotMet(
             f"the change feed needs a majority of each partition's replicas ({reason}); try again",
-            required=majority_of(self._view.ring.replicas_in_force),
+            required=majority(self._view.ring.replicas_in_force),
             outcome="not_applied",
         )

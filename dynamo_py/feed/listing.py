@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from dynamo_py.replica.change_log.entries import EntryStore
+from dynamo_py.replica.change_log.rows import weight_of
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.snapshots import PartitionSnapshot
 from dynamo_py.storage.engine import KeyAddress, with_prefix
@@ -72,7 +73,7 @@ class Listing:
     def _add_changed(self, offset: SweepOffset, since: int) -> None:
         partition, prefix, until = offset.partition, self._asked.prefix, self._asked.until
         page = self._entries.read(partition, since, offset.ceiling or until, SORTED_ENTRIES)
-        self._work += len(page.entries)
+        self._work += weight_of(page.entries)
         if not self._entries.is_in_memory(partition, since):
             self._work += SCAN_WORK
         if page.lost:
@@ -94,7 +95,7 @@ class Listing:
             page = scan(start, rows, within)
             self.keys += [(partition, key) for key in (*dict(page.rows), *page.damaged_keys)]
             self._work += SCAN_WORK
-            self._scanned_bytes += sum(len(record) for _, record in page.rows)
+            self._scanned_bytes += sum(len(key) + len(record) for key, record in page.rows)
             if page.next_start is None:
                 return
             start = page.next_start

@@ -8,6 +8,7 @@ from typing import Any
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import Damaged, DiskFull, InvalidRequest, NodeUnavailable
 from dynamo_py.feed.listing import SORTED_ENTRIES, Listing
+from dynamo_py.feed.sweep import is_before
 from dynamo_py.feed.watches import LogWatches
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.snapshots import PartitionSnapshot
@@ -100,7 +101,8 @@ class LogRequests:
                 wanted = min(since, asked.oldest) if coverage.taken_over > since else since
                 listing.add(partition, wanted)
         late += listing.damaged
-        undecided, restored = self._undecided(asked, snapshots), log.last_restore(asked.prefix)
+        undecided = [at for at in self._undecided(asked, snapshots) if is_before(listing.end, *at)]
+        restored = log.last_restore(asked.prefix)
         counted = self._counted(asked.cut, snapshots)
         lost = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
         return ChangedKeys(

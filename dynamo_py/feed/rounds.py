@@ -10,9 +10,9 @@ import trio
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import DynamoError
-from dynamo_py.feed.sweep import majority_of
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import OtherPlacement
@@ -56,7 +56,7 @@ class Rounds:
             self._peers.ask(view, node, requests[node], wait_s=wait_s, on_reply=answer)
         replicas = view.ring.replicas_in_force
         with trio.move_on_after(wait_s):
-            while pending and len(pending) + len(self.silent) > replicas - majority_of(replicas):
+            while pending and len(pending) + len(self.silent) > replicas - majority(replicas):
                 await changed.wait()
             with trio.move_on_after(STRAGGLER_S):
                 while pending:

@@ -14,9 +14,9 @@ from typing import NamedTuple
 from dynamo_py.causality import decode_record, encode_record
 from dynamo_py.causality.siblings import merge_all
 from dynamo_py.coordinator.replicas.cuts import CutLost, proposal_in_cut
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import Damaged
 from dynamo_py.feed.rounds import Rounds
-from dynamo_py.feed.sweep import majority_of
 from dynamo_py.storage.engine import KeyAddress
 from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
 from dynamo_py.wire.peer.change_log import ReadStates, StoredStates
@@ -65,7 +65,7 @@ async def read_states(
         if records and (address in merger.ends or size_bytes <= 0):
             break
         records.append(merger.record_at_cut(address) if cut else merger.record_of(address))
-        size_bytes -= len(records[-1] or b"")
+        size_bytes -= len(address[1]) + len(records[-1] or b"")
     return States(records, merger.failed | await _write_back(rounds, merger.unsettled))
 
 
@@ -104,11 +104,11 @@ class _Merger:
         """Return the merged record of a key's snapshots. Raises `CutLost`."""
         partition, copies = address[0], self._copies[address]
         primaries = len(self._view.route(partition).primaries)
-        if len(copies) < majority_of(primaries):
+        if len(copies) < majority(primaries):
             self.failed.add(partition)
             return None
         counted = copies.keys() - self._unfit[partition]
-        if len(counted) < majority_of(primaries):
+        if len(counted) < majority(primaries):
             raise CutLost
         found = list(copies.values())
         if proposed := self._proposed.get(address):
@@ -124,8 +124,8 @@ class _Merger:
         partition, key = address
         copies, route = self._copies[address], self._view.route(partition)
         in_sync = copies.keys() - self._unfit[partition] if self._unfit else copies.keys()
-        majority = majority_of(len(route.primaries))
-        if len(in_sync) < majority:
+        quorum = majority(len(route.primaries))
+        if len(in_sync) < quorum:
             if self._damaged.count(address) == len(route.primaries):
                 name = text_or_bytes(key.partition(SEPARATOR)[2])
                 raise Damaged(f"every replica of {name!r} is damaged: write the key again")
@@ -138,7 +138,7 @@ class _Merger:
         merged = merge_all(decoded.values())
         encoded = encode_record(merged)
         behind = sorted(node for node in in_sync if decoded.get(node) != merged)
-        if (missing := majority - len(in_sync) + len(behind)) > 0:
+        if (missing := quorum - len(in_sync) + len(behind)) > 0:
             put = ReplicaPut(partition, key, route.placement_digest, encoded, is_repair=True)
             self.unsettled.append(_Unsettled(put, behind, missing))
         return encoded
@@ -153,6 +153,9 @@ async def _write_back(rounds: Rounds, unsettled: Sequence[_Unsettled]) -> set[in
         for node in each.behind:
             puts[node].append(each.put)
     acks = await rounds.ask({node: ReplicaPuts(its) for node, its in puts.items()}, ReplicaAcks)
+    unfit = {(node, puts[node][at].partition) for node in acks for at in acks[node].non_voting}
     return {
-        each.put.partition for each in unsettled if len(acks.keys() & each.behind) < each.missing
+        put.partition
+        for put, behind, missing in unsettled
+        if sum(node in acks and (node, put.partition) not in unfit for node in behind) < missing
     }

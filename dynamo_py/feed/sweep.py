@@ -13,6 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.wire.client.changes import BACKLOG_TIMES_MAX, Backlog, FeedPosition, SweepOffset
 from dynamo_py.wire.peer.change_log import ListingEnd
 
@@ -36,11 +37,6 @@ class Verdict(Enum):
     EXPIRED = auto()
 
 
-def majority_of(primaries: int) -> int:
-    """Return the size of the smallest majority."""
-    return primaries // 2 + 1
-
-
 def verdict_of(states: Sequence[LogState], *, is_strict: bool) -> Verdict:
     """Decide whether a partition can be read, given the state of each primary's log.
 
@@ -48,12 +44,12 @@ def verdict_of(states: Sequence[LogState], *, is_strict: bool) -> Verdict:
     write. If all other replicas are new, one complete log is enough, because repair brings every
     change to its replica eventually. A backup cannot wait for that, so it sets ``is_strict``.
     """
-    count, majority = Counter(states), majority_of(len(states))
+    count, quorum = Counter(states), majority(len(states))
     complete, unknown = count[LogState.COMPLETE], count[LogState.UNKNOWN]
-    overlapping = len(states) - majority + 1
-    if complete >= overlapping and len(states) - unknown >= majority:
+    overlapping = len(states) - quorum + 1
+    if complete >= overlapping and len(states) - unknown >= quorum:
         return Verdict.READ
-    if is_strict and len(states) - unknown >= majority:
+    if is_strict and len(states) - unknown >= quorum:
         return Verdict.EXPIRED  # Copying the partition is better than waiting for another log.
     required = overlapping if is_strict or count[LogState.TRIMMED] else 1
     if complete + unknown < required:
@@ -132,6 +128,10 @@ class Sweep:
     def skip_node(self, node: bytes) -> None:
         """Leave the log of a node that has not answered to the next sweep."""
         self._next.nodes.setdefault(node, self._backlog.nodes.get(node, self.position.since))
+
+    def was_skipped(self, node: bytes) -> bool:
+        """Return whether the previous sweep has left the node's log to this sweep."""
+        return node in self._backlog.nodes
 
     def defer(self, partition: int, answered: Iterable[bytes]) -> None:
         """Leave a partition to the next sweep. ``answered`` are its primaries with a usable log."""

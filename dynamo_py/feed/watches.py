@@ -19,6 +19,7 @@ from dynamo_py.feed.coordinator import partitions_with, primaries_of
 from dynamo_py.feed.listing import SCAN_WORK, WORK_MAX
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.change_log.rows import weight_of
 from dynamo_py.runtime.loop.timers import Timer, Timers
 from dynamo_py.storage.engine import KeyAddress
 from dynamo_py.wire.client.changes import WAIT_MS_MAX, AwaitChanges
@@ -63,7 +64,7 @@ class LogWatches:
         for partition in partitions_with(self._view(), asked.prefix):
             if entries.has_entries(partition, asked.since):
                 found = entries.read(partition, asked.since, now, work_left).entries
-                work_left -= len(found)
+                work_left -= weight_of(found)
                 if not entries.is_in_memory(partition, asked.since):
                     work_left -= SCAN_WORK
                 if work_left <= 0 or any(key.startswith(asked.prefix) for _, key in found):

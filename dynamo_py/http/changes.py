@@ -15,7 +15,7 @@ import trio
 
 from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLimits
 from dynamo_py.client.scans.scan_ranges import scan_range
-from dynamo_py.errors import DynamoError, NodeUnavailable, PermissionDenied
+from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, PermissionDenied
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse
 from dynamo_py.http.riak.found import found_in
 from dynamo_py.http.riak.names import key_of, requested_bucket, text_of, view_of
@@ -54,6 +54,8 @@ class ChangeRoutes(Resource):
 async def feed_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> HttpResponse:
     """Start the feed that the request describes. ``bucket`` is the prefix of the routing keys."""
     query = request.query
+    if "since" in query:  # Ignoring CouchDB's parameter would silently repeat all keys.
+        raise InvalidRequest("since: this parameter is called cursor")
     follow, has_values = (is_true(query, name, default=True) for name in ("follow", "values"))
     reader = FeedReader(
         _LocalRequests(node, request),

@@ -97,7 +97,7 @@ class PartitionSnapshot:
         return slice(bisect_left(ordered, keys.low), bisect_left(ordered, keys.high))
 
 
-class Snapshot:
+class CutSnapshot:
     """This node's share of one cut."""
 
     def __init__(
@@ -129,10 +129,10 @@ class Snapshots:
     """All snapshots on one node."""
 
     def __init__(self) -> None:
-        self.by_cut: dict[bytes, Snapshot] = {}
+        self.by_cut: dict[bytes, CutSnapshot] = {}
         self._lost = 0
 
-    def add(self, cut_id: bytes, snapshot: Snapshot) -> None:
+    def add(self, cut_id: bytes, snapshot: CutSnapshot) -> None:
         """Start to keep before-images for a snapshot, unless it is too large already."""
         self.by_cut[cut_id] = snapshot
         self._enforce_bound()

@@ -6,7 +6,8 @@ from itertools import combinations, product
 
 import pytest
 
-from dynamo_py.feed.sweep import LogState, Sweep, Verdict, majority_of, verdict_of
+from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.feed.sweep import LogState, Sweep, Verdict, verdict_of
 from dynamo_py.wire.client.changes import BACKLOG_TIMES_MAX, Backlog, FeedPosition
 
 NODE = bytes(16)
@@ -15,7 +16,7 @@ NODE = bytes(16)
 @pytest.mark.parametrize("count", range(1, 6))
 def test_a_backup_reads_a_partition_only_if_every_majority_has_a_complete_log(count):
     for states in product(LogState, repeat=count):
-        majorities = list(combinations(states, majority_of(count)))
+        majorities = list(combinations(states, majority(count)))
         is_covered = all(LogState.COMPLETE in each for each in majorities)
         has_majority = any(LogState.UNKNOWN not in each for each in majorities)
         assert (verdict_of(states, is_strict=True) is Verdict.READ) == (is_covered and has_majority)

@@ -182,7 +182,8 @@ class FeedReader:
         A sweep is finished even if that takes longer. The call can be repeated after any error.
         """
         monotonic = self._requests.monotonic
-        deadline = monotonic() + wait_s
+        # Without `follow`, returning early would look like the end of the feed.
+        deadline = monotonic() + wait_s if self._follow else math.inf
         while not self._buffer and (self._follow or not self.is_caught_up):
             started_s, failure = monotonic(), None
             try:
@@ -196,7 +197,8 @@ class FeedReader:
                 failure = error
                 await self._requests.pause(RETRY_S)
             self._check_progress(failure, monotonic() - started_s)
-            if monotonic() >= deadline and (failure or not self._position.until):
+            is_swept = self._swept_s is not None and not self._position.until
+            if monotonic() >= deadline and (failure or is_swept):
                 return
 
     def _check_progress(self, failure: DynamoError | None, took_s: float) -> None:
@@ -235,6 +237,9 @@ class FeedReader:
         page = await self._ask(asked, timeout_s)
         if not self._position.until:
             self._swept_s, self._is_idle = started_s, True
+        if not self._position.since:
+            # A reader that resumes from here must also see the deletions of the first keys.
+            self.cursor = self._cursors.encode(page.base)
         self._is_idle &= not page.offsets
         self._position, self._is_started, self._has_failed = page.next, True, False
         if page.problem or not (page.next.until or page.next.backlog.partitions):

@@ -231,17 +231,22 @@ class EntryStore:
         return (unpacked[-1][0] if unpacked else self._last_packed(partition)) > since
 
     def read(self, partition: int, since: int, until: int, limit: int) -> LogPage:
-        """Return the entries after ``since`` and up to ``until``, or about the first ``limit``."""
+        """Return the entries after ``since`` and up to ``until``.
+
+        The page ends early once its `rows.weight_of` has reached ``limit``.
+        """
         found: list[Entry] = []
-        lost = 0
+        lost = weight = 0
         for last, entries in self._parts(partition, since):
             if entries is None:
                 lost = last
             else:
-                found += _between(entries, since, until)
+                wanted = _between(entries, since, until)
+                found += wanted
+                weight += rows.weight_of(wanted)
             if last >= until:
                 break
-            if len(found) >= limit:
+            if weight >= limit:
                 return LogPage(found, last, lost)
         return LogPage(found, until, lost)
 

@@ -13,6 +13,7 @@ Values are MessagePack, and numbers in keys are big-endian. Earlier releases nev
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -27,7 +28,9 @@ COVERAGE, JOURNAL, RESTORES, PACKED = b"c", b"j", b"r", b"p"
 ROW_OVERHEAD_BYTES = 32
 """Approximate disk space of a packed row, in addition to its value."""
 PACKED_ENTRIES = 1024
-"""Number of entries at which a packed row ends, as soon as the timestamp changes."""
+"""The `weight_of` its entries at which a packed row ends, as soon as the timestamp changes."""
+ENTRY_BYTES = 256
+"""The total length of keys that costs as much to read as one entry."""
 
 Entry: TypeAlias = tuple[int, bytes]
 """The time at which this node stored a change, and the routing key."""
@@ -87,11 +90,19 @@ class Packer:
         return _decode_packed(self._decompress(value))
 
 
+def weight_of(entries: Sequence[Entry]) -> int:
+    """Return the number of entries, or a higher number if their keys are long."""
+    return max(len(entries), sum(map(len, map(itemgetter(1), entries))) // ENTRY_BYTES)
+
+
 def in_rows(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
     """Split entries in time order into rows, keeping entries with the same timestamp together."""
     first = 0
     while first < len(entries):
-        end = first + PACKED_ENTRIES
+        count = PACKED_ENTRIES
+        while count > 1 and weight_of(entries[first : first + count]) > PACKED_ENTRIES:
+            count //= 2
+        end = first + count
         while end < len(entries) and entries[end][0] == entries[end - 1][0]:
             end += 1
         yield list(entries[first:end])

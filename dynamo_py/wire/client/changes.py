@@ -53,7 +53,7 @@ class SweepOffset(NamedTuple):
 class Backlog(NamedTuple):
     """The logs and partitions that a sweep could not read. It is normally empty."""
 
-    nodes: tuple[tuple[NodeId, Stamp], ...] = ()
+    nodes: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
     """Each node that did not answer, with the time up to which its log has been read."""
     partitions: Annotated[tuple[tuple[Stamp, Bitmap], ...], Meta(max_length=BACKLOG_TIMES_MAX)] = ()
     """The partitions that had no majority, by the time up to which they have been read."""
