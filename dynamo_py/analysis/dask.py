@@ -9,7 +9,7 @@ try:
     import dask.dataframe
     import pandas
 except ImportError as error:
-    raise ImportError("this module needs Dask: pip install 'dynamo-py[dask]'") from error
+    raise ImportError("this module needs Dask: pip install 'dask[dataframe]'") from error
 
 from dynamo_py.analysis.tasks import PARTS, AnyBucket, TableWriter, checked_bucket, read_table
 from dynamo_py.client.bucket import Key

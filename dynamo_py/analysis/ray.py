@@ -9,7 +9,7 @@ try:
     import ray.data
     from ray.data.block import BlockAccessor, BlockMetadata
 except ImportError as error:
-    raise ImportError("this module needs Ray Data: pip install 'dynamo-py[ray]'") from error
+    raise ImportError("this module needs Ray Data: pip install 'ray[data]'") from error
 
 from dynamo_py.analysis.tasks import PARTS, AnyBucket, TableWriter, checked_bucket, read_table
 from dynamo_py.client.bucket import Key

@@ -35,7 +35,12 @@ from dynamo_py.causality.codec import number_of
 from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import Pace
-from dynamo_py.coordinator.replicas.cuts import CutLost, decode_cut_id, proposal_in_cut
+from dynamo_py.coordinator.replicas.cuts import (
+    CutLost,
+    decode_cut_id,
+    is_on_majority,
+    proposal_in_cut,
+)
 from dynamo_py.coordinator.replicas.hedging import Hedging
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import (
@@ -254,7 +259,9 @@ class ScanCoordinator:
         if scan.cut and is_degraded:
             raise CutLost
         if any(page.proposed for page in pages):
-            pages.append(_proposals_in_cut(pages, seen, len(primaries)))
+            proposals, unconfirmed = _proposals_in_cut(pages, seen, len(primaries))
+            await confirm_proposals(self._get_all, unconfirmed, deadline)
+            pages.append(proposals)
         if undecided := _undecided(pages, seen):
             pages.append(await self._read_strong_keys(undecided, seen, deadline))
             is_degraded |= not pages[-1].complete
@@ -443,17 +450,37 @@ def _undecided(pages: Sequence[Page], seen: KeyRange) -> list[bytes]:
     return list(numbers)
 
 
-def _proposals_in_cut(pages: Sequence[Page], seen: KeyRange, primaries: int) -> Page:
-    """Return a page of the strong writes that belong to a cut, but were still proposals."""
+def _proposals_in_cut(
+    pages: Sequence[Page], seen: KeyRange, primaries: int
+) -> tuple[Page, dict[bytes, bytes]]:
+    """Return a page of the proposals in a cut, and those of them that may not have been chosen."""
     proposed = [dict(page.proposed) for page in pages]
     newest = [dict(page.rows + page.proposed) for page in pages if page.complete]
-    rows = []
+    rows, unconfirmed = [], {}
     for key in sorted(set(chain.from_iterable(proposed)), reverse=seen.is_reversed):
         records = [each[key] for each in proposed if key in each]
-        record = proposal_in_cut(records, [each.get(key) for each in newest], primaries)
+        held = [each.get(key) for each in newest]
+        record = proposal_in_cut(records, held, primaries)
         if record is not None and key in seen:
             rows.append((key, record))
-    return Page(rows, None, [])
+            if not is_on_majority(record, held, primaries):
+                unconfirmed[key] = record
+    return Page(rows, None, []), unconfirmed
+
+
+async def confirm_proposals(
+    get_all: GetAll, proposals: dict[bytes, bytes], deadline: float
+) -> None:
+    """Raise `CutLost` unless each key's proposal is chosen, or replaced by a later write.
+
+    Both outcomes are logged as changes. A proposal that simply vanished with its node would not be,
+    so no incremental backup would ever remove it.
+    """
+    if proposals:
+        outcomes = await get_all([Get(key, Quorum(), 0) for key in proposals], deadline=deadline)
+        for proposal, found in zip(proposals.values(), outcomes, strict=True):
+            if not isinstance(found, Fetched) or number_of(found.record) < number_of(proposal):
+                raise CutLost
 
 
 def _distinct_records(

@@ -27,6 +27,7 @@ from dynamo_py.coordinator.replicas.cuts import CutLost, decode_cut_id
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import STARTS_MAX, PlacementChanged
+from dynamo_py.coordinator.scan import confirm_proposals
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, cursor_expired
 from dynamo_py.feed.rounds import Rounds
 from dynamo_py.feed.states import read_states
@@ -36,6 +37,7 @@ from dynamo_py.feed.sweep import (
     Verdict,
     common_end,
     is_before,
+    promised_by,
     rewound,
     started,
     verdict_of,
@@ -144,6 +146,7 @@ class _PageReader:
         size_bytes = max(1, min(self._asked.size_bytes, PAGE_BYTES_MAX))
         states = await read_states(self._rounds, keys[: self._limit], size_bytes, self._asked.cut)
         self._deferred |= states.failed
+        await confirm_proposals(self._coordinator.get_all, states.unconfirmed, self._deadline)
         offsets = [sweep.offset_after(end, *address) for address in keys[: len(states.records)]]
         following = None if end is None else sweep.offset_at(end)
         if len(offsets) < len(keys):
@@ -194,7 +197,10 @@ class _PageReader:
             limit=self._limit,
             cut=self._asked.cut,
         )
-        requests = {node: request(partitions=its) for node, its in wanted.items()}
+        requests = {
+            node: request(partitions=its, promised=promised_by(node, self._asked.position))
+            for node, its in wanted.items()
+        }
         return await self._rounds.ask(requests, ChangedKeys)
 
     def _judge(self) -> None:
@@ -216,7 +222,7 @@ class _PageReader:
         if self._expired and not asked.for_backup:
             raise cursor_expired(
                 "the nodes' change logs no longer reach back to it (see the settings change_log_s"
-                " and change_log_bytes)"
+                " and change_log_bytes), or their data was rolled back"
             )
 
     def _check_cut(self) -> None:

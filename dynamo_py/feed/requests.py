@@ -84,6 +84,7 @@ class LogRequests:
         snapshots = self._snapshots_to_list(asked) if asked.cut else {}
         listing = Listing(log.entries, self._replica, asked, snapshots)
         unfit, late, trimmed = [], [], []
+        lost = asked.promised if log.was_down_at(asked.promised) else 0
         for partition, _, since in asked.partitions:
             coverage = log.coverage.get(partition)
             # A successor is not bound by the promises that this node makes during a handover.
@@ -93,7 +94,7 @@ class LogRequests:
                 or self._replica.mirror.covers(partition)
             ):
                 unfit.append(partition)
-            elif log.entries.trimmed > since:
+            elif log.entries.trimmed > since or lost > max(coverage.start, coverage.taken_over):
                 trimmed.append(partition)
             elif coverage.start > since:
                 late.append(partition)
@@ -104,9 +105,9 @@ class LogRequests:
         undecided = [at for at in self._undecided(asked, snapshots) if is_before(listing.end, *at)]
         restored = log.last_restore(asked.prefix)
         counted = self._counted(asked.cut, snapshots)
-        lost = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
+        uncut = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
         return ChangedKeys(
-            listing.keys, listing.end, undecided, unfit, late, trimmed, restored, lost
+            listing.keys, listing.end, undecided, unfit, late, trimmed, restored, uncut
         )
 
     def _snapshot(self, cut: bytes, partition: int, prefix: bytes) -> PartitionSnapshot | None:

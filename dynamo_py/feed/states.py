@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from dynamo_py.causality import decode_record, encode_record
 from dynamo_py.causality.siblings import merge_all
-from dynamo_py.coordinator.replicas.cuts import CutLost, proposal_in_cut
+from dynamo_py.coordinator.replicas.cuts import CutLost, is_on_majority, proposal_in_cut
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import Damaged
 from dynamo_py.feed.rounds import Rounds
@@ -29,6 +29,8 @@ class States(NamedTuple):
     records: list[bytes | None]
     failed: set[int]
     """The partitions that had no majority. Their records must not be shown."""
+    unconfirmed: dict[bytes, bytes]
+    """The proposals among the records of a cut that may not have been chosen, by key."""
 
 
 class _Unsettled(NamedTuple):
@@ -66,7 +68,8 @@ async def read_states(
             break
         records.append(merger.record_at_cut(address) if cut else merger.record_of(address))
         size_bytes -= len(address[1]) + len(records[-1] or b"")
-    return States(records, merger.failed | await _write_back(rounds, merger.unsettled))
+    failed = merger.failed | await _write_back(rounds, merger.unsettled)
+    return States(records, failed, merger.unconfirmed)
 
 
 class _Merger:
@@ -87,6 +90,7 @@ class _Merger:
         """The first key that did not fit into each reply."""
         self.failed: set[int] = set()
         self.unsettled: list[_Unsettled] = []
+        self.unconfirmed: dict[bytes, bytes] = {}
         for node, reply in replies.items():
             keys = wanted[node]
             for address, record in zip(keys, reply.records, strict=False):
@@ -113,7 +117,10 @@ class _Merger:
         found = list(copies.values())
         if proposed := self._proposed.get(address):
             newest = [proposed.get(node, copies[node]) for node in counted]
-            found.append(proposal_in_cut(proposed.values(), newest, primaries))
+            proposal = proposal_in_cut(proposed.values(), newest, primaries)
+            found.append(proposal)
+            if proposal is not None and not is_on_majority(proposal, newest, primaries):
+                self.unconfirmed[address[1]] = proposal
         distinct = [each for each in dict.fromkeys(found) if each is not None]
         if len(distinct) > 1:
             return encode_record(merge_all(map(decode_record, distinct)))

@@ -76,6 +76,15 @@ def is_before(end: ListingEnd | None, partition: int, key: bytes) -> bool:
     return partition == end.partition and (end.key is None or key <= end.key)
 
 
+def promised_by(node: bytes, position: FeedPosition) -> int:
+    """Return the latest time in a reader's position at which ``node`` has answered, or 0."""
+    if position.until and node not in dict(position.next_backlog.nodes):
+        return position.until
+    if position.until == position.since or node in dict(position.backlog.nodes):
+        return 0
+    return position.since
+
+
 def started(until: int, unscanned: Iterable[int]) -> FeedPosition:
     """Return the position of a new feed, whose first sweep lists the keys of ``unscanned``."""
     return FeedPosition(until, until, backlog=Backlog(unscanned=_bitmap(unscanned)))

@@ -272,3 +272,22 @@ def test_a_restore_expires_the_cursors_of_its_target_but_not_the_chain(simulate)
         assert not (await trial.add_and_compare()).increment.copied
 
     simulate(story, nodes=1)
+
+
+def test_a_proposal_that_is_lost_with_its_node_does_not_stay_in_the_chain(simulate):
+    async def story(trial):
+        sim, key, other = trial.sim, b"strong/b\0k", b"strong/b\0other"
+        await trial.store.bucket("strong/b").put("k", b"1")
+        sim.crash(3)
+        await trio.sleep(20)
+        node = sim.nodes[1]
+        record = node.replica.get(node.view.partition_of(key), key)
+        node.proposals.adopt(node.view.partition_of(other), 0, [(other, record)], lambda _: None)
+        await back_up(trial.place, trial.store)
+        sim.crash(1)
+        sim.restart(3)
+        await trio.sleep(20)
+        await trial.change(40)
+        await trial.add_and_compare()
+
+    simulate(story)

@@ -35,6 +35,7 @@ SYMPTOMS = {
     "is drained": f"{SIMULATED}a_drained_node_without_others_serves_again_once_it_is_restarted",
     "Overloaded": OVERLOAD,
     "ConditionFailed": f"{SIMULATED}a_refused_change_of_a_strong_key_is_made_from_what_was_found",
+    "CursorExpired": "feed/test_feed.py::test_a_cursor_that_is_older_than_the_log_expires_",
     "Locked": f"{SIMULATED}the_lock_of_a_program_that_has_died_is_taken_by_who_waits_longer_",
     "TooManySiblings": SIBLINGS,
     "is in use by process": STARTS,

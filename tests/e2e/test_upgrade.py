@@ -300,9 +300,7 @@ def test_release_03_cannot_decide_a_retry_after_nine_other_writes(released):
 
 async def check_feed_names_older_nodes(cluster: Cluster, older: set[int]) -> None:
     names = ", ".join(f"n{number}" for number in sorted(older))
-    # A client that has reached only older nodes so far names all nodes.
-    upgraded = [cluster.address(number) for number in range(NODES) if number not in older]
-    async with dynamo_py.connect(*upgraded or cluster.addresses) as store:
+    async with dynamo_py.connect(*cluster.addresses) as store:
         with pytest.raises(dynamo_py.WrongState, match=f"upgrade {names}$"):
             await read_all(store.bucket("followed"))
 

@@ -29,6 +29,12 @@ PACKAGES = ("dynamo_py", "ring", "gossip", "dyn_cli", "shopping_cart")
 OPTIONAL_DEPENDENCIES = {
     "dynamo_py.opentelemetry": "opentelemetry-distro",
     "dyn_cli.files.parquet.cells": "pyarrow",
+    "dynamo_py.analysis.dask": "dask",
+    "dynamo_py.analysis.instances": "pyarrow",
+    "dynamo_py.analysis.ray": "ray",
+    "dynamo_py.analysis.tasks": "pyarrow",
+    "dynamo_py.client.parts.columns": "pyarrow",
+    "dynamo_py.client.parts.tables": "pyarrow",
     "dynamo_py.caches.cachelib": "cachelib",
     "dynamo_py.caches.django": "django",
     "dynamo_py.caches.dogpile": "dogpile.cache",

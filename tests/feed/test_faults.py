@@ -250,3 +250,36 @@ async def test_a_cursor_of_a_single_node_survives_the_growth_of_the_cluster(sim,
     seen, cursor = await read_all(bucket, cursor)
     assert dict(seen) == values
     await write_and_read(bucket, cursor, 2)
+
+
+@simulated()
+async def test_a_cursor_from_a_period_that_all_nodes_have_lost_expires(sim, bucket):
+    earlier = await cursor_now(bucket)
+    for host in sim.hosts:
+        host.copy_disk()
+    await trio.sleep(10)
+    await fill(bucket, KEYS)
+    within_sweep = (await anext(bucket.changes(earlier))).cursor
+    _, after_sweep = await read_all(bucket, earlier)
+    for host in sim.hosts:
+        host.crash()
+        host.roll_back(host.copies[-1])
+    await trio.sleep(10)
+    for host in sim.hosts:
+        host.start()
+    await sim.wait_converged()
+    await bucket.put("new", 1, w=3)
+    await restart(sim, 1, 2, 3)
+    for cursor in (within_sweep, after_sweep):
+        with pytest.raises(CursorExpired, match="rolled back"):
+            await bucket.changes(cursor).start()
+    assert (await read_all(bucket, earlier))[0] == [("new", 1)]
+
+
+@simulated()
+async def test_a_client_that_has_just_connected_names_only_the_older_node(sim, bucket):
+    await restart(sim, 3, level=LEVEL_WITH_CHANGES - 1)
+    for number in range(8):
+        async with sim.client(f"new{number}") as store:
+            with pytest.raises(WrongState, match=r"upgrade n3$"):
+                await read_all(store.bucket("b"))

@@ -26,7 +26,7 @@ try:
     import pyarrow as pyarrow
     from pyarrow import types
 except ModuleNotFoundError as error:
-    raise ImportError("Arrow batches need pyarrow: pip install 'dynamo-py[arrow]'") from error
+    raise ImportError("Arrow batches need pyarrow: pip install pyarrow") from error
 
 NULL = pyarrow.null()
 SCALARS = {

@@ -583,7 +583,10 @@ class RemoteRequests:
         """Return the error to raise if a round's ``errors`` show that another round is useless."""
         if self._denials and all(a in self._denials for a in self._router.addresses):
             return self._why_no_node(self._denials)  # The user was removed.
-        return _only_too_old(errors, message) or (most_informative if are_final(errors) else None)
+        too_old = _only_too_old(errors, message)
+        if too_old and any(map(self._links.is_new, self._router.addresses)):
+            return None  # A node that is still being dialled may run a newer release.
+        return too_old or (most_informative if are_final(errors) else None)
 
     def _concluded(self, error: DynamoError, message: Message, attempts: int) -> DynamoError:
         """Return the error that a request raises. See `attempts.concluded`."""

@@ -52,3 +52,8 @@ def proposal_in_cut(
         if primaries - behind >= majority(primaries):
             return record
     return None
+
+
+def is_on_majority(proposal: bytes, newest: Sequence[bytes | None], primaries: int) -> bool:
+    """Return whether the snapshots that were read prove that a majority accepted ``proposal``."""
+    return sum(number_of(each) >= number_of(proposal) for each in newest) >= majority(primaries)

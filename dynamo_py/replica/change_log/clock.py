@@ -20,14 +20,23 @@ PROMISE_AHEAD_MIN = timestamp_at(1)
 class LogClock:
     """Issues strictly increasing timestamps."""
 
-    def __init__(self, hybrid_now: Callable[[], int]) -> None:
+    def __init__(
+        self, hybrid_now: Callable[[], int], on_downtime: Callable[[int, int], None]
+    ) -> None:
+        """``on_downtime`` is called with `stopped_at` and the first timestamp after it."""
+        self._on_downtime = on_downtime
         self._hybrid_now = hybrid_now
         self._last = 0
         self._promised = 0
+        self.stopped_at = 0
+        """The stored `floor` of the previous process, until `now` is first called. Otherwise 0."""
 
     def now(self) -> int:
         """Return a timestamp that is higher than all that were returned or observed."""
         self._last = max(self._last + 1, self._hybrid_now())
+        if self.stopped_at:
+            stopped_at, self.stopped_at = self.stopped_at, 0
+            self._on_downtime(stopped_at, self._last)
         return self._last
 
     def observe(self, timestamp: int) -> None:

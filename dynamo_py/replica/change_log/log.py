@@ -18,7 +18,7 @@ from dynamo_py.errors import StorageError
 from dynamo_py.replica.change_log import rows
 from dynamo_py.replica.change_log.clock import LogClock
 from dynamo_py.replica.change_log.entries import LOADED_ROWS, EntryStore
-from dynamo_py.replica.change_log.rows import COVERAGE, RESTORES, Coverage
+from dynamo_py.replica.change_log.rows import COVERAGE, DOWNTIMES, RESTORES, Coverage
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.voting import InSyncReplicas
@@ -30,6 +30,8 @@ RESTORES_MAX = 256
 still sees all restored keys as changes."""
 RESTORED_PREFIX_BYTES_MAX = 512
 """Length to which these prefixes are shortened."""
+DOWNTIMES_MAX = 1024
+"""Maximum number of restarts that are remembered."""
 _UNUSED_ROW = rows.log_row(b"-", None)
 """A change without any effect. The store skips a batch that has no changes of its own."""
 
@@ -42,7 +44,7 @@ class ChangeLog:
     ) -> None:
         """The caller must add the rows from `EntryStore.rows_for_batch` to every later batch."""
         self._store = store
-        self.clock = LogClock(hybrid_now)
+        self.clock = LogClock(hybrid_now, self._record_downtime)
         self.entries = EntryStore(store, self.clock, wall_ms)
         self.on_logged: Subscribers[[Sequence[KeyAddress]]] = Subscribers()
         """Called with the addresses of the keys that have just been logged."""
@@ -56,12 +58,16 @@ class ChangeLog:
         self._ever_logged = set(self.coverage)
         restores = dict(rows.scan_rows(store, with_prefix(RESTORES), 1)).get(RESTORES)
         self._restores = rows.decode_restores(restores) if restores else {}
+        downtimes = dict(rows.scan_rows(store, with_prefix(DOWNTIMES), 1)).get(DOWNTIMES)
+        self._downtimes = rows.decode_downtimes(downtimes) if downtimes else []
         if not self.entries.load(sequence=store.sequence):
             self.stop_all()
+        self.clock.stopped_at = self.clock.floor
 
     def reload(self) -> None:
         """Recover from a failed commit, which may have lost any of the log's latest rows."""
         is_complete = self.entries.load(sequence=None)
+        self.entries.queue(DOWNTIMES, rows.encode(self._downtimes))
         for partition in sorted(self._ever_logged):
             coverage = self.coverage.get(partition)
             if coverage is not None and not is_complete:
@@ -103,6 +109,18 @@ class ChangeLog:
         else:
             self.clock.extend_promise()
             self.flush(on_commit)
+
+    def was_down_at(self, timestamp: int) -> bool:
+        """Return whether this data directory was not in use at ``timestamp``.
+
+        If a reader got this node's promise at that time, the directory has been rolled back since.
+        """
+        self.clock.now()  # This ends the latest downtime.
+        return any(start < timestamp < end for start, end in self._downtimes)
+
+    def _record_downtime(self, start: int, end: int) -> None:
+        self._downtimes = [*self._downtimes, (start, end)][-DOWNTIMES_MAX:]
+        self.entries.queue(DOWNTIMES, rows.encode(self._downtimes))
 
     # --- coverage ---------------------------------------------------------------------------------
 

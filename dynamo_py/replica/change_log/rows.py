@@ -2,6 +2,7 @@
 
     key                           value
     c + partition                 `Coverage` of the partition's log
+    d                             the start and end of each period in which the node was down
     j                             `JournalRow` of the latest batch that changed no record
     j + slot                      `JournalRow` of a batch that changed records
     r                             the time of the last restore, by prefix
@@ -24,7 +25,7 @@ from dynamo_py.storage.engine import KeyRange, RowChange, Space, with_prefix
 
 CHANGES: Final = -3
 """The partition number under which `Space.META` stores the log. The ring never uses it."""
-COVERAGE, JOURNAL, RESTORES, PACKED = b"c", b"j", b"r", b"p"
+COVERAGE, DOWNTIMES, JOURNAL, RESTORES, PACKED = b"c", b"d", b"j", b"r", b"p"
 ROW_OVERHEAD_BYTES = 32
 """Approximate disk space of a packed row, in addition to its value."""
 PACKED_ENTRIES = 1024
@@ -69,6 +70,7 @@ class PackedRow(msgspec.Struct, array_like=True, gc=False):
 
 encode = msgspec.msgpack.Encoder().encode
 decode_coverage = msgspec.msgpack.Decoder(Coverage).decode
+decode_downtimes = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 decode_journal = msgspec.msgpack.Decoder(JournalRow).decode
 decode_restores = msgspec.msgpack.Decoder(dict[bytes, int]).decode
 _decode_packed = msgspec.msgpack.Decoder(PackedRow).decode

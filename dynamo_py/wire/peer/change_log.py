@@ -47,7 +47,7 @@ class ChangedKeys(Message, frozen=True):
     late: list[Counter]
     """The partitions whose log started after the requested time, or is damaged."""
     trimmed: list[Counter]
-    """The partitions whose log has been trimmed beyond the requested time."""
+    """The partitions whose log has been trimmed beyond the requested time, or rolled back."""
     restored: Stamp
     """The time of the last `ExpireCursors` that overlaps the prefix, or 0."""
     without_cut: list[Counter] = []
@@ -83,6 +83,9 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     """The maximum number of keys to list."""
     cut: bytes = b""
     """The id of a cut whose existing keys and pending proposals to list, or empty."""
+    promised: Stamp = 0
+    """The ``until`` of the node's last reply to this reader, or 0 if unknown. A node that was down
+    at that time, according to its data directory, has been rolled back."""
 
 
 @message(159, since=3)
