@@ -453,7 +453,7 @@ def _undecided(pages: Sequence[Page], seen: KeyRange) -> list[bytes]:
 def _proposals_in_cut(
     pages: Sequence[Page], seen: KeyRange, primaries: int
 ) -> tuple[Page, dict[bytes, bytes]]:
-    """Return a page of the proposals in a cut, and those of them that may not have been chosen."""
+    """Return a page of the proposals in a cut, and the subset that may not have been chosen."""
     proposed = [dict(page.proposed) for page in pages]
     newest = [dict(page.rows + page.proposed) for page in pages if page.complete]
     rows, unconfirmed = [], {}

@@ -124,7 +124,7 @@ class LogRequests:
         }
 
     def _counted(self, cut: bytes, partitions: Iterable[int]) -> set[int]:
-        """Return those of ``partitions`` whose snapshot counts towards a majority."""
+        """Return the ``partitions`` whose snapshot counts towards a majority."""
         snapshot = self._snapshots.by_cut.get(cut)
         if snapshot is None or not snapshot.is_complete:
             return set()

@@ -13,7 +13,7 @@ class LogTime(Message, frozen=True):
     """The reply to `GetLogTime`."""
 
     now: Stamp
-    """A timestamp that is higher than those of all entries in the node's change log."""
+    """A timestamp that is later than every entry in the node's change log."""
 
 
 @node_request(154, since=3)
