@@ -275,6 +275,7 @@ class _PageReader:
         if following is not None and following.partition in self._deferred | self._expired:
             following = SweepOffset(stop)
         self._record_backlog(visited)
+        self._keep_promises()
         shown = [
             (offset, record)
             for offset, record in zip(offsets, records, strict=True)
@@ -307,6 +308,12 @@ class _PageReader:
         for partition in sweep.resumed_partitions:
             if partition in visited and partition not in self._deferred:
                 sweep.record_read(partition, silent & set(self._view.route(partition).primaries))
+
+    def _keep_promises(self) -> None:
+        """Keep the evidence of a rollback until enough nodes have answered to judge it."""
+        doubtful = {node for partition, node in self._states if partition in self._deferred}
+        for node in self._rounds.silent | doubtful:
+            self._sweep.keep_promise(node, promised_by(node, self._asked.position))
 
     def _exists(self, key: bytes, encoded: bytes | None, now_ms: int) -> bool:
         if encoded is None:

@@ -77,9 +77,13 @@ def is_before(end: ListingEnd | None, partition: int, key: bytes) -> bool:
 
 
 def promised_by(node: bytes, position: FeedPosition) -> int:
-    """Return the latest time in a reader's position at which ``node`` has answered, or 0."""
+    """Return a time at which ``node`` has answered a reader, or 0. A rollback loses that time."""
+    if kept := dict(position.next_backlog.promises).get(node):
+        return kept
     if position.until and node not in dict(position.next_backlog.nodes):
         return position.until
+    if kept := dict(position.backlog.promises).get(node):
+        return kept
     if position.until == position.since or node in dict(position.backlog.nodes):
         return 0
     return position.since
@@ -102,6 +106,7 @@ class _OpenBacklog:
 
     def __init__(self, backlog: Backlog) -> None:
         self.nodes = dict(backlog.nodes)
+        self.promises = dict(backlog.promises)
         self.partitions = {
             partition: since for since, each in backlog.partitions for partition in _members(each)
         }
@@ -114,7 +119,8 @@ class _OpenBacklog:
         for partition, since in self.partitions.items():
             by_time[min(since, latest)].append(partition)
         partitions = tuple((since, _bitmap(each)) for since, each in sorted(by_time.items()))
-        return Backlog(tuple(sorted(self.nodes.items())), partitions, _bitmap(self.unscanned))
+        nodes, promises = (tuple(sorted(each.items())) for each in (self.nodes, self.promises))
+        return Backlog(nodes, partitions, _bitmap(self.unscanned), promises)
 
 
 class Sweep:
@@ -137,6 +143,11 @@ class Sweep:
     def skip_node(self, node: bytes) -> None:
         """Leave the log of a node that has not answered to the next sweep."""
         self._next.nodes.setdefault(node, self._backlog.nodes.get(node, self.position.since))
+
+    def keep_promise(self, node: bytes, promised: int) -> None:
+        """Make the next sweep check again that ``node`` was running at ``promised``, unless 0."""
+        if promised:
+            self._next.promises[node] = promised
 
     def was_skipped(self, node: bytes) -> bool:
         """Return whether the previous sweep has left the node's log to this sweep."""

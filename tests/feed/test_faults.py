@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 import trio
 
@@ -283,3 +285,36 @@ async def test_a_client_that_has_just_connected_names_only_the_older_node(sim, b
         async with sim.client(f"new{number}") as store:
             with pytest.raises(WrongState, match=r"upgrade n3$"):
                 await read_all(store.bucket("b"))
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@pytest.mark.parametrize(("stop_s", "start_s"), [(8, 0), (0, 8), (8, 8)])
+@simulated()
+async def test_a_reader_tells_a_rollback_from_a_restart_of_one_node_after_another(
+    sim, bucket, stop_s, start_s, is_rolled_back
+):
+    feed = bucket.changes(await cursor_now(bucket))
+    for host in sim.hosts:
+        host.copy_disk()
+    await trio.sleep(10)
+    await bucket.put("k", 1, w=3)
+    assert (await anext(feed)).key == "k"
+    for host in sim.hosts:
+        host.crash()
+        if is_rolled_back:
+            host.roll_back(host.copies[-1])
+        if stop_s:
+            await feed.poll(stop_s)
+    await trio.sleep(10)
+    with pytest.raises(CursorExpired) if is_rolled_back else nullcontext():
+        await start_while_polling(sim, feed, start_s)
+
+
+async def start_while_polling(sim, feed, interval_s):
+    for host in sim.hosts:
+        host.start()
+        if interval_s:
+            await feed.poll(interval_s)
+    await sim.wait_converged()
+    await feed.poll(8)
+    assert feed.caught_up

@@ -59,6 +59,8 @@ class Backlog(NamedTuple):
     """The partitions that had no majority, by the time up to which they have been read."""
     unscanned: Bitmap = b""
     """The partitions whose existing keys have not been listed yet."""
+    promises: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
+    """Each node that has yet to be checked for a rollback, with a time at which it answered."""
 
 
 class FeedPosition(NamedTuple):
