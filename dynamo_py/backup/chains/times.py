@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -63,6 +64,19 @@ def state_at(
     faults = (_fault_before(at, each, chain) for each in backups[backups.index(chain) :])
     fault = next(filter(None, faults), None) if time < at else None
     return Chain(chain.links[: link.number + 1], fault)
+
+
+def links_in_order(chains: Sequence[Chain]) -> list[ChainLink]:
+    """Return the states of one cluster's chains, oldest first. ``chains`` must be in that order.
+
+    Chains can overlap, because a chain still gets increments while the next full backup is running.
+    """
+    if len(chains) == 1:  # A restore without --at must not depend on valid times.
+        return list(chains[0].links)
+    starts = [_time_of(chain.links[0]) for chain in chains]
+    if starts != sorted(starts):  # The clock has gone backwards, so times cannot be compared.
+        return [link for chain in chains for link in chain.links]
+    return list(heapq.merge(*(chain.links for chain in chains), key=_time_of))
 
 
 def _fault_before(

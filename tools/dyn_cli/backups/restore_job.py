@@ -22,7 +22,7 @@ from dyn_cli.framework.output import Answer, counted, note, table_text
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain
 from dynamo_py.backup.chains.merging import MergedChain
-from dynamo_py.backup.chains.times import state_at
+from dynamo_py.backup.chains.times import links_in_order, state_at
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
@@ -107,12 +107,9 @@ def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
         chains = [each for each in backups if isinstance(each, Chain)]
         chain = state_at(backups, at, datetime.now(UTC), note)
     manifest = chain.last.manifest
-    links = [
-        link
-        for each in chains
-        for link in each.links
-        if link.manifest.cluster_id == manifest.cluster_id
-    ]
+    links = links_in_order(
+        [each for each in chains if each.last.manifest.cluster_id == manifest.cluster_id]
+    )
     bounds = [bound for link in links if (bound := link.manifest.token_bound) is not None]
     if bounds and manifest.token_bound is None:
         note("this state does not record the fencing tokens, so another backup's bound is used")

@@ -245,3 +245,19 @@ def test_a_past_state_lacks_the_access_that_was_revoked_later(dyn_cli, monkeypat
     ran = dyn_cli("restore", CHAIN, "--at", times[0], "--merge")
     assert restored.call_args.args[1] == [ann, AccessEntry(*right, 7)]
     assert "user bob is not restored" in ran.err + ran.out
+
+
+def test_revocations_count_in_an_increment_that_follows_the_next_full_backup(dyn_cli, monkeypatch):
+    def save(access, *arguments):
+        saved = AsyncMock(return_value=(SavedSettings([], access), False))
+        monkeypatch.setattr(settings, "saved_settings", saved)
+        return dyn_cli("backup", *arguments, "--json").document
+
+    ann, bob = AccessEntry("ann", 0, "user", b"", 1), AccessEntry("bob", 0, "user", b"", 3)
+    old, new = (save([ann, bob], CHAIN, "--keep=9") for _ in range(2))
+    save([ann], min(CHAIN.glob("2*")), "--incremental")  # As if `new` were still running.
+    restored = AsyncMock(return_value=UsersReport([], [], []))
+    monkeypatch.setattr(settings, "restore_users", restored)
+    for each in (old, new):
+        assert dyn_cli("restore", CHAIN, "--at", each["time"], "--merge").status == 0
+        assert restored.call_args.args[1] == [ann]
