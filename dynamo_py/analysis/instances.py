@@ -59,7 +59,7 @@ def _validated(typed: Codec, key: str | bytes, row: Any) -> Any:
 def _not_json(cell: Any) -> Iterator[bytes | float]:
     """Yield the bytes and infinite numbers in ``cell``, at any depth."""
     if isinstance(cell, dict | list):
-        for each in cell.values() if isinstance(cell, dict) else cell:
+        for each in (*cell, *cell.values()) if isinstance(cell, dict) else cell:
             yield from _not_json(each)
     elif isinstance(cell, bytes) or (isinstance(cell, float) and math.isinf(cell)):
         yield cell
@@ -78,7 +78,7 @@ def _json(row: Any) -> bytes:
 def _json_with_bytes_as_text(row: Any) -> bytes:
     def as_text(cell: Any) -> Any:
         if isinstance(cell, dict):
-            return {name: as_text(each) for name, each in cell.items()}
+            return {as_text(name): as_text(each) for name, each in cell.items()}
         if isinstance(cell, list):
             return list(map(as_text, cell))
         return cell.decode() if isinstance(cell, bytes) else cell

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
+from typing import Any
 
 import msgspec
 import pyarrow as pa
@@ -107,3 +108,40 @@ def test_the_objects_in_a_pandas_column_are_not_coerced(store, cells):
     bucket = store.bucket("objects", codec="cbor")
     TableWriter(bucket, "key", None, None).write(frame)
     assert [bucket.get(key).one()["v"] for key in "ab"] == cells
+
+
+class Keyed(msgspec.Struct, tag=True):
+    key: str = ""
+
+
+class Tally(pydantic.BaseModel):
+    counts: dict[bytes, int]
+
+
+Document = pydantic.RootModel[dict[str, Any]]
+
+
+@pytest.mark.parametrize(
+    ("model", "value"),
+    [
+        (Keyed | Cat, Keyed("k")),
+        (Keyed | Cat, Cat(1)),
+        (Keyed | None, Keyed("k")),
+        (Tally, Tally(counts={b"hi": 1})),
+        (Document, Document({"x": 1})),
+    ],
+)
+def test_key_fields_binary_names_and_root_models_survive_a_round_trip(store, model, value):
+    bucket = store.bucket("unusual", model=model)
+    bucket.overwrite("k", value)
+    table = pa.Table.from_batches(bucket.parts(1)[0].batches())
+    TableWriter(bucket, "key", None, None).write(table)
+    assert bucket.get("k").one() == value
+
+
+def test_a_bytearray_is_stored_like_bytes(store):
+    columns = {"key": ["k"], "data": [bytearray(b"hi")], "owner": ["ann"]}
+    frame = pytest.importorskip("pandas").DataFrame(columns)
+    bucket = store.bucket("files", model=File)
+    TableWriter(bucket, "key", None, None).write(frame)
+    assert bucket.get("k").one().data == b"hi"

@@ -77,6 +77,8 @@ def fields_of(value: Any) -> Mapping[Any, Any] | None:
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(kind)}
     if hasattr(kind, "__attrs_attrs__"):
         return {each.name: getattr(value, each.name) for each in kind.__attrs_attrs__}
+    if getattr(kind, "__pydantic_root_model__", False):
+        return fields_of(value.root)  # The stored JSON has no field called "root".
     if hasattr(kind, "__pydantic_root_model__") or hasattr(kind, "__custom_root_type__"):
         return dict(iter(value))
     return None
@@ -102,6 +104,8 @@ def _plain(value: Any) -> Any:
         return None
     if isinstance(value, Enum):
         return _plain(value.value)
+    if getattr(value, "__pydantic_root_model__", False):
+        return _plain(value.root)
     if (fields := fields_of(value)) is not None:
         return {_plain(name): _plain(each) for name, each in fields.items()}
     is_url = hasattr(value, "unicode_string")  # pydantic's URL classes have no public base class.

@@ -66,6 +66,8 @@ def infer_schema(
 
 def declared_columns(model: object) -> dict[str, Any]:
     """Return a model's columns. A type is `NULL` if it has to be inferred from the values."""
+    if getattr(model, "__pydantic_root_model__", False):
+        return {}
     hints: dict[str, Any] = {}
     with suppress(NameError, TypeError):
         hints = get_type_hints(model) if isinstance(model, type) else {}
