@@ -354,8 +354,8 @@ class StrongCoordinator:
             is_accepted = self._proposals.accept(puts, on_commit)
             assert is_accepted, "each proposal was made from the newest record"
         except (DynamoError, MemoryError) as error:
-            for answer in (answer for each in rounds for answer in each.answers):
-                answer(refusal_of(without_frames(error)))
+            for each in rounds:
+                each.deliver([refusal_of(without_frames(error))] * len(each.keys))
             return
         for each in rounds:
             each.start()

@@ -71,7 +71,9 @@ class VotingRound(Group):
 
     def deliver(self, outcomes: Sequence[Message | DynamoError]) -> None:
         """See `Group.deliver`."""
-        for answer, outcome in zip(self.answers, outcomes, strict=True):
+        # A callback may refer to this round, and a node keeps reference cycles for hours.
+        answers, self.answers = self.answers, []
+        for answer, outcome in zip(answers, outcomes, strict=True):
             answer(outcome)
 
     def _ask(self, nodes: Sequence[bytes], message: ReplicaGets | ReplicaPuts) -> None:
