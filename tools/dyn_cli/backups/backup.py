@@ -100,8 +100,7 @@ def backup(
 def _save_in_series(
     settings: Settings, parent: BackupPlace, scope: Scope, keep: int, is_incremental: bool
 ) -> Answer:
-    """Take a backup in a subfolder of ``parent`` and verify it. If both steps succeed, delete old
-    backups."""
+    """Take a backup in a subfolder of ``parent``, verify it, and only then delete old backups."""
     from datetime import UTC, datetime
 
     import trio
