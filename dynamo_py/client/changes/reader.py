@@ -33,8 +33,6 @@ from dynamo_py.wire.messages import Message, Request
 SWEEP_S = 0.05
 """Average time between the starts of two sweeps while keys keep changing. A sweep has a fixed
 cost, so a shorter time would lower the delay but slow the nodes down."""
-SWEEP_S_PER_CHANGE, SWEEP_S_MAX = 0.0005, 0.3
-"""After a sweep with many changes, that time grows, because the nodes are busy with writes."""
 RETRY_S = 0.5
 """Maximum pause after a failure, and before deferred partitions are tried again."""
 REQUEST_S = 15.0
@@ -142,7 +140,6 @@ class FeedReader:
         """The time at which this reader last started a sweep."""
         self._is_idle = False
         """Whether the current or last sweep has found no changes."""
-        self._swept_changes = 0
         self._stuck_s = 0.0
         """The time spent in failed requests and in retries since the feed last made progress."""
         self._problem = ""
@@ -217,8 +214,7 @@ class FeedReader:
     async def _wait(self, swept_s: float, wait_s: float) -> None:
         """Wait for up to ``wait_s`` until another sweep is worthwhile."""
         requests, position = self._requests, self._position
-        interval_s = min(SWEEP_S_MAX, max(SWEEP_S, self._swept_changes * SWEEP_S_PER_CHANGE))
-        if (early_s := swept_s + interval_s - requests.monotonic()) > 0:
+        if (early_s := swept_s + SWEEP_S - requests.monotonic()) > 0:
             await requests.pause(min(wait_s, 2 * early_s))
         limit_s = RETRY_S if position.backlog.partitions else WAIT_MS_MAX / 1000
         # A hung node looks like a quiet bucket until the request times out, after three waits.
@@ -240,13 +236,11 @@ class FeedReader:
         )
         page = await self._ask(asked, timeout_s)
         if not self._position.until:
-            self._swept_s, self._is_idle, self._swept_changes = started_s, True, 0
+            self._swept_s, self._is_idle = started_s, True
         if not self._position.since:
             # A reader that resumes from here must also see the deletions of the first keys.
             self.cursor = self._cursors.encode(page.base)
         self._is_idle &= not page.offsets
-        if not page.base.backlog.unscanned:
-            self._swept_changes += len(page.offsets)
         self._position, self._is_started, self._has_failed = page.next, True, False
         if page.problem or not (page.next.until or page.next.backlog.partitions):
             self._problem = page.problem

@@ -21,7 +21,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from dynamo_py.causality.hlc import milliseconds
@@ -43,7 +42,7 @@ LOADED_ROWS, READ_ROWS = 500, 8
 """Number of journal rows, and of packed rows, that are read from the store at a time."""
 
 
-class _Journaled(msgspec.Struct, gc=False):
+class _Journaled(NamedTuple):
     last: int
     """The timestamp of the row's last entry."""
     key: bytes
@@ -59,7 +58,7 @@ class StoredRow(NamedTuple):
     stored_ms: int
 
 
-class LogPage(msgspec.Struct, gc=False):
+class LogPage(NamedTuple):
     """Consecutive entries of one partition."""
 
     entries: list[Entry]
@@ -148,7 +147,7 @@ class EntryStore:
             self._count_journal_row(row, key, value)
         queued, self._queued = self._queued, {}
         queued[key] = value
-        return list(map(rows.log_row, queued, queued.values()))
+        return [rows.log_row(*each) for each in queued.items()]
 
     def _count_journal_row(self, row: JournalRow, key: bytes, value: bytes) -> None:
         size_bytes = len(value) + JOURNAL_ROW_BYTES
