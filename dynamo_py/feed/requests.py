@@ -96,6 +96,9 @@ class LogRequests:
                 unfit.append(partition)
             elif log.entries.trimmed > since or lost > max(coverage.start, coverage.taken_over):
                 trimmed.append(partition)
+            elif coverage.downtimes and coverage.had_no_owner_at(min(since, asked.oldest)):
+                # A reader that had skipped the earlier owner would ask for an earlier time.
+                trimmed.append(partition)
             elif coverage.start > since:
                 late.append(partition)
             if coverage is not None:
@@ -202,7 +205,8 @@ class LogRequests:
             return
         start = max(coverage.start, log.entries.trimmed)
         page = log.entries.read(asked.partition, max(asked.after, start), now, SORTED_ENTRIES)
-        reply(LogEntries(page.entries, page.until, page.until < now, max(start, page.lost)))
+        start, downtimes = max(start, page.lost), log.downtimes_of(coverage)
+        reply(LogEntries(page.entries, page.until, page.until < now, start, downtimes))
 
     def _reply_when_committed(self, answer: Message, reply: OnReply) -> None:
         """Delay a reply until the records in it can no longer be lost in a crash."""

@@ -318,3 +318,31 @@ async def start_while_polling(sim, feed, interval_s):
     await sim.wait_converged()
     await feed.poll(8)
     assert feed.caught_up
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@simulated()
+async def test_a_rollback_is_detected_after_all_partitions_have_moved(sim, bucket, is_rolled_back):
+    cursor = await cursor_now(bucket)
+    for host in sim.hosts:
+        host.copy_disk()
+    await trio.sleep(10)
+    cursor = await write_and_read(bucket, cursor, 1)
+    for host in sim.hosts:
+        host.crash()
+        if is_rolled_back:
+            host.roll_back(host.copies[-1])
+    await trio.sleep(10)
+    for host in sim.hosts:
+        host.start()
+    for _ in range(3):
+        await sim.wait_converged()
+        sim.add()
+        await until(lambda: all(len(n.view.nodes) == len(sim.hosts) for n in sim.nodes.values()))
+    await sim.wait_converged()
+    await cursor_now(bucket)
+    for k in (1, 2, 3):
+        await sim.store.admin.leave(f"n{k}")
+        await until(lambda k=k: len(sim.nodes[4].view.nodes) == 6 - k)
+    with pytest.raises(CursorExpired) if is_rolled_back else nullcontext():
+        await read_all(bucket, cursor)

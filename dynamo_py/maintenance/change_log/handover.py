@@ -34,6 +34,7 @@ class _Copied(msgspec.Struct):
     giver: bytes
     start: int = 0
     until: int = 0
+    downtimes: tuple[tuple[int, int], ...] = ()
 
 
 class LogHandover:
@@ -85,7 +86,9 @@ class LogHandover:
             await self._fetch(partition, copied, trio.lowlevel.checkpoint)
             if log.coverage.get(partition) is not own:
                 raise NodeUnavailable("the change log has been restarted meanwhile")
-            log.cover(partition, Coverage(min(copied.start, own.start), taken_over=own.start))
+            log.cover(
+                partition, Coverage(min(copied.start, own.start), own.start, copied.downtimes)
+            )
             await flush(log)
 
     def end(self, partition: int) -> None:
@@ -135,6 +138,7 @@ class LogHandover:
                 self._store(partition, page.entries)
                 await flush(self._log)
             copied.start, copied.until = max(copied.start, page.start), page.until
+            copied.downtimes = page.downtimes
             if not page.has_more:
                 return
             await permit()

@@ -32,6 +32,8 @@ RESTORED_PREFIX_BYTES_MAX = 512
 """Length to which these prefixes are shortened."""
 DOWNTIMES_MAX = 1024
 """Maximum number of restarts that are remembered."""
+INHERITED_DOWNTIMES_MAX = 32
+"""Maximum number of them that move to another node with each partition's log."""
 _UNUSED_ROW = rows.log_row(b"-", None)
 """A change without any effect. The store skips a batch that has no changes of its own."""
 
@@ -117,6 +119,13 @@ class ChangeLog:
         """
         self.clock.now()  # This ends the latest downtime.
         return any(start < timestamp < end for start, end in self._downtimes)
+
+    def downtimes_of(self, coverage: Coverage) -> tuple[tuple[int, int], ...]:
+        """Return the longest periods in which a partition's log had no running owner."""
+        owned_since = max(coverage.start, coverage.taken_over)
+        own = [(start, end) for start, end in self._downtimes if start >= owned_since]
+        kept = [each for each in (*coverage.downtimes, *own) if each[1] > self.entries.trimmed]
+        return tuple(sorted(kept, key=lambda each: each[0] - each[1])[:INHERITED_DOWNTIMES_MAX])
 
     def _record_downtime(self, start: int, end: int) -> None:
         self._downtimes = [*self._downtimes, (start, end)][-DOWNTIMES_MAX:]

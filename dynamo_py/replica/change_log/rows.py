@@ -46,6 +46,12 @@ class Coverage(NamedTuple):
     """The time after which every change is in the log, unless it has been trimmed."""
     taken_over: int = 0
     """The time up to which the entries were copied from another node, or 0."""
+    downtimes: tuple[tuple[int, int], ...] = ()
+    """The periods in which the earlier owners of the log were not running."""
+
+    def had_no_owner_at(self, timestamp: int) -> bool:
+        """Return whether ``timestamp`` is within one of the `downtimes`."""
+        return any(start < timestamp < end for start, end in self.downtimes)
 
 
 class JournalRow(msgspec.Struct, array_like=True, gc=False):

@@ -140,6 +140,8 @@ class LogEntries(Message, frozen=True):
     """Whether the log has entries after ``until``."""
     start: Stamp
     """The time after which the sender's log of this partition is complete."""
+    downtimes: tuple[tuple[Stamp, Stamp], ...] = ()
+    """The periods in which the log's owner was not running. They reveal a rollback."""
 
 
 @node_request(161, since=3)
