@@ -29,6 +29,8 @@ FORMAT = 1
 """The format of a plain full backup. Release 0.3 reads it, and ignores fields that are new."""
 CHAIN_FORMAT = 2
 """The format of an increment, and of a full backup that may have increments."""
+WAS_RESUMED = "it was interrupted and resumed"
+"""The `Manifest.cut_problem` of a resumed backup. Restores depend on this exact text."""
 MANIFEST = "manifest.json"
 SETTINGS = "settings.json"
 UNFINISHED = "unfinished.json"

@@ -25,6 +25,7 @@ from dynamo_py.backup.fencing import read_token_bound
 from dynamo_py.backup.format import (
     CHAIN_FORMAT,
     FORMAT,
+    WAS_RESUMED,
     BackupFile,
     LogPosition,
     Manifest,
@@ -59,7 +60,7 @@ the commits of a node that uses the same disk."""
 LEVEL = 1
 """The zstd compression level. At higher levels, compressing takes longer than the nodes need to
 deliver the data."""
-RESUMED = Cut(b"", 0, "it was interrupted and resumed")
+RESUMED = Cut(b"", 0, WAS_RESUMED)
 """Stands in for the cut of a run that adopts files, which were read as of another cut."""
 
 

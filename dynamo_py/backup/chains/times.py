@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from typing import NamedTuple
 
 from dynamo_py.backup.chains.chain import Chain, ChainLink
-from dynamo_py.backup.format import BackupError
+from dynamo_py.backup.format import WAS_RESUMED, BackupError
 from dynamo_py.backup.reading import FileFault
 
 LISTED_TIMES_MAX = 20
@@ -63,20 +64,43 @@ def state_at(
         warn(f"a later backup is skipped because it is not a cut; --at {skipped} selects it")
     faults = (_fault_before(at, each, chain) for each in backups[backups.index(chain) :])
     fault = next(filter(None, faults), None) if time < at else None
+    for path in _unreadable_manifests(backups, chain):
+        warn(
+            f"{path} cannot be read, so any revocations and fencing tokens in that backup and in"
+            " the increments after it are ignored: review the users and rights after the restore"
+        )
     return Chain(chain.links[: link.number + 1], fault)
 
 
-def links_in_order(chains: Sequence[Chain]) -> list[ChainLink]:
-    """Return the states of one cluster's chains, oldest first. ``chains`` must be in that order.
+def _unreadable_manifests(
+    backups: Sequence[Chain | UnreadableBackup], chosen: Chain
+) -> Iterator[str]:
+    """Yield the paths of the unreadable states that may be newer than a state of ``chosen``."""
+    position = backups.index(chosen)
+    for number, each in enumerate(backups):
+        if isinstance(each, UnreadableBackup):
+            if number > position:
+                yield each.fault.file
+        # Earlier chains count too, because chains can overlap.
+        elif each.fault and each.last.manifest.cluster_id == chosen.last.manifest.cluster_id:
+            yield f"{each.links[0].place}/{each.fault.file}"
 
-    Chains can overlap, because a chain still gets increments while the next full backup is running.
+
+def links_in_order(chains: Sequence[Chain]) -> list[ChainLink]:
+    """Return the states of one cluster in the order in which they saved the users.
+
+    ``chains`` must be ordered oldest first. They can overlap, because a chain still gets increments
+    while the next full backup is running.
     """
     if len(chains) == 1:  # A restore without --at must not depend on valid times.
         return list(chains[0].links)
-    starts = [_time_of(chain.links[0]) for chain in chains]
-    if starts != sorted(starts):  # The clock has gone backwards, so times cannot be compared.
-        return [link for chain in chains for link in chain.links]
-    return list(heapq.merge(*(chain.links for chain in chains), key=_time_of))
+    # A new period starts if the clock has gone backwards. Times are comparable only within one.
+    periods = [[chains[0].links]]
+    for previous, chain in pairwise(chains):
+        if _time_of_users(chain.links[0]) < _time_of_users(previous.links[0]):
+            periods.append([])
+        periods[-1].append(chain.links)
+    return [link for period in periods for link in heapq.merge(*period, key=_time_of_users)]
 
 
 def _fault_before(
@@ -94,8 +118,20 @@ def _fault_before(
 
 
 def _time_of(link: ChainLink) -> datetime:
+    return _parsed(link.manifest.time, link)
+
+
+def _time_of_users(link: ChainLink) -> datetime:
+    """Estimate when a backup read the users, which it does whenever it starts or resumes."""
+    manifest = link.manifest
+    if manifest.cut or manifest.cut_problem == WAS_RESUMED:
+        return _time_of(link)
+    return _parsed(manifest.began, link) + timedelta(seconds=1)  # `began` is rounded down.
+
+
+def _parsed(text: str, link: ChainLink) -> datetime:
     try:
-        time = datetime.fromisoformat(link.manifest.time)
+        time = datetime.fromisoformat(text)
     except ValueError:
         raise BackupError(f"the manifest in {link.place} has no valid time") from None
     return time if time.tzinfo else time.replace(tzinfo=UTC)
