@@ -1,43 +1,121 @@
 """Converts a row of a table to an instance of a bucket's model, without changing its data.
 
 Models are validated from JSON, which has no bytes and no infinity. msgspec expects bytes as base64
-and pydantic as text, so the instance has to be compared with the row.
+and pydantic usually as text, so the instance has to be compared with the row.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
 
 import msgspec
 
-from dynamo_py.client.parts.columns import plain_column
+from dynamo_py.client.parts.columns import plain_column, root_field
+from dynamo_py.client.parts.tables import declared_columns, pydantic_fields
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
+
+
+class KeyedRows:
+    """Converts rows that include the column of keys. Only a declared field receives the key."""
+
+    def __init__(self, typed: Codec, column: str) -> None:
+        self._typed = typed
+        self._column = column
+        classes = list(_classes_of(typed.model, []))
+        keyed = [each for each in classes if column in declared_columns(each)]
+        self._are_all_keyed = keyed == classes
+        # The instances of a TypedDict are plain dicts.
+        self._keyed = {dict if issubclass(each, dict) else each for each in keyed}
+
+    def instance_of(self, key: str | bytes, row: dict[str, Any]) -> Any:
+        """See the function `instance_of`."""
+        if self._are_all_keyed:
+            return instance_of(self._typed, key, row)
+        others = {name: cell for name, cell in row.items() if name != self._column}
+        if not self._keyed:
+            return instance_of(self._typed, key, others)
+        # Only validation shows to which member of a union the row belongs.
+        try:
+            instance = instance_of(self._typed, key, row)
+        except InvalidRequest:
+            with suppress(InvalidRequest):
+                instance = instance_of(self._typed, key, others)
+                if _class_of(instance) not in self._keyed - {dict}:
+                    return instance
+            raise
+        if _class_of(instance) in self._keyed:
+            return instance
+        # This member accepts any field, so it has taken the key as an additional field.
+        without_key = instance_of(self._typed, key, others)
+        return without_key if _class_of(without_key) is _class_of(instance) else instance
+
+
+def _classes_of(model: Any, seen: list[object]) -> Iterator[Any]:
+    """Yield the classes for which a model stands, looking through unions, aliases and roots."""
+    if model in seen:
+        return
+    seen.append(model)
+    origin, inner = get_origin(model), get_args(model)
+    if origin is Annotated:
+        inner = inner[:1]
+    elif root := root_field(model):
+        inner = (pydantic_fields(model)[root].annotation,)
+    elif hasattr(model, "__supertype__"):  # A `NewType`.
+        inner = (model.__supertype__,)
+    elif hasattr(model, "__value__"):  # A `type` statement, whose arguments may be members too.
+        inner = (model.__value__, *inner)
+    elif origin not in (Union, UnionType):
+        yield origin or model
+        return
+    for each in inner:
+        yield from _classes_of(each, seen)
+
+
+def _class_of(instance: object) -> type:
+    root = root_field(type(instance))
+    return _class_of(getattr(instance, root)) if root else type(instance)
 
 
 def instance_of(typed: Codec, key: str | bytes, row: Any) -> Any:
     """Validate a row with the model. Raises `InvalidRequest` if data would be lost or changed."""
     try:
-        return _validated(typed, key, row)
+        return _validated(typed, key, row, _json(row))
     except InvalidRequest:
         # A table has nulls for missing fields, and the names of fields instead of their aliases.
         # Accept any form of the row from which the model reads exactly the same data.
-        present = _without_nulls(row)
-        for form in (row, present):
-            for convert in (_json, _json_with_bytes_as_text):
-                with suppress(UnreadableValue, UnicodeDecodeError):
-                    instance = typed.decode(convert(form))
-                    if _without_nulls(plain_column([instance])[0]) == present:
+        for form in (row, _without_nulls(row)):
+            for document in _documents(form):
+                with suppress(UnreadableValue):
+                    instance = typed.decode(document)
+                    if _has_cells(plain_column([instance])[0], row):
                         return instance
+        # The model may also convert other cells of a row with bytes, such as a string to a date.
+        for document in list(_documents(row))[1:]:
+            with suppress(InvalidRequest):
+                return _validated(typed, key, row, document)
         raise
 
 
-def _validated(typed: Codec, key: str | bytes, row: Any) -> Any:
-    document = _json(row)
+def _has_cells(read: Any, row: Any) -> bool:
+    """Return whether ``read`` equals ``row``, apart from omitted nulls and added defaults."""
+    if isinstance(read, list) and isinstance(row, list):
+        return len(read) == len(row) and all(map(_has_cells, read, row))
+    if not (isinstance(read, dict) and isinstance(row, dict)):
+        return bool(read == row)
+    if row.keys() - read.keys() and any(
+        read[name] is not None for name in read.keys() - row.keys()
+    ):
+        return False  # A default may have replaced a null whose column is named after an alias.
+    return all(_has_cells(read.get(name), cell) for name, cell in row.items())
+
+
+def _validated(typed: Codec, key: str | bytes, row: Any, document: bytes) -> Any:
     try:
         instance = typed.decode(document)
     except UnreadableValue as error:
@@ -75,15 +153,23 @@ def _json(row: Any) -> bytes:
     return msgspec.json.encode(row, enc_hook=_iso_time)
 
 
-def _json_with_bytes_as_text(row: Any) -> bytes:
-    def as_text(cell: Any) -> Any:
-        if isinstance(cell, dict):
-            return {as_text(name): as_text(each) for name, each in cell.items()}
-        if isinstance(cell, list):
-            return list(map(as_text, cell))
-        return cell.decode() if isinstance(cell, bytes) else cell
+def _documents(row: Any) -> Iterator[bytes]:
+    """Yield the row as JSON, with its bytes as base64, as text, and as hexadecimal digits."""
+    yield _json(row)
+    if bytes in map(type, _not_json(row)):
+        with suppress(UnicodeDecodeError):
+            yield _json(_with_bytes_as(bytes.decode, row))
+        yield _json(_with_bytes_as(bytes.hex, row))
 
-    return _json(as_text(row))
+
+def _with_bytes_as(text: Callable[[bytes], str], cell: Any) -> Any:
+    if isinstance(cell, dict):
+        return {
+            _with_bytes_as(text, name): _with_bytes_as(text, each) for name, each in cell.items()
+        }
+    if isinstance(cell, list):
+        return [_with_bytes_as(text, each) for each in cell]
+    return text(cell) if isinstance(cell, bytes) else cell
 
 
 def _iso_time(cell: Any) -> Any:

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import closing, suppress
-from types import UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from contextlib import closing
+from typing import Any
 
 from dynamo_py import sync
-from dynamo_py.analysis.instances import instance_of
+from dynamo_py.analysis.instances import KeyedRows, instance_of
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.parts.columns import plain_column, pyarrow
 from dynamo_py.client.parts.part import BucketPart, bucket_of
 from dynamo_py.client.parts.sources import open_source
-from dynamo_py.client.parts.tables import declared_columns
 from dynamo_py.client.properties import TtlLike, ttl_ms
-from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import InvalidRequest
 
 AnyBucket = Bucket | sync.Bucket
@@ -69,9 +66,7 @@ class TableWriter:
             for first in range(0, len(keys), WRITE_ROWS_MAX):
                 rows = slice(first, first + WRITE_ROWS_MAX)
                 share = table[rows] if isinstance(table, pyarrow.Table) else table.iloc[rows]
-                values = dict(zip(keys[rows], self._values(share), strict=True))
-                if (typed := self._bucket.typed) is not None:
-                    values = {key: self._instance(typed, key, row) for key, row in values.items()}
+                values = self._values(keys[rows], share)
                 requests.run(bucket.overwrite_many(values, ttl=self._ttl))
         return len(keys)
 
@@ -88,40 +83,23 @@ class TableWriter:
             keys[key] = None
         return list(keys)
 
-    def _values(self, table: Any) -> list[Any]:
+    def _values(self, keys: list[str | bytes], table: Any) -> dict[str | bytes, Any]:
+        typed = self._bucket.typed
         if self._value is not None:
-            return _cells(table[self._value])
+            cells = zip(keys, _cells(table[self._value]), strict=True)
+            return {key: instance_of(typed, key, cell) if typed else cell for key, cell in cells}
         names = _names(table)
         columns = [_cells(table[name]) for name in names]
-        rows = [dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]
-        typed = self._bucket.typed
-        if typed is None or not any(_declares(typed.model, self._key)):
-            for row in rows:
-                del row[self._key]
+        rows = {
+            key: dict(zip(names, row, strict=True))
+            for key, *row in zip(keys, *columns, strict=True)
+        }
+        if typed is not None:
+            keyed = KeyedRows(typed, self._key)
+            return {key: keyed.instance_of(key, row) for key, row in rows.items()}
+        for row in rows.values():
+            del row[self._key]
         return rows
-
-    def _instance(self, typed: Codec, key: str | bytes, row: Any) -> Any:
-        try:
-            return instance_of(typed, key, row)
-        except InvalidRequest:
-            if self._value is None and len(set(_declares(typed.model, self._key))) > 1:
-                # The row may belong to a member of the union that has no field for the key.
-                del row[self._key]
-                with suppress(InvalidRequest):
-                    instance = instance_of(typed, key, row)
-                    if not any(_declares(type(instance), self._key)):
-                        return instance
-            raise
-
-
-def _declares(model: object, name: str) -> list[bool]:
-    """Return whether the model has the field ``name``, with one result per member of a union."""
-    origin, arguments = get_origin(model), get_args(model)
-    if origin is Annotated:
-        return _declares(arguments[0], name)
-    if origin in (Union, UnionType):
-        return [each for member in arguments for each in _declares(member, name)]
-    return [name in declared_columns(origin or model)]
 
 
 def _names(table: Any) -> list[Any]:
@@ -143,9 +121,7 @@ def _python_value(cell: Any) -> Any:
     """Replace the arrays and scalars of NumPy and pandas in an object, and turn sets into lists."""
     if isinstance(cell, dict):
         return {_python_value(name): _python_value(each) for name, each in cell.items()}
-    if isinstance(cell, bytearray | memoryview):
-        return bytes(cell)
-    if isinstance(cell, set | frozenset):
+    if isinstance(cell, set | frozenset | bytearray | memoryview):
         cell = plain_column([cell])[0]
     if isinstance(cell, list | tuple) or getattr(cell, "ndim", 0) > 0:
         return list(map(_python_value, cell))

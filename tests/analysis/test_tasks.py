@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
-from typing import Any
+from typing import Any, NewType
 
 import msgspec
 import pyarrow as pa
 import pydantic
+import pydantic.v1
 import pytest
+from typing_extensions import TypeAliasType, TypedDict
 
 from dynamo_py import InvalidRequest, sync
 from dynamo_py.analysis.tasks import TableWriter
@@ -118,6 +120,43 @@ class Tally(pydantic.BaseModel):
     counts: dict[bytes, int]
 
 
+class Named(pydantic.BaseModel):
+    key: str = ""
+    name: str
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    size: int
+
+
+class KeyedDict(TypedDict, total=False):
+    key: str
+
+
+class OldRoot(pydantic.v1.BaseModel):
+    __root__: dict[str, int]
+
+
+class Digest(pydantic.BaseModel, ser_json_bytes="hex", val_json_bytes="hex"):
+    data: bytes
+
+
+class Buffer(msgspec.Struct):
+    data: bytearray
+
+
+def local_model_and_value():
+    class Inner(pydantic.BaseModel):
+        size: int
+
+    class Outer(pydantic.BaseModel):
+        inner: Inner
+        key: str = ""
+
+    return Outer, Outer(inner=Inner(size=1), key="k")
+
+
+NAMED = Named(key="k", name="ann")
 Document = pydantic.RootModel[dict[str, Any]]
 
 
@@ -127,6 +166,16 @@ Document = pydantic.RootModel[dict[str, Any]]
         (Keyed | Cat, Keyed("k")),
         (Keyed | Cat, Cat(1)),
         (Keyed | None, Keyed("k")),
+        (KeyedDict | None, {"key": "k"}),
+        (pydantic.RootModel[Named], pydantic.RootModel[Named](NAMED)),
+        (pydantic.RootModel[Named | Open], pydantic.RootModel[Named | Open](NAMED)),
+        (TypeAliasType("Alias", Named), NAMED),
+        (NewType("New", Named), NAMED),
+        (Named | Open, Open(size=1)),
+        local_model_and_value(),
+        (OldRoot, OldRoot(__root__={"x": 1})),
+        (Digest, Digest(data=b"\xff")),
+        (Buffer, Buffer(bytearray(b"hi"))),
         (Tally, Tally(counts={b"hi": 1})),
         (Document, Document({"x": 1})),
     ],
@@ -145,3 +194,25 @@ def test_a_bytearray_is_stored_like_bytes(store):
     bucket = store.bucket("files", model=File)
     TableWriter(bucket, "key", None, None).write(frame)
     assert bucket.get("k").one().data == b"hi"
+
+
+class DatedFile(File):
+    day: date = date(2026, 1, 1)
+
+
+def write_file(bucket, cells):
+    table = pa.Table.from_pylist([{"key": "k", "data": b"hi", **cells}])
+    TableWriter(bucket, "key", None, None).write(table)
+
+
+@pytest.mark.parametrize("cells", [{}, {"owner": ""}, {"Owner": ""}, {"day": "2026-01-01"}])
+def test_a_row_with_bytes_may_omit_columns_that_have_defaults(store, cells):
+    bucket = store.bucket("dated", model=DatedFile)
+    write_file(bucket, cells)
+    assert bucket.get("k").one() == DatedFile(data=b"hi")
+
+
+@pytest.mark.parametrize("cells", [{"day": None}, {"Owner": None}, {"Owner": b"a"}, {"other": 1}])
+def test_a_row_with_bytes_is_rejected_if_a_cell_would_change(store, cells):
+    with pytest.raises(InvalidRequest):
+        write_file(store.bucket("dated", model=DatedFile), cells)

@@ -8,19 +8,18 @@ check a whole column at a time, because that is much faster than checking each v
 from __future__ import annotations
 
 import dataclasses
-import ipaddress
 from collections.abc import Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from itertools import chain
-from pathlib import PurePath
 from types import NoneType
 from typing import Any
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 import msgspec
+
+from dynamo_py.client.values.converters import STORED_AS_TEXT, is_pydantic_1
 
 try:
     import pyarrow as pyarrow
@@ -48,15 +47,16 @@ MISFITS = (ValueError, TypeError, ArithmeticError, RecursionError, pyarrow.Arrow
 _PLAIN = {*SCALARS, NoneType}
 _EXACT = {SCALARS[kind]: {kind} for kind in (bool, int, float, str, bytes)}
 """The conversions in which pyarrow never changes a value."""
-_AS_TEXT = (
-    UUID,
-    PurePath,
-    ZoneInfo,
-    ipaddress.IPv4Address,
-    ipaddress.IPv6Address,
-    ipaddress.IPv4Network,
-    ipaddress.IPv6Network,
-)
+
+
+def root_field(model: object) -> str:
+    """Return the only field of a pydantic root model, or "" for any other class.
+
+    The stored JSON has the content of that field, but not its name.
+    """
+    if getattr(model, "__pydantic_root_model__", False):
+        return "root"
+    return "__root__" if getattr(model, "__custom_root_type__", False) else ""
 
 
 def fields_of(value: Any) -> Mapping[Any, Any] | None:
@@ -77,9 +77,9 @@ def fields_of(value: Any) -> Mapping[Any, Any] | None:
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(kind)}
     if hasattr(kind, "__attrs_attrs__"):
         return {each.name: getattr(value, each.name) for each in kind.__attrs_attrs__}
-    if getattr(kind, "__pydantic_root_model__", False):
-        return fields_of(value.root)  # The stored JSON has no field called "root".
-    if hasattr(kind, "__pydantic_root_model__") or hasattr(kind, "__custom_root_type__"):
+    if root := root_field(kind):
+        return fields_of(getattr(value, root))
+    if hasattr(kind, "__pydantic_root_model__") or is_pydantic_1(kind):
         return dict(iter(value))
     return None
 
@@ -104,12 +104,14 @@ def _plain(value: Any) -> Any:
         return None
     if isinstance(value, Enum):
         return _plain(value.value)
-    if getattr(value, "__pydantic_root_model__", False):
-        return _plain(value.root)
+    if type(value) is bytearray or type(value) is memoryview:
+        return bytes(value)
+    if type(value) is not dict and (root := root_field(type(value))):
+        return _plain(getattr(value, root))
     if (fields := fields_of(value)) is not None:
         return {_plain(name): _plain(each) for name, each in fields.items()}
     is_url = hasattr(value, "unicode_string")  # pydantic's URL classes have no public base class.
-    return str(value) if is_url or isinstance(value, _AS_TEXT) else value
+    return str(value) if is_url or isinstance(value, (UUID, STORED_AS_TEXT)) else value
 
 
 def widened(known: Any, values: list[Any]) -> Any:

@@ -7,7 +7,6 @@ fit the schema is an error that names its key. It is never dropped or coerced.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
 from itertools import chain
 from types import NoneType, UnionType
@@ -21,6 +20,7 @@ from dynamo_py.client.parts.columns import (
     fields_of,
     plain_column,
     pyarrow,
+    root_field,
     widened,
 )
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
@@ -66,11 +66,12 @@ def infer_schema(
 
 def declared_columns(model: object) -> dict[str, Any]:
     """Return a model's columns. A type is `NULL` if it has to be inferred from the values."""
-    if getattr(model, "__pydantic_root_model__", False):
+    if root_field(model) or not isinstance(model, type):
         return {}
-    hints: dict[str, Any] = {}
-    with suppress(NameError, TypeError):
-        hints = get_type_hints(model) if isinstance(model, type) else {}
+    try:
+        hints = get_type_hints(model)
+    except (NameError, TypeError):  # Only pydantic can resolve a reference to a local class.
+        hints = {name: each.annotation for name, each in pydantic_fields(model).items()}
     attributes = getattr(model, "__struct_fields__", ())
     renamed = dict(zip(attributes, getattr(model, "__struct_encode_fields__", ()), strict=True))
     return {
@@ -78,6 +79,12 @@ def declared_columns(model: object) -> dict[str, Any]:
         for name, hint in hints.items()
         if not name.startswith("_") and get_origin(hint) is not ClassVar
     }
+
+
+def pydantic_fields(model: object) -> Mapping[str, Any]:
+    """Return pydantic's descriptions of a model's fields, or none for any other class."""
+    names = ("__pydantic_fields__", "model_fields", "__fields__")
+    return next((getattr(model, name) for name in names if hasattr(model, name)), {})
 
 
 def _declared_type(hint: Any) -> Any:

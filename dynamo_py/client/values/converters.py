@@ -22,7 +22,7 @@ import msgspec.inspect
 
 from dynamo_py.client.values.exact_numbers import load_exact_decimals, load_pydantic_1
 
-_STORED_AS_TEXT = (
+STORED_AS_TEXT = (
     PurePath,
     ZoneInfo,
     ipaddress.IPv4Address,
@@ -64,13 +64,13 @@ def is_pydantic_1(model: object) -> bool:
 
 
 def _to_text(value: object) -> str:
-    if not isinstance(value, _STORED_AS_TEXT):
+    if not isinstance(value, STORED_AS_TEXT):
         raise TypeError(f"msgspec cannot convert a field of type {type(value).__name__}")
     return str(value)
 
 
 def _from_text(kind: Any, stored: object) -> object:
-    if not (isinstance(kind, type) and issubclass(kind, _STORED_AS_TEXT)):
+    if not (isinstance(kind, type) and issubclass(kind, STORED_AS_TEXT)):
         return stored  # msgspec accepts it only if it is an instance of the class.
     if not isinstance(stored, str):
         raise TypeError(f"Expected `str`, got `{type(stored).__name__}`")
