@@ -185,7 +185,7 @@ def test_the_job_is_killed_if_its_guard_dies():
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_ends_the_wait_for_the_lock_and_then_dyn_cli(fake_store, monkeypatch, number):
-    monkeypatch.setattr("dyn_cli.lock.signals.die_of", die_of := MagicMock())
+    monkeypatch.setattr("dyn_cli.lock.command.die_of", die_of := MagicMock())
     fake_store.lock.side_effect = lambda *_, **__: signal.raise_signal(number)
     handler = signal.signal(number, lambda *_: pytest.fail("the signal was not handled"))
     try:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,7 +15,7 @@ import click
 from dyn_cli.data.keys import found_document, value_lines
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
-from dyn_cli.framework.failures import OutputClosed
+from dyn_cli.framework.failures import Interrupted, OutputClosed, die_of, interruptible
 from dyn_cli.framework.key_options import bucket_option
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import (
@@ -106,23 +105,12 @@ def changes(
 @contextmanager
 def _cleanup_at_signals() -> Iterator[None]:
     """Let the block clean up before SIGTERM or SIGHUP ends the process, as it can after Ctrl-C."""
-    received: list[int] = []
-
-    def interrupt(number: int, _frame: object) -> None:
-        if not received:  # timeout(1) sends its signal twice.
-            received.append(number)
-            raise KeyboardInterrupt
-
-    is_main = threading.current_thread() is threading.main_thread()
     try:
-        with ExitStack() as handlers:
-            for number in (signal.SIGTERM, signal.SIGHUP):
-                if is_main and signal.getsignal(number) is signal.SIG_DFL:
-                    handlers.callback(signal.signal, number, signal.signal(number, interrupt))
+        with interruptible(signal.SIGTERM, signal.SIGHUP):
             yield
-    finally:
-        if received:
-            signal.raise_signal(received[0])
+    except Interrupted as interruption:
+        die_of(interruption.number)
+        raise KeyboardInterrupt from None  # PID 1 survives the signal.
 
 
 class _Progress:

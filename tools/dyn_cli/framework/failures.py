@@ -1,4 +1,4 @@
-"""Exit statuses, and the errors that commands raise.
+"""Exit statuses, the errors that commands raise, and the signals that interrupt them.
 
 `dyn_cli.main` catches every exception, prints it and exits with the matching status. The store's
 own error classes are imported only after an error has occurred, so that `dyn-cli --help` starts
@@ -8,6 +8,10 @@ without loading them.
 from __future__ import annotations
 
 import re
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 
 import click
@@ -177,3 +181,45 @@ def _usage_text(error: click.UsageError) -> str:
             advice += ", and --bucket BUCKET for a bucket"
         return f"{text}: write {usage}{advice}"
     return f"{text} (see {path} --help)"
+
+
+class Interrupted(BaseException):
+    """A signal has arrived that should end this process."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
+@contextmanager
+def interruptible(*ending: int) -> Iterator[None]:
+    """Raise `Interrupted` at the first of these signals, unless the signal is ignored.
+
+    Without a handler, SIGTERM would skip all cleanup, and would have no effect on PID 1 in a
+    container. Outside the main thread, this does nothing, because Python allows no handlers there.
+    """
+    is_main = threading.current_thread() is threading.main_thread()
+    numbers = [n for n in ending if is_main and signal.getsignal(n) is not signal.SIG_IGN]
+    is_interrupted = False
+
+    def interrupt(number: int, _frame: object) -> None:
+        nonlocal is_interrupted
+        if not is_interrupted:  # timeout(1) sends its signal twice.
+            is_interrupted = True
+            raise Interrupted(number)
+
+    handlers = {n: signal.signal(n, interrupt) for n in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+def die_of(number: int) -> None:
+    """Terminate this process with a signal. This returns only if it is PID 1 in a container.
+
+    A normal exit is not enough: after Ctrl-C, a shell aborts its script or loop only if the signal
+    killed its child.
+    """
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)

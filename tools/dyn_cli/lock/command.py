@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dyn_cli.framework.command import command
-from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.failures import Interrupted, Refused, die_of, interruptible
 from dyn_cli.framework.options import Settings, Type, seconds
 from dyn_cli.framework.output import note
 
@@ -81,14 +81,15 @@ def lock(
         )
     from dyn_cli.framework.connection import blocking_store
     from dyn_cli.lock.job import KILLED, LockedJob
-    from dyn_cli.lock.signals import Interrupted, die_of, held_signals, interruptible
+    from dyn_cli.lock.signals import held_signals
     from dynamo_py.client.locks import DRIFT, POLL_S_MAX
 
     if wait is None:  # Long enough to take over from a holder that has just died.
         wait = ttl * (1 + DRIFT) + 4 * POLL_S_MAX
     wait = min(wait, settings.timeout_s or math.inf)
+    ending = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     try:
-        with interruptible(), blocking_store(settings) as store:
+        with interruptible(*ending), blocking_store(settings) as store:
             # Avoid `with`, because an error while releasing must not replace the job's exit status.
             lease = store.lock(name, ttl=ttl, wait=wait, renew=True).__enter__()
             with held_signals() as signals:

@@ -31,48 +31,6 @@ class Received(NamedTuple):
     received it."""
 
 
-class Interrupted(BaseException):
-    """A signal has arrived that should end this process."""
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-
-
-@contextmanager
-def interruptible() -> Iterator[None]:
-    """Raise `Interrupted` at the first SIGINT, SIGTERM or SIGHUP, unless the signal is ignored.
-
-    Without a handler, SIGTERM would skip all cleanup, and would have no effect on PID 1 in a
-    container.
-    """
-    ending = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    numbers = [n for n in ending if signal.getsignal(n) is not signal.SIG_IGN]
-    is_interrupted = False
-
-    def interrupt(number: int, _frame: object) -> None:
-        nonlocal is_interrupted
-        if not is_interrupted:  # timeout(1) sends its signal twice.
-            is_interrupted = True
-            raise Interrupted(number)
-
-    handlers = {n: signal.signal(n, interrupt) for n in numbers}
-    try:
-        yield
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
-
-
-def die_of(number: int) -> None:
-    """Terminate this process with a signal. This returns only if it is PID 1 in a container.
-
-    A normal exit is not enough: after Ctrl-C, a shell aborts its script or loop only if the signal
-    killed its child.
-    """
-    signal.signal(number, signal.SIG_DFL)
-    signal.raise_signal(number)
-
-
 @contextmanager
 def held_signals() -> Iterator[Collection[int]]:
     """Block SIGCHLD and the signals to relay, and yield their numbers. Use in the main thread.
