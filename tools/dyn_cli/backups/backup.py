@@ -72,11 +72,13 @@ def backup(
     have changed. `restore --at` can restore the state of any run.
 
     With --keep, each run creates a new directory inside DIR, or with --incremental adds to the
-    newest one. Old backups are deleted only after the new backup has passed its check.
+    newest one. Old backups are deleted only after the new backup has passed its check. Increments
+    do not count towards N, so also run the command regularly without --incremental.
 
     With --check, no cluster is needed. The command reads every byte of an existing backup, reports
     damaged or missing files, and counts the keys in each bucket.
     """
+    from dynamo_py.backup.chains.chain import read_chain
     from dynamo_py.backup.format import Scope
     from dynamo_py.backup.places import place_of
 
@@ -94,7 +96,8 @@ def backup(
     manifest = with_store_in_trio(
         settings, lambda store: _save(store, place, scope, settings, is_incremental), timeout_s=None
     )
-    return backup_report.of_backup(manifest)
+    saved_buckets = manifest.keys if manifest.increment is None else read_chain(place).buckets
+    return backup_report.of_backup(manifest, saved_buckets)
 
 
 def _save_in_series(
@@ -142,7 +145,7 @@ def _save_in_series(
             f"the new backup in {parent} failed its check, so the old ones are kept:"
             f" {describe_faults(faults)}"
         )
-    answer = backup_report.of_backup(manifest)
+    answer = backup_report.of_backup(manifest, chain.buckets)
     series.delete_unfinished(spared=spared)
     if answer.status is ExitStatus.DONE:
         with progress_line("checking and deleting old backups"):

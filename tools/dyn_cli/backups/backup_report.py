@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from dyn_cli.framework.bulk_options import DEGRADED, describe_faults
@@ -14,9 +15,13 @@ if TYPE_CHECKING:
     from dynamo_py.backup.format import Manifest
 
 
-def of_backup(manifest: Manifest) -> Answer:
-    """Return the summary of a new backup. The exit status is 1 if a bucket or prefix that the user
-    named has no keys in a full backup."""
+def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
+    """Return the summary of a new backup.
+
+    ``saved_buckets`` are the buckets that have keys in any state of the backup's chain. The exit
+    status is 1 if a bucket or prefix that the user named has no keys in any of those states.
+    """
+    done = "saved"
     _note_if_no_cut(manifest)
     if (increment := manifest.increment) is not None:
         if copied := len(_copied(manifest)):
@@ -25,11 +30,10 @@ def of_backup(manifest: Manifest) -> Answer:
                 f" {increment.copy_reason}"
             )
         done = f"and {counted(manifest.deleted, 'delete')} saved in an increment"
-        return _answer(manifest, manifest.keys, done, _run_fields(manifest))
-    answer = _answer(manifest, manifest.keys, "saved", _run_fields(manifest))
+    answer = _answer(manifest, manifest.keys, done, _run_fields(manifest))
     prefix = manifest.scope.prefix
-    missing = [bucket for bucket in manifest.scope.buckets if bucket not in manifest.keys]
-    if missing or (prefix and not manifest.keys):
+    missing = [bucket for bucket in manifest.scope.buckets if bucket not in saved_buckets]
+    if missing or (prefix and not saved_buckets):
         has = f"bucket {missing[0]} has" if missing else "there are"
         begin = f" that begin with {prefix}" if prefix else ""
         note(f"{has} no keys{begin}: is that its name?")

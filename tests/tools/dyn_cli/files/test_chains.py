@@ -165,6 +165,18 @@ def test_a_past_state_raises_fencing_tokens_above_those_of_later_states(save, dy
     assert store.admin.fencing_token_bound() > 2**50
 
 
+@pytest.mark.parametrize("options", [["--bucket=rare"], ["--prefix=rare", "--keep=2"]])
+def test_every_increment_reports_a_selection_that_has_never_had_keys(dyn_cli, store, options):
+    def statuses():
+        return {dyn_cli("backup", CHAIN, "--incremental", *options).status for _ in range(2)}
+
+    assert statuses() == {ExitStatus.ANSWER_IS_NO}
+    store.bucket("rare").overwrite("rare", b"1")
+    assert statuses() == {0}
+    store.bucket("rare").delete("rare")
+    assert statuses() == {0}
+
+
 def test_a_series_counts_and_deletes_whole_chains(save, dyn_cli, store):
     first, second = (save(state, "--keep=2", "--incremental") for state in STATES[:2])
     assert (second["folder"], second["incremental"]) == (first["folder"], True)
