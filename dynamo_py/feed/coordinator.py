@@ -2,7 +2,7 @@
 
     _open      If no sweep is in progress, start one that ends at the latest of the nodes' clocks.
     _list      Ask every primary which keys it has stored during the sweep's period.
-    _judge     Defer the partitions without a majority, and reject a cursor that is too old.
+    _judge     Defer the partitions without a majority, and find those whose logs are too short.
     _keys      Merge the lists, as far as all of them reach.
     _decide    Resolve pending proposals of strong keys, whose writes may have been acknowledged.
     read       Read the state of each key from its replicas, and compute the next position.
@@ -135,8 +135,10 @@ class _PageReader:
         sweep = self._sweep = Sweep(await self._open())
         first = max(self._partitions.start, sweep.position.offset.partition)
         self._partitions = range(first, self._partitions.stop)
-        self._lists = await self._list()
-        self._judge()
+        self._judge(await self._list(checks_rollback=True))
+        if (self._deferred or self._expired) and self._may_be_outage():
+            self._judge(await self._list(checks_rollback=False))
+        self._check_cursor()
         end = common_end(each.end for each in self._lists.values())
         keys = self._keys(end)
         if self._asked.cut:
@@ -177,7 +179,7 @@ class _PageReader:
         lists = {self._view.route(partition).replicas for partition in self._partitions}
         return all(len(set(each) - self._rounds.silent) >= majority(len(each)) for each in lists)
 
-    async def _list(self) -> dict[bytes, ChangedKeys]:
+    async def _list(self, *, checks_rollback: bool) -> dict[bytes, ChangedKeys]:
         sweep = self._sweep
         wanted: defaultdict[bytes, list[tuple[int, int, int]]] = defaultdict(list)
         for partition in self._partitions:
@@ -198,13 +200,17 @@ class _PageReader:
             cut=self._asked.cut,
         )
         requests = {
-            node: request(partitions=its, promised=promised_by(node, self._asked.position))
+            node: request(
+                partitions=its,
+                promised=promised_by(node, self._asked.position) if checks_rollback else 0,
+            )
             for node, its in wanted.items()
         }
         return await self._rounds.ask(requests, ChangedKeys)
 
-    def _judge(self) -> None:
+    def _judge(self, lists: dict[bytes, ChangedKeys]) -> None:
         asked = self._asked
+        self._lists, self._states, self._deferred, self._expired = lists, {}, set(), set()
         for node, listed in self._lists.items():
             if listed.restored > asked.position.since > 0 and not asked.for_backup:
                 raise cursor_expired("a backup has been restored to its keys since")
@@ -215,6 +221,25 @@ class _PageReader:
             verdict = verdict_of(list(self._logs(partition).values()), is_strict=asked.for_backup)
             if verdict is not Verdict.READ:
                 (self._deferred if verdict is Verdict.DEFER else self._expired).add(partition)
+
+    def _may_be_outage(self) -> bool:
+        """Return whether a node that the reader has skipped could explain all signs of a rollback.
+
+        If such a node has handed a log over, the new owner only knows that the log was not running
+        at the cursor's time. A rollback affects a majority, and leaves no log that was running.
+        """
+        if not self._sweep.position.backlog.nodes:
+            return False
+        suspects = {at for (at, _), log in self._states.items() if log is LogState.TRIMMED}
+        for logs in map(self._logs, suspects):
+            trimmed = sum(log is LogState.TRIMMED for log in logs.values())
+            witnesses = [log for node, log in logs.items() if not self._sweep.was_skipped(node)]
+            if trimmed >= majority(len(logs)) or LogState.COMPLETE not in witnesses:
+                return False
+        return bool(suspects)
+
+    def _check_cursor(self) -> None:
+        asked = self._asked
         # A feed that skips the existing keys needs a majority's promise to log all later writes.
         is_unpromised = self._expired or (self._deferred and asked.skips_existing)
         if is_unpromised and not asked.position.since:

@@ -94,10 +94,16 @@ class LogRequests:
                 or self._replica.mirror.covers(partition)
             ):
                 unfit.append(partition)
-            elif log.entries.trimmed > since or lost > max(coverage.start, coverage.taken_over):
-                trimmed.append(partition)
-            elif coverage.downtimes and coverage.had_no_owner_at(min(since, asked.oldest)):
-                # A reader that had skipped the earlier owner would ask for an earlier time.
+            elif (
+                log.entries.trimmed > since
+                or (lost and lost > max(coverage.start, coverage.taken_over))
+                # The reader has not seen this log since it moved, so check its earlier owners.
+                or (
+                    0 < asked.promised <= coverage.taken_over
+                    and coverage.had_no_owner_at(since)
+                    and partition not in asked.unscanned
+                )
+            ):
                 trimmed.append(partition)
             elif coverage.start > since:
                 late.append(partition)

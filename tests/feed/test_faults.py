@@ -320,14 +320,31 @@ async def start_while_polling(sim, feed, interval_s):
     assert feed.caught_up
 
 
+async def leave(sim, *numbers):
+    for k in numbers:
+        remaining = len(sim.nodes[len(sim.hosts)].view.nodes) - 1
+        await sim.store.admin.leave(f"n{k}")
+        await until(lambda count=remaining: len(sim.nodes[len(sim.hosts)].view.nodes) == count)
+
+
 @pytest.mark.parametrize("is_rolled_back", [False, True])
+@pytest.mark.parametrize("moved", ["none", "some", "all"])
+@pytest.mark.parametrize("has_skipped_a_node", [False, True])
 @simulated()
-async def test_a_rollback_is_detected_after_all_partitions_have_moved(sim, bucket, is_rolled_back):
-    cursor = await cursor_now(bucket)
+async def test_a_rollback_is_detected_after_partitions_have_moved(
+    sim, bucket, has_skipped_a_node, moved, is_rolled_back
+):
+    # An empty node hands no logs over, so the cursors would expire for that reason alone.
+    await fill(bucket, KEYS)
+    earlier = await cursor_now(bucket)
+    if has_skipped_a_node:
+        sim.crash(3)
     for host in sim.hosts:
         host.copy_disk()
     await trio.sleep(10)
-    cursor = await write_and_read(bucket, cursor, 1)
+    after_sweep = await write_and_read(bucket, earlier, 1)
+    within_sweep = (await anext(bucket.changes(earlier))).cursor
+    within_scan = (await anext(bucket.changes())).cursor
     for host in sim.hosts:
         host.crash()
         if is_rolled_back:
@@ -335,14 +352,52 @@ async def test_a_rollback_is_detected_after_all_partitions_have_moved(sim, bucke
     await trio.sleep(10)
     for host in sim.hosts:
         host.start()
-    for _ in range(3):
-        await sim.wait_converged()
-        sim.add()
-        await until(lambda: all(len(n.view.nodes) == len(sim.hosts) for n in sim.nodes.values()))
     await sim.wait_converged()
-    await cursor_now(bucket)
-    for k in (1, 2, 3):
-        await sim.store.admin.leave(f"n{k}")
-        await until(lambda k=k: len(sim.nodes[4].view.nodes) == 6 - k)
-    with pytest.raises(CursorExpired) if is_rolled_back else nullcontext():
+    if moved != "none":
+        await grow(sim, 3 if moved == "all" else 2)
+        await cursor_now(bucket)  # The client learns of the new nodes.
+        await leave(sim, *((1, 2, 3) if moved == "all" else (1, 2)))
+    cursors = (earlier, after_sweep, within_sweep, within_scan)
+    assert [await is_expired(bucket, each) for each in cursors] == [False, *[is_rolled_back] * 3]
+
+
+async def is_expired(bucket, cursor):
+    try:
         await read_all(bucket, cursor)
+    except CursorExpired:
+        return True
+    return False
+
+
+@simulated(5)
+async def test_a_feed_that_started_during_an_outage_survives_the_departure_of_those_nodes(
+    sim, bucket
+):
+    values = await fill(bucket, KEYS)
+    for k in (1, 2):
+        sim.crash(k)
+    await trio.sleep(10)
+    first = await anext(bucket.changes())
+    await restart(sim, 1, 2)
+    await leave(sim, 1, 2)
+    assert dict((await read_all(bucket, first.cursor))[0]) | {first.key: 0} == values
+
+
+@pytest.mark.parametrize("starts_in_outage", [False, True])
+@pytest.mark.parametrize("loss", ["wipe", "crash"])
+@simulated(4)
+async def test_an_inherited_downtime_and_one_more_failure_leave_a_cursor_valid(
+    sim, bucket, loss, starts_in_outage
+):
+    await fill(bucket, KEYS)
+    cursor = await cursor_now(bucket)
+    sim.crash(1)
+    await trio.sleep(10)
+    cursor = await (cursor_now(bucket) if starts_in_outage else write_and_read(bucket, cursor, 1))
+    await restart(sim, 1)
+    await leave(sim, 1)
+    sim.crash(2)
+    if loss == "wipe":
+        sim.host(2).disk.wipe()
+        await restart(sim, 2)
+    await write_and_read(bucket, cursor, 2)
