@@ -21,6 +21,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dynamo_py.causality.hlc import milliseconds
@@ -58,7 +59,7 @@ class StoredRow(NamedTuple):
     stored_ms: int
 
 
-class LogPage(NamedTuple):
+class LogPage(Struct, gc=False):
     """Consecutive entries of one partition."""
 
     entries: list[Entry]
@@ -235,6 +236,10 @@ class EntryStore:
 
         The page ends early once its `rows.weight_of` has reached ``limit``.
         """
+        if self.is_in_memory(partition, since):
+            recent = _between(self._unpacked.get(partition, []), since, until)
+            if rows.weight_of(recent) < limit:  # The usual case for a reader that keeps up.
+                return LogPage(recent, until)
         found: list[Entry] = []
         lost = weight = 0
         for last, entries in self._parts(partition, since):
