@@ -354,6 +354,7 @@ class StrongCoordinator:
             is_accepted = self._proposals.accept(puts, on_commit)
             assert is_accepted, "each proposal was made from the newest record"
         except (DynamoError, MemoryError) as error:
+            batch.open.clear()  # The rounds refer to the batch, which is never sent.
             for each in rounds:
                 each.deliver([refusal_of(without_frames(error))] * len(each.keys))
             return

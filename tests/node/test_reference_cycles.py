@@ -7,9 +7,29 @@ import gc
 import pytest
 import trio
 
+from dynamo_py.errors import DynamoError
+from dynamo_py.strong.proposals import Proposals
 from dynamo_py.testing import Simulation
 
 ROUNDS = 10
+PACKAGES = tuple(f"dynamo_py.{each}." for each in ("strong", "feed", "coordinator", "server"))
+
+
+async def garbage_of(use):
+    """Return the classes of a node's objects that calling ``use`` leaves in cycles."""
+    await use()
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        for _ in range(ROUNDS):
+            await use()
+        await trio.sleep(6)  # Timers refer to requests until they are due.
+        gc.collect()
+        kinds = [f"{type(each).__module__}.{type(each).__name__}" for each in gc.garbage]
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+    return {kind for kind in kinds if kind.startswith(PACKAGES)}
 
 
 @pytest.mark.parametrize("name", ["plain", "strong/b"])
@@ -25,19 +45,22 @@ def test_reads_writes_and_feeds_leave_no_cycles(name):
             while await feed.poll(0.2) is not None:
                 pass
 
-        await use()
-        gc.collect()
-        gc.set_debug(gc.DEBUG_SAVEALL)
-        try:
-            for _ in range(ROUNDS):
-                await use()
-            await trio.sleep(6)  # Timers refer to requests until they are due.
-            gc.collect()
-            return [f"{type(each).__module__}.{type(each).__name__}" for each in gc.garbage]
-        finally:
-            gc.set_debug(0)
-            gc.garbage.clear()
+        return await garbage_of(use)
 
-    kinds = Simulation(1, 3, partitions=8).run(main)
-    packages = tuple(f"dynamo_py.{each}." for each in ("strong", "feed", "coordinator", "server"))
-    assert not {kind for kind in kinds if kind.startswith(packages)}
+    assert not Simulation(1, 3, partitions=8).run(main)
+
+
+def test_a_proposal_that_cannot_be_stored_leaves_no_cycles(monkeypatch):
+    def accept(self, puts, on_commit):
+        raise MemoryError
+
+    async def main(sim):
+        async def use():
+            with pytest.raises(DynamoError):
+                await sim.store.bucket("strong/b").overwrite("k", b"v")
+
+        await sim.store.bucket("strong/b").overwrite("k", b"v")
+        monkeypatch.setattr(Proposals, "accept", accept)
+        return await garbage_of(use)
+
+    assert not Simulation(1, 3, partitions=8).run(main)
