@@ -91,16 +91,23 @@ def links_in_order(chains: Sequence[Chain]) -> list[ChainLink]:
 
     ``chains`` must be ordered oldest first. They can overlap, because a chain still gets increments
     while the next full backup is running.
+
+    If that time is uncertain, a state is listed twice: at its earliest and at its latest possible
+    time. Every state that may be newer than another thus follows the other's first occurrence.
     """
     if len(chains) == 1:  # A restore without --at must not depend on valid times.
         return list(chains[0].links)
     # A new period starts if the clock has gone backwards. Times are comparable only within one.
-    periods = [[chains[0].links]]
+    periods = [[chains[0]]]
     for previous, chain in pairwise(chains):
-        if _time_of_users(chain.links[0]) < _time_of_users(previous.links[0]):
+        if _start_of(chain.links[0]) < _start_of(previous.links[0]):
             periods.append([])
-        periods[-1].append(chain.links)
-    return [link for period in periods for link in heapq.merge(*period, key=_time_of_users)]
+        periods[-1].append(chain)
+    return [
+        state.link
+        for period in periods
+        for state in heapq.merge(*map(_reads_of_users, period), key=lambda each: each.time)
+    ]
 
 
 def _fault_before(
@@ -121,12 +128,22 @@ def _time_of(link: ChainLink) -> datetime:
     return _parsed(link.manifest.time, link)
 
 
-def _time_of_users(link: ChainLink) -> datetime:
-    """Estimate when a backup read the users, which it does whenever it starts or resumes."""
-    manifest = link.manifest
-    if manifest.cut or manifest.cut_problem == WAS_RESUMED:
-        return _time_of(link)
-    return _parsed(manifest.began, link) + timedelta(seconds=1)  # `began` is rounded down.
+def _start_of(link: ChainLink) -> datetime:
+    return _parsed(link.manifest.began, link)
+
+
+def _reads_of_users(chain: Chain) -> Iterator[_State]:
+    """Yield the bounds of the time at which each link read the users.
+
+    A backup reads them whenever it starts or resumes, but does not record when it resumed.
+    """
+    for link in chain.links:
+        if link.manifest.cut:
+            yield _State(_time_of(link), chain, link)
+            continue
+        latest = _time_of(link) if link.manifest.cut_problem == WAS_RESUMED else _start_of(link)
+        yield _State(_start_of(link), chain, link)
+        yield _State(latest + timedelta(seconds=1), chain, link)  # These times are rounded down.
 
 
 def _parsed(text: str, link: ChainLink) -> datetime:

@@ -79,23 +79,26 @@ async def restore_users(
 def without_revoked(
     saved: list[AccessEntry], later: Sequence[ChainLink], warn: Callable[[str], object]
 ) -> list[AccessEntry]:
-    """Return the entries of a past state that the newest ``later`` state with users still has.
+    """Return the entries of a past state that every ``later`` state with users still has.
 
-    ``later`` are states of the same cluster, oldest first. A new cluster cannot apply this rule
-    itself, because it does not know the old cluster's revocations.
+    ``later`` are the states of the same cluster that may be newer, in any order. The newest alone
+    is not enough, because it may have read the users early, or from a node that was out of date.
+    The states cannot be merged by version either, because backups omit revoked entries.
+
+    A new cluster cannot apply this rule, because it does not know the old cluster's revocations.
     """
-    for link in reversed(later):
+    for link in later:
         try:
             current = set(map(_identity, settings_of(link.place, link.manifest).access))
         except (DamagedBackupFile, OSError) as error:
             warn(f"the revocations in {link.place} cannot be read: {error}")
             continue
         if current:
-            reason = f"it was revoked or changed before the backup of {link.manifest.time}"
+            reason = f"the backup of {link.manifest.time} lacks it, so it counts as revoked"
             for entry in saved:
                 if _identity(entry) not in current:
                     warn(f"{_subject(entry)} is not restored: {reason}")
-            return [entry for entry in saved if _identity(entry) in current]
+            saved = [entry for entry in saved if _identity(entry) in current]
     return saved
 
 

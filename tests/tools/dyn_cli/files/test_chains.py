@@ -17,6 +17,7 @@ from dynamo_py.backup.format import (
     FORMAT,
     MANIFEST,
     UNFINISHED,
+    WAS_RESUMED,
     SavedSettings,
     Unfinished,
     document,
@@ -272,4 +273,21 @@ def test_revocations_count_in_an_increment_that_follows_the_next_full_backup(dyn
     monkeypatch.setattr(settings, "restore_users", restored)
     for each in (old, new):
         assert dyn_cli("restore", CHAIN, "--at", each["time"], "--merge").status == 0
+        assert restored.call_args.args[1] == [ann]
+
+
+@pytest.mark.parametrize("revoking", [1, 2])
+def test_a_resumed_backup_and_an_overlapping_increment_both_revoke(dyn_cli, monkeypatch, revoking):
+    ann, bob = AccessEntry("ann", 0, "user", b"", 1), AccessEntry("bob", 0, "user", b"", 3)
+    states = [(SavedSettings([], [ann] if n == revoking else [ann, bob]), False) for n in range(3)]
+    monkeypatch.setattr(settings, "saved_settings", AsyncMock(side_effect=states))
+    first, _ = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    old, resumed = sorted(CHAIN.glob("2*"))
+    increment = dyn_cli("backup", old, "--incremental", "--json").document
+    ended = datetime.now(UTC).isoformat()
+    edit_manifest(resumed, cut="", cut_problem=WAS_RESUMED, ended=ended)
+    restored = AsyncMock(return_value=UsersReport([], [], []))
+    monkeypatch.setattr(settings, "restore_users", restored)
+    for time in (first["time"], increment["time"], ended):
+        assert dyn_cli("restore", CHAIN, "--at", time, "--merge").status == 0
         assert restored.call_args.args[1] == [ann]
