@@ -46,6 +46,8 @@ NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
     (inspect.IntType(ge=0), "uint"),
     (inspect.IntType(ge=0, le=2**53), "span"),
     (inspect.IntType(ge=0, le=2**62), "stamp"),
+    (inspect.IntType(ge=1, le=16), "replica count"),
+    (inspect.FloatType(), "float"),
     (inspect.BytesType(max_length=512), "bitmap"),
     (inspect.BytesType(), "bytes"),
     (inspect.BytesType(min_length=16, max_length=16), "id"),
@@ -160,6 +162,10 @@ def type_name(kind: inspect.Type) -> str:
             return f"list of {type_name(kind.item_type)}"
         case inspect.TupleType():
             return f"[{', '.join(map(type_name, kind.item_types))}]"
+        case inspect.DictType() if not isinstance(
+            kind.value_type, inspect.BytesType | inspect.UnionType
+        ):
+            return f"map from {type_name(kind.key_type)} to {type_name(kind.value_type)}"
         case inspect.DictType():
             return "fields" if isinstance(kind.value_type, inspect.BytesType) else "facts"
         case inspect.StructType() | inspect.NamedTupleType():

@@ -52,7 +52,10 @@ from dynamo_py.wire.client.members import (
     GetPlan,
     Loss,
     Plan,
+    ReplicasPlan,
+    SetReplicas,
 )
+from dynamo_py.wire.client.regions import AddRegion, GetRegions, Region, RemoveRegion, SetHome
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
 from dynamo_py.wire.client.users import ADD, CHANGE, ChangeGrant, ChangeUser, GetUsers
 from dynamo_py.wire.client.users import REMOVE as REMOVE_USER
@@ -187,6 +190,42 @@ class Admin:
         self, message: ChangeMember | CommitChanges | ClearChanges, timeout_s: float
     ) -> Changed:
         return await ask_for(self._requests, message, timeout_s=timeout_s)
+
+    async def regions(self, *, timeout: float = PLAN_S) -> list[Region]:
+        """Return the regions, oldest first, with their nodes and how far behind each region is."""
+        return (await ask_for(self._requests, GetRegions(), timeout_s=timeout)).regions
+
+    async def add_region(
+        self, name: str, *, replicas: int | None = None, timeout: float = PLAN_S
+    ) -> Changed:
+        """Create a region from the nodes that are waiting for it. It fills in the background."""
+        return await ask_for(self._requests, AddRegion(name, replicas or 0), timeout_s=timeout)
+
+    async def remove_region(
+        self, name: str, *, force: bool = False, timeout: float = PLAN_S
+    ) -> Changed:
+        """Close a region to clients. Its nodes exit once the other regions have all its data.
+
+        ``force`` removes a lost region immediately, with the writes that no other region has.
+        """
+        return await ask_for(self._requests, RemoveRegion(name, force), timeout_s=timeout)
+
+    async def set_home(self, name: str, *, timeout: float = PLAN_S) -> Changed:
+        """Start handing the strong buckets over to another region, without losing any write."""
+        return await ask_for(self._requests, SetHome(name), timeout_s=timeout)
+
+    async def set_replicas(
+        self,
+        replicas: int,
+        region: str | None = None,
+        *,
+        force: bool = False,
+        dry_run: bool = False,
+        timeout: float = PLAN_S,
+    ) -> ReplicasPlan:
+        """Start changing the number of replicas (N), and return the disk space that this needs."""
+        asked = SetReplicas(replicas, region or "", force, dry_run)
+        return await ask_for(self._requests, asked, timeout_s=timeout)
 
     async def plan(self, *, sized: bool = True, timeout: float = PLAN_S) -> Plan:
         """Return the data transfers that the staged membership changes would cause.

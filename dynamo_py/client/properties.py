@@ -18,7 +18,7 @@ from dynamo_py.wire.client.buckets import BucketProperties as SentProperties
 from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.keys import bucket_prefix
 
-QuorumLike = int | Literal["quorum", "all"] | None
+QuorumLike = int | Literal["quorum", "all", "everywhere"] | None
 """A number of replicas: an integer, ``"quorum"`` for a majority, or ``"all"``. None selects the
 bucket's default."""
 TtlLike = float | timedelta | None
@@ -104,6 +104,8 @@ def quorum_number(name: str, quorum: QuorumLike) -> int:
             return 0
         case "all":
             return wire.ALL
+        case "everywhere" if name == "w":
+            return wire.EVERYWHERE
         case "quorum":
             return wire.MAJORITY
         case int() if 0 < quorum <= REPLICAS_MAX and not isinstance(quorum, bool):
@@ -158,6 +160,8 @@ def _quorum(number: int) -> QuorumLike:
             return None
         case wire.ALL:
             return "all"
+        case wire.EVERYWHERE:
+            return "everywhere"
         case wire.MAJORITY:
             return "quorum"
     return number

@@ -240,13 +240,9 @@ class Membership:
         ``is_authenticated`` is False if nodes use certificates and the peer has not presented a
         node certificate. The peer's users and rights are then ignored.
         """
-        return table.cluster_id == self.state.cluster_id and self.state.merge(
-            table.entries,
-            table.members,
-            table.buckets,
-            table.access if is_authenticated else (),
-            spreads_over_zones=table.spreads_over_zones,
-        )
+        if not is_authenticated:
+            table = msgspec.structs.replace(table, access=[])
+        return table.cluster_id == self.state.cluster_id and self.state.merge_table(table)
 
     def link_lost(self, address: str, *, has_moved_there: bool = False) -> None:
         """Ask the failure detector to check the peer at ``address``, whose link was lost.
@@ -488,7 +484,7 @@ class Membership:
             self._work.set()
 
     def _own_digest(self) -> StateDigest:
-        return StateDigest(self.state.table.version, *self.state.digest())
+        return StateDigest(self.state.version, *self.state.digest())
 
     def _rebuild(self) -> None:
         self.view = self._build()
@@ -537,6 +533,7 @@ class Membership:
                 addresses.http,
                 addresses.level,
                 machines.get(entry.node, ""),
+                entry.region,
             )
         up = frozenset(node for node, seen in nodes.items() if seen.state != DOWN)
         return ClusterView(
@@ -551,6 +548,8 @@ class Membership:
             state.buckets,
             frozenset(node for node, seen in nodes.items() if seen.state == DRAINED),
             state.access,
+            state.region,
+            state.remote,
         )
 
     def _nodes_with_pending_hints(

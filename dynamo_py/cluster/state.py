@@ -1,4 +1,4 @@
-"""The cluster state: the ownership table, the members, the bucket properties and the users.
+"""The cluster state: regions with their ownership tables, members, bucket properties and users.
 
 The state changes in two ways:
 
@@ -11,8 +11,9 @@ The state changes in two ways:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -21,6 +22,7 @@ from dynamo_py.cluster.maps.buckets import BucketMap
 from dynamo_py.cluster.maps.buckets import stored_entries as stored_buckets
 from dynamo_py.cluster.maps.members import MEMBER, REMOVED, MemberMap, stored_entries
 from dynamo_py.cluster.maps.ownership import OwnershipTable
+from dynamo_py.cluster.maps.regions import DEFAULT_NAME, FIRST, RegionMap, first_region
 from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError, ProtocolError, StorageError
 from dynamo_py.replica.commits import commit
@@ -29,6 +31,7 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.client.buckets import BucketEntry
 from dynamo_py.wire.peer.membership import AccessEntry, MemberEntry, Table, TableEntry
+from dynamo_py.wire.region_entries import RegionEntry
 
 KEY = b"cluster"
 """The key of the row that holds the state, in partition 0 of `Space.META`."""
@@ -37,23 +40,48 @@ _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(Table)
 
 
+class _Maps(NamedTuple):
+    """One version of the whole state."""
+
+    tables: Mapping[str, OwnershipTable]
+    """The ownership table of each present region, by region id."""
+    members: MemberMap
+    buckets: BucketMap
+    access: AccessMap
+
+    def merged(self, news: Table) -> _Maps:
+        """Return the state merged with ``news``. Parts that do not change keep their identity."""
+        members = self.members.merged(
+            news.members, spreads_over_zones=news.spreads_over_zones, regions=news.regions
+        )
+        tables, rings = {}, {**news.rings, FIRST: news.entries}
+        for region in members.regions.present:
+            table = self.tables.get(region.id) or OwnershipTable.unowned(news.partitions)
+            tables[region.id] = table.merged(rings.get(region.id, ()))
+        buckets, access = self.buckets.merged(news.buckets), self.access.merged(news.access)
+        return _Maps(tables, members, buckets, access)
+
+
 class ClusterState:
     """This node's version of the cluster state, kept on disk and merged with other versions."""
 
-    def __init__(self, store: RowStore, stored: Table) -> None:
-        """``stored`` is the initial state, as returned by `load`."""
+    placement: Placement
+    """The placement in this node's region."""
+
+    def __init__(self, store: RowStore, stored: Table, region: str = FIRST) -> None:
+        """``stored`` is the state from `load`, and ``region`` is the id of this node's region."""
         self._store = store
         self.cluster = stored.cluster
         self.cluster_id = stored.cluster_id
         self.partitions = stored.partitions
-        self.replicas = stored.replicas
-        self.members = MemberMap(stored.members, spreads_over_zones=stored.spreads_over_zones)
-        self.buckets = BucketMap(stored.buckets)
-        self.access = AccessMap(stored.access)
+        self.region = region
         self._deciding: list[Table] = []
         """Entries that this node has created and is still writing to disk. Not yet applied."""
-        table = OwnershipTable.unowned(stored.partitions).merged(stored.entries)
-        self.placement = Placement(table, self.members.ring(table.owners, self.replicas))
+        self._placements: dict[str, Placement] = {}
+        self.members = MemberMap(regions=RegionMap(stored.replicas, stored.regions))
+        self.buckets = BucketMap(stored.buckets)
+        self.access = AccessMap(stored.access)
+        self._apply(self._maps.merged(stored))
         self.on_change: Subscribers[[Placement]] = Subscribers()
         """Called with the previous placement after each change of the state."""
         self.on_decided: Subscribers[[Table]] = Subscribers()
@@ -61,8 +89,39 @@ class ClusterState:
 
     @property
     def table(self) -> OwnershipTable:
-        """The ownership table."""
+        """The ownership table of this node's region."""
         return self.placement.table
+
+    @property
+    def replicas(self) -> int:
+        """The configured number of replicas (N) in this node's region."""
+        return self.placement.ring.replicas
+
+    @property
+    def version(self) -> int:
+        """A number that increases with every change of a region's ownership table."""
+        return sum(placement.table.version for placement in self._placements.values())
+
+    @property
+    def _maps(self) -> _Maps:
+        tables = {region: placement.table for region, placement in self._placements.items()}
+        return _Maps(tables, self.members, self.buckets, self.access)
+
+    def _apply(self, maps: _Maps) -> None:
+        before, self._placements = self._placements, {}
+        for region, table in maps.tables.items():
+            found = before.get(region)
+            if found is None or table is not found.table or maps.members is not self.members:
+                ring = maps.members.ring(
+                    table.owners, maps.members.regions[region].current.replicas
+                )
+                found = found.after(table, ring) if found else Placement(table, ring)
+            self._placements[region] = found
+        _, self.members, self.buckets, self.access = maps
+        self.remote = {at: each for at, each in self._placements.items() if at != self.region}
+        """The placement in each other region, by region id."""
+        # A node of a removed region keeps its last placement until it has stopped.
+        self.placement = self._placements.get(self.region) or self.placement
 
     def merge(
         self,
@@ -72,21 +131,20 @@ class ClusterState:
         access: Iterable[AccessEntry] = (),
         *,
         spreads_over_zones: bool = False,
+        regions: Iterable[RegionEntry] = (),
     ) -> bool:
+        """Like `merge_table`, for single entries. ``entries`` are tokens of this node's region."""
+        news = self._message({self.region: entries}, members, buckets, access, regions)
+        return self.merge_table(
+            msgspec.structs.replace(news, spreads_over_zones=spreads_over_zones)
+        )
+
+    def merge_table(self, news: Table) -> bool:
         """Apply the entries that are newer than this node's. Return whether anything changed."""
-        table = self.table.merged(entries)
-        merged = self.members.merged(members, spreads_over_zones=spreads_over_zones)
-        properties = self.buckets.merged(buckets)
-        users = self.access.merged(access)
-        is_placement_new = table is not self.table or merged is not self.members
-        if not is_placement_new and properties is self.buckets and users is self.access:
+        merged, before = self._maps.merged(news), self.placement
+        if merged == self._maps:
             return False
-        before = self.placement
-        self.members = merged
-        self.buckets = properties
-        self.access = users
-        if is_placement_new:
-            self.placement = self._placement_for(table, merged)
+        self._apply(merged)
         with suppress(DynamoError):
             # The change applies even if the store rejects this write, because the node that made
             # the change has it on disk.
@@ -94,9 +152,11 @@ class ClusterState:
         self.on_change(before)
         return True
 
-    def merge_entries(self, entries: Iterable[TableEntry]) -> bool:
-        """Merge only entries of the ownership table. See `merge`."""
-        return self.merge(entries, ())
+    def merge_entries(self, entries: Iterable[TableEntry], source: bytes = b"") -> bool:
+        """Merge entries of the ownership table of the region of ``source``, or of this node."""
+        member = self.members.get(source)
+        region = self.region if member is None else member.region
+        return self.merge_table(self._message({region: entries}, (), (), (), ()))
 
     async def decide(
         self,
@@ -104,19 +164,25 @@ class ClusterState:
         members: Iterable[MemberEntry] = (),
         buckets: Iterable[BucketEntry] = (),
         access: Iterable[AccessEntry] = (),
+        *,
+        regions: Iterable[RegionEntry] = (),
+        region: str | None = None,
     ) -> None:
         """Write entries that this node has created to disk, then apply and announce them.
 
-        Raises `StorageError` if they cannot be stored. The state is then unchanged.
+        ``entries`` are tokens of ``region``, which defaults to this node's region. Raises
+        `StorageError` if they cannot be stored. The state is then unchanged.
         """
-        news = self._message(entries, members, buckets, access)
+        rings = {self.region if region is None else region: entries}
+        news = self._message(rings, members, buckets, access, regions)
         self._deciding.append(news)
         try:
             await save(self._store, self._with_decisions())
         finally:
             self._deciding.remove(news)
-        self.merge(news.entries, news.members, news.buckets, news.access)
-        self.on_decided(news)
+        self.merge_table(news)
+        # A node must never learn of a region without its members and its ring.
+        self.on_decided(self.message() if news.regions else news)
 
     async def spread_over_zones(self) -> None:
         """Switch to the placement rule that spreads replicas evenly if there are few zones.
@@ -149,45 +215,52 @@ class ClusterState:
 
         Every write stores this state, so that concurrent writes cannot undo each other.
         """
-        table, members, buckets, access = self.table, self.members, self.buckets, self.access
+        maps = self._maps
         for news in self._deciding:
-            table = table.merged(news.entries)
-            members = members.merged(news.members)
-            buckets = buckets.merged(news.buckets)
-            access = access.merged(news.access)
-        return self._message(table.entries, members.entries, buckets.whole, access.whole)
+            maps = maps.merged(news)
+        return self._whole(maps)
 
     def message(self) -> Table:
         """Return the whole state, in the form in which it is stored and sent to other nodes."""
-        return self._message(
-            self.table.entries, self.members.entries, self.buckets.whole, self.access.whole
-        )
+        return self._whole(self._maps)
+
+    def _whole(self, maps: _Maps) -> Table:
+        tables, members, buckets, access = maps
+        rings = {region: table.entries for region, table in tables.items()}
+        regions = members.regions.entries
+        return self._message(rings, members.entries, buckets.whole, access.whole, regions)
 
     def _message(
         self,
-        entries: Iterable[TableEntry],
+        rings: Mapping[str, Iterable[TableEntry]],
         members: Iterable[MemberEntry],
         buckets: Iterable[BucketEntry],
         access: Iterable[AccessEntry],
+        regions: Iterable[RegionEntry],
     ) -> Table:
         return Table(
             self.cluster,
             self.cluster_id,
             self.partitions,
-            self.replicas,
-            list(entries),
+            self.members.regions.founding_replicas,
+            list(rings.get(FIRST, ())),
             list(members),
             list(buckets),
             list(access),
             self.members.spreads_over_zones,
+            list(regions),
+            {region: list(entries) for region, entries in rings.items() if region != FIRST},
         )
 
     def digest(self) -> tuple[int, int, int, int]:
-        """Return the digests of the ownership table, the members, the buckets and the users.
+        """Return the digests of the ownership tables, the members, the buckets and the users.
 
         Equal states have equal digests.
         """
-        return (self.table.digest, self.members.digest, self.buckets.digest, self.access.digest)
+        tables = 0
+        for placement in self._placements.values():
+            tables ^= placement.table.digest
+        return (tables, self.members.digest, self.buckets.digest, self.access.digest)
 
     def removal_of(self, node: bytes) -> MemberEntry:
         """Return a new entry that marks the member ``node`` as removed."""
@@ -197,10 +270,8 @@ class ClusterState:
 
     def placement_with(self, entries: Iterable[TableEntry]) -> Placement:
         """Return the placement that would result from merging these ownership entries."""
-        return self._placement_for(self.table.merged(entries), self.members)
-
-    def _placement_for(self, table: OwnershipTable, members: MemberMap) -> Placement:
-        return self.placement.after(table, members.ring(table.owners, self.replicas))
+        table = self.table.merged(entries)
+        return self.placement.after(table, self.members.ring(table.owners, self.replicas))
 
     @staticmethod
     def _row(table: Table) -> RowChange:
@@ -208,11 +279,11 @@ class ClusterState:
             table, members=stored_entries(table.members), buckets=stored_buckets(table.buckets)
         )
         # Omit unused trailing fields, so that earlier releases can read the state. Release 0.3 can
-        # read it while the cluster uses the old rule for zones. Release 0.1 can read it if the
-        # cluster also has no users.
+        # read it while the cluster uses the old rule for zones and has no region entries. Release
+        # 0.1 can read it if the cluster also has no users.
         row = msgspec.structs.astuple(stored)
-        if not table.spreads_over_zones:
-            row = row[:-1] if table.access else row[:-2]
+        if not (table.spreads_over_zones or table.regions):
+            row = row[:-3] if table.access else row[:-4]
         return RowChange(Space.META, 0, KEY, _FORMAT + _encode(row))
 
     def _check(self) -> None:
@@ -248,12 +319,21 @@ async def save_row(store: RowStore, key: bytes, value: bytes | None) -> None:
 
 
 def founding_table(
-    *, cluster: str, cluster_id: bytes, partitions: int, replicas: int, founder: MemberEntry
+    *,
+    cluster: str,
+    cluster_id: bytes,
+    partitions: int,
+    replicas: int,
+    founder: MemberEntry,
+    region: str = "",
 ) -> Table:
     """Return the state of a new cluster, in which the founder owns every token."""
     assert founder.state == MEMBER
     table = OwnershipTable.founded(partitions, founder.node)
-    return Table(cluster, cluster_id, partitions, replicas, list(table.entries), [founder])
+    regions = RegionMap(replicas, [first_region(replicas, region or DEFAULT_NAME)]).entries
+    return Table(
+        cluster, cluster_id, partitions, replicas, list(table.entries), [founder], regions=regions
+    )
 
 
 def _ignore(error: object) -> None:

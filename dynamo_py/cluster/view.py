@@ -19,6 +19,7 @@ from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS, BucketMap
 from dynamo_py.cluster.maps.members import MemberMap, find_by_name_or_id
 from dynamo_py.cluster.maps.ownership import OwnershipTable, digest_of
+from dynamo_py.cluster.maps.regions import FIRST, RegionMap
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.ring import (
     Change,
@@ -61,6 +62,8 @@ class NodeView(msgspec.Struct, frozen=True):
     """The member's protocol level (see `dynamo_py.wire.levels`), or `UNKNOWN_LEVEL`."""
     machine: str = ""
     """The machine that the member runs on. Empty if no member has configured a machine name."""
+    region: str = FIRST
+    """The id of the member's region."""
 
 
 class Placement:
@@ -184,8 +187,10 @@ class ClusterView:
     cluster: str
     cluster_id: bytes
     placement: Placement
+    """The placement in this node's region."""
     members: MemberMap
     nodes: Mapping[bytes, NodeView]
+    """The members of all regions. See also `local_nodes`."""
     up: frozenset[bytes] = field(default_factory=frozenset)
     hinted: frozenset[bytes] = field(default_factory=frozenset)
     """The nodes for which another node holds hints. They may be missing acknowledged writes."""
@@ -193,6 +198,14 @@ class ClusterView:
     drained: frozenset[bytes] = field(default_factory=frozenset)
     """The drained nodes. Requests try them last, because they may be stopped at any moment."""
     access: AccessMap = NOBODY
+    region: str = FIRST
+    """The id of this node's region."""
+    remote: Mapping[str, Placement] = field(default_factory=dict)
+    """The placement in each other region, by region id."""
+    _gateways: dict[tuple[str, int], list[bytes]] = field(
+        default_factory=dict, init=False, compare=False, repr=False
+    )
+    """A cache of `gateways`."""
     _routes: dict[int, Route] = field(default_factory=dict, init=False, compare=False, repr=False)
     """A cache of `route`, by partition."""
     _client_digest: list[int] = field(default_factory=list, init=False, compare=False, repr=False)
@@ -217,6 +230,8 @@ class ClusterView:
         digest = self.placement.table.digest ^ self.buckets.digest
         if self.ring.spreads_over_zones:
             digest ^= digest_of((), b"spreads over zones")
+        if self.regions.entries:
+            digest ^= digest_of((), b"%d replicas" % self.ring.replicas)
         # A client then learns of a drained node from its next request to any node.
         if self.drained:
             digest ^= digest_of((), b"".join(sorted(self.drained)))
@@ -226,6 +241,54 @@ class ClusterView:
     def ring(self) -> Ring:
         """The ring with the current token owners."""
         return self.placement.ring
+
+    @property
+    def regions(self) -> RegionMap:
+        """The regions of the cluster."""
+        return self.members.regions
+
+    def nodes_in(self, region: str) -> Mapping[bytes, NodeView]:
+        """Return the members of the region with this id."""
+        return {node: seen for node, seen in self.nodes.items() if seen.region == region}
+
+    @property
+    def local_nodes(self) -> Mapping[bytes, NodeView]:
+        """The members of this node's region."""
+        return self.nodes_in(self.region) if self.remote else self.nodes
+
+    @property
+    def local_up(self) -> frozenset[bytes]:
+        """The members of this node's region that are not down."""
+        return self.up.intersection(self.local_nodes) if self.remote else self.up
+
+    def is_reachable(self, region: str) -> bool:
+        """Return whether any member of the region is up."""
+        return not self.up.isdisjoint(self.nodes_in(region))
+
+    def placement_in(self, region: str) -> Placement:
+        """Return the placement in a present region."""
+        return self.placement if region == self.region else self.remote[region]
+
+    def placement_of(self, node: bytes) -> Placement:
+        """Return the placement in the region of ``node``, or the local one if it is no member."""
+        seen = self.nodes.get(node)
+        return self.placement if seen is None else self.placement_in(seen.region)
+
+    def gateways(self, region: str, partition: int) -> Sequence[bytes]:
+        """Return the partition's live primaries in another region, in this node's preferred order.
+
+        Each node prefers the same remote nodes for all partitions, so that its batches are large.
+        Different nodes prefer different remote nodes, so that the load is even.
+        """
+        found = self._gateways.get((region, partition))
+        if found is None:
+            nodes = sorted(self.nodes_in(region))
+            first = sum(node < self.me for node in self.local_nodes) % (len(nodes) or 1)
+            primaries = self.remote[region].preference_list(partition).primaries if nodes else ()
+            found = [n for n in nodes[first:] + nodes[:first] if n in primaries and n in self.up]
+            found.sort(key=lambda node: self.nodes[node].state != UP)
+            self._gateways[region, partition] = found
+        return found
 
     def names_below(self, level: int) -> list[str]:
         """Return the names of the members whose protocol level is below ``level``."""

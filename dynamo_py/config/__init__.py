@@ -195,8 +195,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Name of the cluster, which must be the same on all its nodes. Give each cluster its own name,
     so that it rejects nodes that belong to another cluster."""
     zone: Annotated[str, LABEL, SINCE_JOINING] = ""
-    """Failure domain of the node, such as a rack or a datacentre; the replicas of each key are
+    """Failure domain of the node, such as a rack; within a region, the replicas of each key are
     spread evenly over the zones. If it is empty, the node's machine counts as a zone of its own."""
+    region: Annotated[
+        str, Bounds(0, NAME_CHARACTERS_MAX, "at most {1} characters"), SINCE_JOINING
+    ] = ""
+    """Name of the node's region, such as a datacentre, which has its own replicas of every key. If
+    it is empty, the node joins the cluster's only region, and a founder calls it ``main``."""
     machine: Annotated[str, LABEL, SINCE_JOINING] = ""
     """Name of the node's machine, so that the replicas of a key are placed on different machines.
     Set the same name on all nodes that you start separately on one machine."""
@@ -291,6 +296,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Yield the checks that a range cannot express, as (setting, is valid, error message)."""
         q = self.partitions
         yield "name", self.name.isprintable(), str(SETTINGS["name"].range)
+        is_plain = all(each.isalnum() or each in "-_." for each in self.region)
+        yield "region", is_plain, f"letters, digits, '-', '_' and '.', not {self.region!r}"
         yield "partitions", q & (q - 1) == 0, f"{SETTINGS['partitions'].range}, not {q}"
         yield "data_dir", bool(self.data_dir), "name a directory"
         for name in ("advertise", "peer_advertise", "http_advertise"):

@@ -16,6 +16,7 @@ from functools import partial
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.other_regions import OtherRegions
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests, Timeline
 from dynamo_py.errors import DynamoError
@@ -94,6 +95,7 @@ class CoordinatorDependencies(NamedTuple):
     pace: Pace | None
     phases: Callable[[], Phases]
     """Returns the phases of the event loop."""
+    regions: OtherRegions
 
 
 class Group(ABC):

@@ -2,6 +2,7 @@
 
     store     issue the write's dot, and put the resulting record into this node's replica
     send      send the record to the other primaries; a fallback stands in for each that is down
+    forward   pass the record to the other regions, which only w="everywhere" waits for
     commit    write the record to this node's disk, while the other nodes write it to theirs
     count     count the acknowledgements, including the one from this node's own disk
     replace   if a replica is silent for `replica_budget_s`, send the record to the next fallback
@@ -30,6 +31,7 @@ from dynamo_py.causality import encode_context
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies, Group, OnOutcomes
+from dynamo_py.coordinator.other_regions import OtherRegions
 from dynamo_py.coordinator.replicas.quorum import (
     Needs,
     PutTally,
@@ -55,6 +57,8 @@ from dynamo_py.wire.peer.replicas import (
 
 REPLICA_BYTES_PER_S = 10 * 1024 * 1024
 """A replica gets one extra second for this many bytes of records, before a fallback replaces it."""
+REGIONS_SHARE = 0.8
+"""Fraction of a put's time that other regions get, so that the error can still reach the client."""
 
 
 class PutRequest(msgspec.Struct, frozen=True, gc=False):
@@ -140,7 +144,7 @@ class PutCoordinator:
                 groups.append(group)
             group.add(put, route.placement_digest, written)
         for group in groups:
-            group.send()
+            group.send(self._dependencies.regions)
         size_bytes = max((group.size_bytes for group in groups), default=0)
         budget_s = self.config.replica_budget_s + size_bytes / REPLICA_BYTES_PER_S
         batch.send((budget_s, PutGroup.replace_silent))
@@ -197,6 +201,8 @@ class PutGroup(Group):
         self._primaries_asked = {self._view.me}
         self._placement_changed = False
         self._is_sent = False
+        self._regions: dict[str, bool] = {}
+        """The regions whose majority is still required, each with whether it has failed."""
         self._is_committing = True
         """Whether this node's own commit is still running."""
         self._puts: list[ReplicaPut] = []
@@ -222,7 +228,7 @@ class PutGroup(Group):
         self.keys.append(key)
         self.size_bytes += len(record)
 
-    def send(self) -> None:
+    def send(self, regions: OtherRegions) -> None:
         """Send the records to the other replicas."""
         self._tally.asked(self._own_slot, self._view.me)
         self.timeline.mark("minted", self._view.me)
@@ -232,7 +238,24 @@ class PutGroup(Group):
             if self._view.is_up(primary) or not self._ask_fallback(slot):
                 self._ask(slot, primary)
         self._ask_primaries_for_pw()
+        if self._view.remote:
+            self._forward(regions)
         self._is_sent = True
+        self._decide_if_settled()
+
+    def _forward(self, regions: OtherRegions) -> None:
+        if self._tally.needs.is_everywhere:
+            self._regions = dict.fromkeys(self._view.remote, False)
+            wait_s = REGIONS_SHARE * self._batch.wait_s
+            regions.send_and_confirm(self._puts, self._on_region, wait_s=wait_s)
+        else:
+            regions.send(self._puts)
+
+    def _on_region(self, region: str, is_stored: bool) -> None:
+        if is_stored:
+            self._regions.pop(region, None)
+        elif region in self._regions:
+            self._regions[region] = True
         self._decide_if_settled()
 
     def on_own_commit(self, error: StorageError | None) -> None:
@@ -272,9 +295,9 @@ class PutGroup(Group):
         error names every node that has the write.
         """
         if self._is_sent and (
-            self._tally.is_met
-            or self._placement_changed
-            or (not self._is_committing and self._tally.is_hopeless)
+            all(self._regions.values())
+            if self._tally.is_met
+            else self._placement_changed or (not self._is_committing and self._tally.is_hopeless)
         ):
             self.decide()
 
@@ -283,6 +306,8 @@ class PutGroup(Group):
         name_of = self._view.name_of
         tally = self._tally
         acked = [name_of(node) for node in tally.holders()]
+        if self._regions and tally.is_met:
+            return [self._regions_missing(acked) for _ in self._puts]
         if tally.is_met:
             hinted = [Hinted(name_of(holder), name_of(target)) for holder, target in tally.hinted()]
             non_voting, is_degraded = self._non_voting, tally.is_degraded()
@@ -312,6 +337,18 @@ class PutGroup(Group):
             )
             for _ in self._puts
         ]
+
+    def _regions_missing(self, acked: list[str]) -> QuorumNotMet:
+        view = self._view
+        names = ", ".join(view.regions[region].name for region in self._regions)
+        nodes = [seen for seen in view.nodes.values() if seen.region in self._regions]
+        return QuorumNotMet(
+            f'w="everywhere": no majority in region {names} has confirmed the write; it is stored'
+            f" in {view.regions[view.region].name}, and will reach the other regions later",
+            required=self._tally.needs.answers,
+            acked=tuple(acked),
+            down=tuple(sorted(seen.name for seen in nodes if not view.is_up(seen.node))),
+        )
 
     def deliver(self, outcomes: Sequence[Message | DynamoError]) -> None:
         """See `Group.deliver`."""

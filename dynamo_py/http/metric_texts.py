@@ -50,6 +50,7 @@ METRIC_TEXTS = {
     "cut_pause_seconds_total": "Time for which replies were delayed to take consistent cuts.",
     "cuts_held": "Consistent cuts that this node holds for backups.",
     "cuts_lost_total": "Consistent cuts that this node discarded before they were released.",
+    "region_lag_seconds": "Age of this node's oldest write that another region may be missing.",
     "hint_bytes": "Size of the hints (writes stored for other nodes), in bytes.",
     "hint_delivery_failures_total": "Hint deliveries that had to be retried.",
     "hints": "Hints (writes stored for other nodes) that are waiting for delivery.",

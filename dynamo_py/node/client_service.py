@@ -6,13 +6,16 @@ from collections.abc import Callable
 
 import trio
 
+from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
 from dynamo_py.cuts.coordinator import CutCoordinator
 from dynamo_py.cuts.gate import ReplyGate
+from dynamo_py.errors import NodeUnavailable
 from dynamo_py.feed.coordinator import FeedCoordinator
 from dynamo_py.feed.watches import WaitingReaders
 from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
@@ -56,6 +59,7 @@ class ClientService:
     ) -> None:
         self._name, self._membership, self._connections = config.name, membership, connections
         self._activity, self._timers = activity, timers
+        membership.observe(self._on_view)
         peers, monotonic = dependencies.peers, dependencies.clock.monotonic
         self.administration = Administration(
             membership,
@@ -76,8 +80,8 @@ class ClientService:
             recorder().coordinator(coordinator),
             monotonic,
             dependencies.phases,
-            is_serving,
-            not_serving=lambda: not_serving_yet(membership.view),
+            lambda: is_serving() and not self.why_closed,
+            not_serving=self._not_serving,
             on_unexpected=dependencies.on_unexpected,
             gate=gate,
         )
@@ -96,6 +100,18 @@ class ClientService:
             feed=FeedCoordinator(peers, coordinator),
             waiting_readers=WaitingReaders(peers, timers, lambda: membership.view),
         )
+
+    def _on_view(self, view: ClusterView) -> None:
+        entry = view.regions[view.region]
+        doing = "is still copying the data" if entry.state == FILLING else "is being removed"
+        reason = f"region {entry.name} {doing}, and serves no clients: see `dyn-cli region list`"
+        self.why_closed = "" if view.regions.is_open(view.region) else reason
+        """The reason that this node's region rejects requests about keys, or an empty string."""
+
+    def _not_serving(self) -> NodeUnavailable:
+        if self.why_closed:
+            return NodeUnavailable(self.why_closed, outcome="not_applied")
+        return not_serving_yet(self._membership.view)
 
     def _cut_coordinator(self, dependencies: CoordinatorDependencies) -> CutCoordinator:
         return CutCoordinator(

@@ -195,11 +195,12 @@ class Connections:
             self._timers.set(CLOSE_DELAY_S, self._close_invalid_logins)
 
     def _close_links_of_older_nodes(self, view: ClusterView) -> None:
-        """Disconnect nodes whose release is too old to spread replicas over zones.
+        """Disconnect nodes whose release is too old for the rule for zones, regions or a new N.
 
         Such nodes may have connected just before the cluster switched to that rule.
         """
-        if view.members.spreads_over_zones and view.level < LEVEL_WITH_ZONE_SPREAD:
+        has_new_rule = view.members.spreads_over_zones or view.regions.entries
+        if has_new_rule and view.level < LEVEL_WITH_ZONE_SPREAD:
             nodes = view.nodes.values()
             older = {seen.node for seen in nodes if 0 <= seen.level < LEVEL_WITH_ZONE_SPREAD}
             reason = WrongState("its release places replicas by another rule")

@@ -48,6 +48,7 @@ from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.log import get_logger, set_logging
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import UnexpectedErrors
+from dynamo_py.regions.service import RegionService
 from dynamo_py.replica.index.index_parts import COMPLETE, HEADER_PART
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
@@ -89,6 +90,7 @@ class Node:
     proposals: Proposals
     in_sync_replicas: InSyncReplicas
     background: Background
+    regions: RegionService
     coordinators: Coordinators
     client_service: ClientService
     peer_service: PeerService
@@ -165,6 +167,7 @@ class Node:
                     nursery.start_soon(self.supervisor.supervise, "membership", self.membership.run)
                     nursery.start_soon(self.background.run, self.supervisor)
                     self.nursery = nursery
+                    self.regions.start(nursery)
                     await nursery.start(self.requests.run)
                     self.peer_service.listen(nursery)
                     self.client_service.listen(nursery)
@@ -256,8 +259,19 @@ class Node:
             warnings=warnings,
             is_draining=lambda: self.client_service.administration.draining.is_asked,
         )
+        self._construct_regions()
         self._construct_request_path(peers)
         self._subscribe_and_join()
+
+    def _construct_regions(self) -> None:
+        self.regions = RegionService(
+            self.membership,
+            self.background.anti_entropy,
+            self.in_sync_replicas,
+            self.supervisor,
+            interval_s=lambda: self.config.exchange_interval_s,
+            confirmed=self.background.rollback_detection.confirmed,
+        )
 
     def _subscribe_and_join(self) -> None:
         """Subscribe the parts to each other's events, and start acting as a member."""
@@ -295,6 +309,7 @@ class Node:
             on_unexpected,
             throttle,
             self.environment.phases,
+            self.regions,
         )
         replicas, self.coordinators = self._replicas_and_coordinators(dependencies)
         self.client_service = ClientService(
@@ -319,6 +334,7 @@ class Node:
             self.connections,
             self.background,
             self.clock,
+            self.regions,
             settings=settings,
             stats=reports.stats,
             activity=self.client_service.activity,
@@ -477,7 +493,7 @@ class Node:
         if not self.has_cluster:
             return False
         is_voting = self._is_serving() and not self.in_sync_replicas.non_voting()
-        return is_voting and not self._why_without_tokens()
+        return is_voting and not (self._why_without_tokens() or self.client_service.why_closed)
 
     def _why_without_tokens(self) -> str:
         """Return the reason why this node owns no tokens.
@@ -498,8 +514,8 @@ class Node:
         """Return a one-line reason why this node is not serving requests, or "" if it is."""
         if not self.has_cluster:
             return self._why_waiting or "this node is starting"
-        if self.requests.why_closed:
-            return self.requests.why_closed
+        if reason := self.requests.why_closed or self.client_service.why_closed:
+            return reason
         if self.access_control is not None and (reason := self.access_control.why_closed):
             return reason
         if self.committer.disk.why_broken:
@@ -581,6 +597,7 @@ class Node:
             **self.client_service.metrics(),
             **self.replica.records.sibling_warnings.metrics(),
             **self.background.metrics(),
+            **self.regions.metrics(),
             **self.supervisor.metrics(),
             **self.unexpected_errors.metrics(),
             **self.connections.metrics(),

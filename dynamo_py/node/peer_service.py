@@ -24,6 +24,7 @@ from dynamo_py.net.links.trio_link import Link
 from dynamo_py.node.connections import Connections
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.regions.service import RegionService
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.voting import InSyncReplicas
@@ -42,6 +43,7 @@ from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import GetNodeFacts, Join, NodeFacts
+from dynamo_py.wire.peer.regions import GetRegionReport
 
 
 def replica_requests(
@@ -104,6 +106,7 @@ class PeerService:
         connections: Connections,
         background: Background,
         clock: ClusterClock,
+        regions: RegionService,
         *,
         settings: RunningConfig,
         stats: Callable[[], NodeFacts],
@@ -123,10 +126,12 @@ class PeerService:
         self._nursery: trio.Nursery
         self._admissions = Admissions(
             membership,
+            regions.waiting_nodes,
             is_serving=is_serving,
             on_admitted=_ignore if control is None else control.record_join,
             on_unexpected=on_unexpected,
         )
+        replicas.include(regions.handlers)
         self.requests = PeerRequests(
             recorder().replicas(replicas),
             membership,
@@ -135,6 +140,7 @@ class PeerService:
                 GetHints: lambda asked: background.hint_delivery.report(),
                 GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
                 GetActivity: lambda asked: activity(),
+                GetRegionReport: lambda asked: regions.report(),
             },
             config=settings.answer,
             admit=self._admit,

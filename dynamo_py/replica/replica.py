@@ -245,8 +245,8 @@ class Replica:
 
     def merge(
         self, records: Sequence[ReplicaPut], on_commit: OnCommit | None, *, durable: bool = False
-    ) -> None:
-        """Merge records from other nodes into this node's stored records.
+    ) -> Sequence[RecordChange]:
+        """Merge records from other nodes into this node's stored records, and return the results.
 
         A record with ``hinted_for`` is merged into the key's hint instead. If a record was derived
         from exactly the record that is stored here (as its ``base`` digest shows), it replaces the
@@ -280,6 +280,7 @@ class Replica:
             held[address] = encoded
             changes.append(RecordChange(partition, key, copy, encoded, record, digest))
         self._store_changes(changes, on_commit, durable=durable)
+        return changes
 
     def stored_among(self, partition: int, keys: Sequence[bytes]) -> Collection[bytes]:
         """Return the subset of ``keys`` that may have a record. The others certainly have none.

@@ -51,7 +51,8 @@ from dynamo_py.wire.client import cluster as wire
 from dynamo_py.wire.client import values as messages
 from dynamo_py.wire.client.activity import Activity
 from dynamo_py.wire.client.cluster import HintFigures, Sync, Transfers
-from dynamo_py.wire.client.members import Changed, Drained, Loss, Plan
+from dynamo_py.wire.client.members import Changed, Drained, Loss, Plan, ReplicasPlan
+from dynamo_py.wire.client.regions import Region
 from dynamo_py.wire.client.settings import Config
 
 
@@ -180,6 +181,43 @@ class Admin:
     def clear(self, *, timeout: float = PLAN_S) -> Changed:
         """Discard all staged membership changes. Any node that is waiting to join is removed."""
         return self._runner.run(self._calls.clear(timeout=timeout))
+
+    def regions(self, *, timeout: float = PLAN_S) -> list[Region]:
+        """Return the regions, oldest first, with their nodes and how far behind each region is."""
+        return self._runner.run(self._calls.regions(timeout=timeout))
+
+    def add_region(
+        self, name: str, *, replicas: int | None = None, timeout: float = PLAN_S
+    ) -> Changed:
+        """Create a region from the nodes that are waiting for it. It fills in the background."""
+        return self._runner.run(self._calls.add_region(name, replicas=replicas, timeout=timeout))
+
+    def remove_region(self, name: str, *, force: bool = False, timeout: float = PLAN_S) -> Changed:
+        """Close a region to clients. Its nodes exit once the other regions have all its data.
+
+        ``force`` removes a lost region immediately, with the writes that no other region has.
+        """
+        return self._runner.run(self._calls.remove_region(name, force=force, timeout=timeout))
+
+    def set_home(self, name: str, *, timeout: float = PLAN_S) -> Changed:
+        """Start handing the strong buckets over to another region, without losing any write."""
+        return self._runner.run(self._calls.set_home(name, timeout=timeout))
+
+    def set_replicas(
+        self,
+        replicas: int,
+        region: str | None = None,
+        *,
+        force: bool = False,
+        dry_run: bool = False,
+        timeout: float = PLAN_S,
+    ) -> ReplicasPlan:
+        """Start changing the number of replicas (N), and return the disk space that this needs."""
+        return self._runner.run(
+            self._calls.set_replicas(
+                replicas, region, force=force, dry_run=dry_run, timeout=timeout
+            )
+        )
 
     def plan(self, *, sized: bool = True, timeout: float = PLAN_S) -> Plan:
         """Return the data transfers that the staged membership changes would cause.

@@ -18,7 +18,7 @@ time does not wait for them.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Literal, TypeVar
 
@@ -29,6 +29,7 @@ from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect_in
 from dynamo_py.cluster.maps.members import JOINING
+from dynamo_py.cluster.maps.regions import DEFAULT_NAME
 from dynamo_py.config import NodeConfig, SecurityConfig
 from dynamo_py.maintenance.ownership_transfer.zone_switch import is_switch_due
 from dynamo_py.node.node import Node
@@ -63,13 +64,17 @@ class Simulation:
     authenticate as the admin. ``settings`` are further fields of `dynamo_py.config.NodeConfig`, and
     apply to every node.
 
+    ``regions`` maps the names of regions to their numbers of nodes, and replaces ``nodes``. The
+    nodes are numbered in that order, and `store` is in the first region. ``far_s`` is the delay
+    between two regions, in each direction.
+
     By default, node 1 founds the cluster. If you set ``expect``, all nodes start with the same seed
     list and that ``expect`` setting, and elect the founder.
 
     The main attributes and methods are:
 
     - To use the cluster: `store`, `client` and `wait_converged`.
-    - To inject network faults: `split`, `slow` and `heal`.
+    - To inject network faults: `split`, `cut`, `slow` and `heal`.
     - To inject node faults: `crash`, `crash_machine`, `restart`, `pause` and `resume`.
     - To change the membership: `add`, and `join`, `leave`, `remove` and `replace` on
       ``store.admin``.
@@ -87,6 +92,8 @@ class Simulation:
         processes: int = 1,
         is_encrypted: bool = False,
         zones: Sequence[str] = (),
+        regions: Mapping[str, int] | None = None,
+        far_s: float = 0.04,
         **settings: Any,
     ) -> None:
         """Configure the cluster. It does not start until you call `run`.
@@ -105,7 +112,10 @@ class Simulation:
         self._settings = {"replicas": replicas, "partitions": partitions, **settings}
         self._processes = processes
         self._zones = tuple(zones)
-        self._configs = [self._config_of(k) for k in range(1, nodes + 1)]
+        self._far_s, self._regions = far_s, dict(regions or {"": nodes})
+        self._client_regions: dict[str, str] = {}
+        names = [region for region, count in self._regions.items() for _ in range(count)]
+        self._configs = [self._config_of(k, region) for k, region in enumerate(names, 1)]
         if expect:
             seeds = tuple(seed_of(config) for config in self._configs)
             self._configs = [
@@ -163,6 +173,18 @@ class Simulation:
             for target in other
         )
 
+    def cut(self, region: str) -> None:
+        """Cut the links between a region and all other regions, until you call `heal`."""
+        inside = self.numbers_in(region)
+        self.split(inside, [k for k in range(1, len(self.hosts) + 1) if k not in inside])
+
+    def numbers_in(self, region: str) -> list[int]:
+        """Return the numbers of a region's nodes. Raise `ValueError` if it has none."""
+        names = [_region_of(host.config) for host in self.hosts]
+        if region not in names:
+            raise ValueError(f"there is no region {region!r}, only {', '.join(sorted(set(names)))}")
+        return [k for k, name in enumerate(names, 1) if name == region]
+
     def heal(self) -> None:
         """End all network splits, delays and packet loss."""
         self.network.end_all()
@@ -215,14 +237,15 @@ class Simulation:
         """Let the paused node ``k`` continue."""
         self.host(k).resume()
 
-    def add(self, *, is_staged: bool = False) -> int:
+    def add(self, *, is_staged: bool = False, region: str | None = None) -> int:
         """Start a new node that joins the cluster, and return its number.
 
         With ``is_staged``, the node takes no tokens until you use ``store.admin`` to admit it, or
-        to replace another node with it.
+        to replace another node with it. ``region`` defaults to the first region. A node of a new
+        region waits for ``store.admin.add_region``.
         """
         k = len(self.hosts) + 1
-        config = self._config_of(k)
+        config = self._config_of(k, self._configs[0].region if region is None else region)
         seeds = tuple(seed_of(host.config) for host in self.hosts if not host.is_retired)
         config = msgspec.structs.replace(config, seeds=seeds, stage=is_staged)
         host = Host(config, self._world)
@@ -294,11 +317,13 @@ class Simulation:
         return {k: host.node for k, host in enumerate(self.hosts, 1) if host.node is not None}
 
     @asynccontextmanager
-    async def client(self, name: str) -> AsyncIterator[Store]:
+    async def client(self, name: str, *, region: str | None = None) -> AsyncIterator[Store]:
         """Open another client of the cluster, on a new host called ``name``.
 
-        Use it as ``async with sim.client("phone") as store``.
+        Use it as ``async with sim.client("phone") as store``. The client is in ``region``, which
+        defaults to the first region.
         """
+        region = self._client_regions[name] = region or _region_of(self._configs[0])
         transport = self.network.transport(name)
         environment = Environment(
             SimulatedClock(trio.current_time),
@@ -308,7 +333,7 @@ class Simulation:
             phases=transport.phases,
             process_name=lambda: name,
         )
-        addresses = tuple(host.config.listen or "" for host in self.hosts)
+        addresses = tuple(self.host(k).config.listen or "" for k in self.numbers_in(region))
         try:
             async with connect_in(environment, addresses, access=self.access) as store:
                 yield store
@@ -337,7 +362,7 @@ class Simulation:
         views = [node.view for node in nodes]
         up = frozenset(view.me for view in views)
         return (
-            len({(view.table.digest, view.members.digest) for view in views}) == 1
+            len({node.membership.state.digest()[:2] for node in nodes}) == 1
             and all(view.up == up for view in views)
             and all(_is_settled(node) and node.membership.is_converged for node in nodes)
         )
@@ -352,6 +377,7 @@ class Simulation:
         trace = self.trace if self.access is OPEN else WithoutContents(self.trace)
         self.network = Network(self.streams.named("network"), trace)
         self.network.addresses_of = self._addresses_of
+        self.network.distance_s = self._distance_s
         self.network.on_loop_error = self._raise_from_run
         self._has_loop_failed = False
         self._world = World(
@@ -368,6 +394,7 @@ class Simulation:
                 self._nursery.start_soon(host.run)
             await self.start_hosts(self)
             with trio.fail_after(CONVERGE_TIMEOUT_S):
+                await self._add_regions()
                 while not (self.is_converged() and self.has_tokens_in_place()):  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
             for host in self.hosts:
@@ -377,6 +404,30 @@ class Simulation:
                     host.config = msgspec.structs.replace(host.config, seeds=self.seeds_of(host))
             async with self.client(USER) as self.store:
                 return await main(self)
+
+    async def _add_regions(self) -> None:
+        """Add all regions but the first, as an operator would."""
+        for region, count in list(self._regions.items())[1:]:
+            while not self._can_add(region):  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+            async with self.client("operator") as store:
+                replicas = min(count, self._configs[0].replicas)
+                await store.admin.add_region(region, replicas=replicas)
+
+    def _can_add(self, region: str) -> bool:
+        """Return whether the region's nodes are waiting, and all earlier nodes have settled."""
+        numbers, nodes = self.numbers_in(region), self.nodes.values()
+        waiting = {join.name for node in nodes for join in node.regions.waiting_nodes.requests()}
+        return (
+            waiting >= {self.host(k).config.name for k in numbers}
+            and all(len(node.view.up) == numbers[0] - 1 for node in nodes)
+            and all(_is_settled(node) and node.membership.is_converged for node in nodes)
+        )
+
+    def _distance_s(self, source: str, target: str) -> float:
+        regions = {host.machine: _region_of(host.config) for host in (*self.hosts, *self.copies)}
+        found = {(regions | self._client_regions).get(name) for name in (source, target)}
+        return self._far_s if len(found - {None}) > 1 else 0.0
 
     def _raise_from_run(self, error: Exception) -> None:
         """Make `run` raise ``error``, unless an event loop has already failed."""
@@ -389,8 +440,8 @@ class Simulation:
             self._has_loop_failed = True
             self._nursery.start_soon(fail)
 
-    def _config_of(self, k: int) -> NodeConfig:
-        settings = self._settings
+    def _config_of(self, k: int, region: str) -> NodeConfig:
+        settings = {"region": region, **self._settings}
         if self._zones:
             machine = (k - 1) // self._processes
             settings = {**settings, "zone": self._zones[machine % len(self._zones)]}
@@ -417,6 +468,10 @@ class Simulation:
             if address == seed_of(host.config):
                 return (host.config.peer_listen or "",)
         return (address,)
+
+
+def _region_of(config: NodeConfig) -> str:
+    return config.region or DEFAULT_NAME
 
 
 def seed_of(config: NodeConfig) -> str:

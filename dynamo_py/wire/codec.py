@@ -36,6 +36,7 @@ from dynamo_py.wire.client import (
     users,
     values,
 )
+from dynamo_py.wire.client import regions as region_requests
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import (
@@ -65,6 +66,7 @@ from dynamo_py.wire.peer import (
     change_log,
     index,
     membership,
+    regions,
     replicas,
     snapshots,
     tombstones,
@@ -76,9 +78,9 @@ PROTOCOL_VERSION = 1
 
 TOPICS = (
     *(values, finding, changes, cuts, buckets),
-    *(cluster, members, settings, activity, users, backups, fencing),
+    *(cluster, members, region_requests, settings, activity, users, backups, fencing),
     *(replicas, index, change_log, snapshots, ballots),
-    *(membership, anti_entropy, tombstones, transfers),
+    *(membership, anti_entropy, tombstones, transfers, regions),
 )
 """The modules that declare messages, in the order in which the manual lists them."""
 

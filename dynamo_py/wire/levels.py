@@ -66,6 +66,8 @@ LEVEL_WITH_CHANGES = 3
 """The first level at which members keep a change log."""
 LEVEL_WITH_CUTS = 3
 """The first level at which members take snapshots for consistent cuts."""
+LEVEL_WITH_REGIONS = 3
+"""The first level at which members support regions, and a changing number of replicas."""
 UNKNOWN_LEVEL = -1
 """The placeholder level for a member that has not been up since this node started."""
 

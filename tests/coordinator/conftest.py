@@ -257,6 +257,7 @@ class World:
                 raise_again,
                 phases=lambda: self.phases,
                 pace=None,
+                regions=cast(Any, None),
             ),
             cast(Any, self.links),
             lambda: self.view,

@@ -70,7 +70,9 @@ from dynamo_py.wire.client.members import (
     DrainNode,
     GetLoss,
     GetPlan,
+    SetReplicas,
 )
+from dynamo_py.wire.client.regions import AddRegion, GetRegions, RemoveRegion, SetHome
 from dynamo_py.wire.client.settings import GetConfig, SetConfig
 from dynamo_py.wire.client.users import (
     ADD,
@@ -123,12 +125,17 @@ REQUESTS: dict[str, list[Message]] = {
         GetSync(compare=False),
         GetTransfers(),
         GetPlan(),
+        GetRegions(),
         GetLoss([]),
     ],
     "admin on everything": [
         ChangeMember(LEAVE, "n1"),
         CommitChanges(),
         ClearChanges(),
+        AddRegion("us"),
+        RemoveRegion("us"),
+        SetHome("us"),
+        SetReplicas(5),
         DrainNode("n1"),
         GetConfig("n1"),
         SetConfig("n1", [("log_level", "debug")]),

@@ -136,6 +136,7 @@ nav:
           - Tombstone collection: docs/design/tombstones.md
           - The change feed: docs/design/change-feed.md
           - Consistent cuts: docs/design/cuts.md
+          - Regions: docs/design/regions.md
           - Throttling background work: docs/design/throttle.md
           - Users and permissions: docs/design/users.md
           - The simulator: docs/design/simulation.md

@@ -27,6 +27,7 @@ from dynamo_py.cluster.joining.removal import announce_removal, removal_in
 from dynamo_py.cluster.joining.second_cluster import refuse_second_cluster
 from dynamo_py.cluster.joining.seeds import Seeds
 from dynamo_py.cluster.maps.members import MEMBER
+from dynamo_py.cluster.maps.regions import FIRST
 from dynamo_py.cluster.state import ClusterState, founding_table, load, save, save_row
 from dynamo_py.config import ZONE_CHARACTERS_MAX, NodeConfig
 from dynamo_py.errors import Damaged, InvalidRequest, StorageError, WrongState
@@ -98,7 +99,8 @@ async def initial_cluster_state(
         await announce_removal(peers.links, sorted(others), table)
         raise removed
     storage.join_cluster(table.cluster_id, storage.node_id)
-    return ClusterState(store, table)
+    region = next((each.region for each in table.members if each.node == storage.node_id), FIRST)
+    return ClusterState(store, table, region)
 
 
 def _stored_state(store: RowStore, config: NodeConfig) -> Table | None:
@@ -153,6 +155,7 @@ def _found_cluster(
         cluster_id=cluster_id,
         partitions=config.partitions,
         replicas=config.replicas,
+        region=config.region,
         founder=MemberEntry(
             storage.node_id,
             1,
@@ -190,6 +193,7 @@ async def _join(
             config.weight,
             peers.ports.published.peer,
             is_staged=config.stage,
+            region=config.region,
             machine=config.machine,
         )
 

@@ -13,10 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from dynamo_py.cluster.joining.joining import refuse_older_seed
+from dynamo_py.cluster.joining.joining import refuse_older_seed, refuse_seed_without_regions
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cluster.joining.removal import Removal
 from dynamo_py.cluster.joining.second_cluster import SecondCluster
+from dynamo_py.cluster.maps.regions import DEFAULT_NAME
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
@@ -28,6 +29,7 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_ACCESS,
     LEVEL_WITH_FIELDS,
     LEVEL_WITH_MACHINES,
+    LEVEL_WITH_REGIONS,
     LEVEL_WITH_ZONE_SPREAD,
     Terms,
     decode_terms,
@@ -114,7 +116,9 @@ class Handshakes:
         has_users = self._is_member and self._membership.view.access.entries
         has_machines = self._is_member and self._membership.view.members.machines
         is_spread = self._is_member and self._membership.view.members.spreads_over_zones
+        has_regions = self._is_member and self._membership.view.regions.entries
         return max(
+            LEVEL_WITH_REGIONS if has_regions else 0,
             LEVEL_WITH_ACCESS if has_users else 0,
             LEVEL_WITH_FIELDS if self._storage.has_fields else 0,
             LEVEL_WITH_MACHINES if has_machines else 0,
@@ -164,6 +168,8 @@ class Handshakes:
         """Handle the reply of the node at ``address`` to this node's `Hello`."""
         if self._config.machine and self._storage.cluster_id is None:
             refuse_older_seed(welcome)
+        if self._config.region not in ("", DEFAULT_NAME) and self._storage.cluster_id is None:
+            refuse_seed_without_regions(welcome)
         terms = decode_terms(welcome.challenge)
         self.clusters[address] = welcome.cluster_id
         self._processes[address] = (welcome.node, terms.process)

@@ -5,6 +5,7 @@
 - A node with the name and address of a member that is down is taken to be that member, after the
   loss of its disk. It gets its former id back, and its replicas bootstrap from the other nodes
   before they count towards reads.
+- A new node of an unknown region waits until an operator adds that region (`waiting_nodes`).
 - A removed node that uses its old id is rejected permanently.
 
 If a lost data directory turns up again, it is treated as an outdated version of that node's
@@ -19,6 +20,7 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.cluster.joining.seeds import Seeds
+from dynamo_py.cluster.joining.waiting_nodes import WaitingNodes, region_to_join
 from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
@@ -31,7 +33,7 @@ from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import removed_error
-from dynamo_py.wire.levels import LEVEL_WITH_MACHINES, common_level, release_of
+from dynamo_py.wire.levels import LEVEL_WITH_MACHINES, LEVEL_WITH_REGIONS, common_level, release_of
 from dynamo_py.wire.messages import Message, Welcome
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Readmission, Table
 
@@ -49,6 +51,7 @@ class Admissions:
     def __init__(
         self,
         membership: Membership,
+        waiting_nodes: WaitingNodes,
         *,
         is_serving: Callable[[], bool],
         on_admitted: Callable[[Link, Join], None],
@@ -59,6 +62,7 @@ class Admissions:
         ``on_admitted`` is called for each admitted node that is new or has lost its disk.
         """
         self._membership = membership
+        self._waiting_nodes = waiting_nodes
         self._on_admitted = on_admitted
         self._on_unexpected = on_unexpected
         self._is_serving = is_serving
@@ -71,6 +75,8 @@ class Admissions:
             async with self._lock:
                 state, view = self._membership.state, self._membership.view
                 is_new = state.members.get(join.node) is None
+                if is_new and join.region and not state.members.regions.named(join.region):
+                    self._waiting_nodes.add(join, lambda: link.lost is None)
                 reply: Message = await admit(state, view, join, is_serving=self._is_serving())
             if isinstance(reply, Table):
                 # Remember the address now, because the node could lose its disk before gossip has
@@ -193,13 +199,17 @@ async def admit(
         raise NodeUnavailable("this node has just started: ask again", outcome="not_applied")
     if join.machine:
         _check_levels(state, view)
-    entry = MemberEntry(
-        join.node, 1, MEMBER, join.name, join.weight, join.zone, machine=join.machine
-    )
+    entry = member_entry(join, region_to_join(state.members.regions, join))
     if join.is_staged:
         entry = entry._replace(state=JOINING, staged=MEMBER)
     await state.decide(members=[entry])
     return state.message()
+
+
+def member_entry(join: Join, region: str) -> MemberEntry:
+    """Return the entry that makes a new node a member of the region with this id."""
+    entry = MemberEntry(join.node, 1, MEMBER, join.name, join.weight, join.zone)
+    return entry._replace(machine=join.machine, region=region)
 
 
 def _check_levels(state: ClusterState, view: ClusterView) -> None:
@@ -217,6 +227,14 @@ def refuse_older_seed(welcome: Welcome) -> None:
     """Raise `NodeUnavailable` if the seed that replied is too old to understand `Join.machine`."""
     if common_level(welcome.challenge) < LEVEL_WITH_MACHINES:
         raise _needs_upgrade(welcome.name)
+
+
+def refuse_seed_without_regions(welcome: Welcome) -> None:
+    """Raise `NodeUnavailable` if the seed would ignore `Join.region` and admit this node."""
+    if common_level(welcome.challenge) < LEVEL_WITH_REGIONS:
+        release = release_of(LEVEL_WITH_REGIONS)
+        text = f"regions need release {release} on every node: upgrade {welcome.name}"
+        raise NodeUnavailable(text, outcome="not_applied")
 
 
 def _needs_upgrade(nodes: str) -> NodeUnavailable:

@@ -16,6 +16,7 @@ def settings_in_force(state: ClusterState, node: bytes) -> dict[str, str | int]:
         "replicas": state.replicas,
         "name": member.name,
         "zone": member.zone,
+        "region": state.members.regions[member.region].name,
         "machine": member.machine,
         "weight": member.weight,
     }

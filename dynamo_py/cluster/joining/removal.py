@@ -52,6 +52,7 @@ class Removal:
         self._cluster = ""
         self._state = ""
         self._has_left = False
+        self._is_region_leaving = False
         self._error: NodeRemoved | None = None
         self._removed = trio.Event()
         self._refusals: dict[str, str] = {}
@@ -83,15 +84,20 @@ class Removal:
             log.warning("link of a removed node closed", node=_name_of(view.members, node))
         self.standing = standing_of(view.members, view.me)
         mine = view.members.get(view.me)
+        self._is_region_leaving |= view.regions[view.region].state == LEAVING
         before, self._state = self._state, "" if mine is None else mine.state
         if self._state == REMOVED and before != REMOVED:
             self._has_left = before == LEAVING and not view.ring.tokens_of(view.me)
+            self._has_left |= self._is_region_leaving
             if not self._has_left:
                 self._error = removed_error(self._cluster, self._name)
             self._removed.set()
 
     def on_refused(self, address: str, error: DynamoError) -> None:
         """Handle the rejection of this node's handshake by the node at ``address``."""
+        if isinstance(error, NodeRemoved) and self._is_region_leaving:
+            self.on_final_refusal()
+            self._has_left = True
         if isinstance(error, NodeRemoved) and self._has_left:
             self.on_left()  # The rejection shows that the other node knows that this node has left.
             return

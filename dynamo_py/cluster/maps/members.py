@@ -16,8 +16,10 @@ import mmh3
 import msgspec
 
 from dynamo_py import ring
+from dynamo_py.cluster.maps.regions import ONE_REGION, RegionMap
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.peer.membership import MemberEntry
+from dynamo_py.wire.region_entries import RegionEntry
 
 JOINING = "joining"
 MEMBER = "member"
@@ -50,18 +52,25 @@ T = TypeVar("T", bound=Named)
 class MemberMap:
     """An immutable map from node id to `MemberEntry`. Every change produces a new map."""
 
-    __slots__ = ("_by_node", "digest", "spreads_over_zones")
+    __slots__ = ("_by_node", "digest", "regions", "spreads_over_zones")
 
     def __init__(
-        self, entries: Iterable[MemberEntry] = (), *, spreads_over_zones: bool = False
+        self,
+        entries: Iterable[MemberEntry] = (),
+        *,
+        spreads_over_zones: bool = False,
+        regions: RegionMap = ONE_REGION,
     ) -> None:
         self._by_node: Mapping[bytes, MemberEntry] = {
             entry.node: entry for entry in sorted(entries)
         }
         self.spreads_over_zones = spreads_over_zones
+        self.regions = regions
         # Under the old rule for zones, the digest must match the digest that earlier releases
         # compute.
         encoded = _encode(stored_entries(self.entries)) + (b"\x01" if spreads_over_zones else b"")
+        if regions.entries:
+            encoded += _encode(regions.entries)
         self.digest = mmh3.hash64(encoded, signed=False)[0]
 
     @property
@@ -84,6 +93,16 @@ class MemberMap:
         if not any(entry.machine for entry in self._by_node.values()):
             return {}
         return {entry.node: entry.machine or entry.name for entry in self._by_node.values()}
+
+    def in_region(self, region: str) -> MemberMap:
+        """Return a map with only the members and the entry of the region with this id."""
+        if not self.regions.entries:
+            return self
+        return MemberMap(
+            (entry for entry in self._by_node.values() if entry.region == region),
+            spreads_over_zones=self.spreads_over_zones,
+            regions=RegionMap(self.regions.founding_replicas, [self.regions[region]]),
+        )
 
     def ring(self, owners: Sequence[bytes], replicas: int) -> ring.Ring:
         """Return the ring for these token owners, with the members' zones and machines."""
@@ -117,22 +136,31 @@ class MemberMap:
         return [entries for entries in by_name.values() if len(entries) > 1]
 
     def merged(
-        self, entries: Iterable[MemberEntry], *, spreads_over_zones: bool = False
+        self,
+        entries: Iterable[MemberEntry],
+        *,
+        spreads_over_zones: bool = False,
+        regions: Iterable[RegionEntry] = (),
     ) -> MemberMap:
         """Return the map merged with ``entries``, or this same object if nothing changes.
 
         For each member, the entry with the higher precedence wins. ``spreads_over_zones`` can be
-        switched on, but never off.
+        switched on, but never off. Removing a region removes all its members, even the members that
+        it admitted while it was cut off. Members of an unknown region are ignored for now.
         """
         spreads_over_zones |= self.spreads_over_zones
-        merged = dict(self._by_node)
+        merged, known = dict(self._by_node), self.regions.merged(regions)
         for entry in entries:
             held = merged.get(entry.node)
-            if held is None or _precedence(entry) > _precedence(held):
+            if entry.region in known and (held is None or _precedence(entry) > _precedence(held)):
                 merged[entry.node] = entry
-        if merged == self._by_node and spreads_over_zones == self.spreads_over_zones:
+        for entry in list(merged.values()):
+            if known[entry.region].state == REMOVED:
+                merged[entry.node] = entry._replace(state=REMOVED, staged="")
+        is_same_rule = spreads_over_zones == self.spreads_over_zones
+        if merged == self._by_node and is_same_rule and known is self.regions:
             return self
-        return MemberMap(merged.values(), spreads_over_zones=spreads_over_zones)
+        return MemberMap(merged.values(), spreads_over_zones=spreads_over_zones, regions=known)
 
 
 def is_called(member: Named, name: str) -> bool:
@@ -158,11 +186,11 @@ def zone_of(entry: MemberEntry) -> str:
 
 
 def stored_entries(entries: Iterable[MemberEntry]) -> list[MemberEntry]:
-    """Return the entries as release 0.1 encodes them, with the ``machine`` field omitted if empty.
+    """Return the entries as earlier releases encode them, without an empty machine and region.
 
-    Both releases then compute the same digests, and release 0.1 can read the stored entries.
+    All releases then compute the same digests, and can read the stored entries.
     """
-    return [entry if entry.machine else entry[:-1] for entry in entries]  # type: ignore[misc]
+    return [e if e.region else e[: -1 if e.machine else -2] for e in entries]  # type: ignore[misc]
 
 
 def _precedence(entry: MemberEntry) -> tuple[bool, int, int, int, bytes]:

@@ -19,14 +19,15 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import Table, TableEntry
+from dynamo_py.wire.peer.regions import RegionPuts
 from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement, ReplicaPuts
 
 
 class Tables(Protocol):
     """The part of the cluster's state that `Peers` needs: the ownership table."""
 
-    def merge_entries(self, entries: Iterable[TableEntry]) -> bool:
-        """Merge the entries that are newer than this node's. Return whether there were any."""
+    def merge_entries(self, entries: Iterable[TableEntry], source: bytes) -> bool:
+        """Merge entries of the table of the region of ``source``. Return whether any were new."""
         ...
 
     def message(self) -> Table:
@@ -104,6 +105,8 @@ class Peers:
             ticket = self.in_flight.register(None if others else put.partition)
         elif isinstance(message, HandOff):
             ticket = self.in_flight.register(message.partition)
+        elif isinstance(message, RegionPuts):
+            ticket = self.in_flight.register(None)
         asked = _Asked(view.address_of(node), message, wait_s, node, on_reply, ticket)
         self._request(asked, is_repeated=False)
 
@@ -116,7 +119,7 @@ class Peers:
         if (
             isinstance(reply, OtherPlacement)
             and not is_repeated
-            and not self._tables.merge_entries(reply.entries)
+            and not self._tables.merge_entries(reply.entries, asked.node)
         ):
             self._links.tell(asked.address, self._tables.message())
             self._request(asked, is_repeated=True)

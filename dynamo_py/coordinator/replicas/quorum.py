@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.wire.client.values import ALL, MAJORITY, Quorum
+from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY, Quorum
 
 
 class Needs(NamedTuple):
@@ -27,6 +27,8 @@ class Needs(NamedTuple):
     """Number of replicas that must answer (R or W). A primary and its fallbacks count as one."""
     primaries: int
     """Number of those answers that must come from primaries instead of fallbacks (PR or PW)."""
+    is_everywhere: bool = False
+    """Whether a write also needs a majority of the primaries in every other region."""
 
 
 def majority(n: int) -> int:
@@ -42,11 +44,13 @@ def needs_of_put(quorum: Quorum, n: int, *, is_durable: bool) -> Needs:
     larger than W. Otherwise, writes are acknowledged before they are on disk, and any DW is
     rejected.
     """
-    answers = _count("w", quorum.answers, n, default=majority(n))
+    is_everywhere = quorum.answers == EVERYWHERE
+    answers = _count("w", MAJORITY if is_everywhere else quorum.answers, n, default=majority(n))
     durable = _count("dw", quorum.durable, n, default=0)
     if durable and not is_durable:
         raise InvalidRequest("dw: this cluster's durability acknowledges before it is on disk")
-    return Needs(max(answers, durable), _count("pw", quorum.primaries, n, default=0))
+    primaries = _count("pw", quorum.primaries, n, default=0)
+    return Needs(max(answers, durable), primaries, is_everywhere)
 
 
 @lru_cache
@@ -73,6 +77,8 @@ def _count(name: str, asked: int, n: int, *, default: int) -> int:
         return n
     if asked == MAJORITY:
         return majority(n)
+    if asked == EVERYWHERE:
+        raise InvalidRequest(f'{name}: only w can be "everywhere"')
     if not 0 < asked <= n:
         raise InvalidRequest(f"{name}={asked}: it can be 1 to {n}, the replicas in force")
     return asked

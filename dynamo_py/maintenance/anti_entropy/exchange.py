@@ -47,6 +47,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.trees.hash_tree import FANOUT, LEAVES, digest_of
 from dynamo_py.replica.trees.range_digests import (
     LARGE_REPLICA_KEYS,
@@ -120,6 +121,8 @@ _TREE_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 1.0, 1.0)
 """Pauses between retries of a `GetTree` request while the peer is building its tree."""
 
 T = TypeVar("T")
+StoreRecords = Callable[[Sequence[ReplicaPut], OnCommit], object]
+"""Merges fetched records into this node's replica, like `Replica.merge`."""
 
 log = get_logger(__name__)
 
@@ -206,7 +209,8 @@ class AntiEntropy:
         """Add each partition to ``found``. Return the partitions for which a root is unknown."""
         view = self.view()
         await self.throttle.permit()
-        asked = GetRoots([PartitionPlacement(p, view.placement.digest(p)) for p in partitions])
+        digest = view.placement_of(peer).digest
+        asked = GetRoots([PartitionPlacement(p, digest(p)) for p in partitions])
         roots = await ask(self.peers, view, peer, asked)
         unknown = []
         for index, (partition, theirs) in enumerate(zip(partitions, roots.roots, strict=False)):
@@ -238,7 +242,14 @@ class AntiEntropy:
         Raises `NodeUnavailable` if the peer does not answer or the ring is changing. Errors from
         the store are propagated.
         """
-        exchange = _Exchange(self, partition, peer, is_fetching, is_urgent)
+        exchange = _Exchange(self, partition, peer, is_fetching, is_urgent, self.replica.merge)
+        return await self._run(partition, exchange)
+
+    async def pull(self, partition: int, peer: bytes, store: StoreRecords) -> ExchangeOutcome:
+        """Like `exchange`, but for a peer in another region, to which nothing is sent."""
+        return await self._run(partition, _Exchange(self, partition, peer, True, False, store))
+
+    async def _run(self, partition: int, exchange: _Exchange) -> ExchangeOutcome:
         try:
             with self.peers.in_flight.work_on(partition):
                 await exchange.run()
@@ -273,6 +284,7 @@ class _Exchange:
     _peer: bytes
     _is_fetching: bool
     _is_urgent: bool
+    _store: StoreRecords
     outcome: ExchangeOutcome = field(default_factory=ExchangeOutcome)
 
     def __post_init__(self) -> None:
@@ -280,7 +292,7 @@ class _Exchange:
         self._is_settling = self._is_fetching and not self._is_urgent
         self._replica = self._anti_entropy.replica
         self._view = self._anti_entropy.view()
-        self._placement_digest = self._view.placement.digest(self._partition)
+        self._placement_digest = self._view.placement_of(self._peer).digest(self._partition)
 
     async def run(self) -> None:
         """Compare the two replicas, and repair the differences."""
@@ -483,7 +495,7 @@ class _Exchange:
         for first in range(0, len(fetch), FETCH_KEYS_MAX):
             await self._fetch(list(fetch[first : first + FETCH_KEYS_MAX]))
         if not self._view.is_primary(self._partition, self._peer):
-            # The peer is a former primary that this node bootstraps from. It needs no records.
+            # A former primary needs no records, and a node of another region pulls them itself.
             return
         for first in range(0, len(plan.push), PUSHES_MAX):
             await self._push(plan.push[first : first + PUSHES_MAX])
@@ -550,7 +562,7 @@ class _Exchange:
                 if key in held:
                     self._report_reused_dots(key, encoded)
             self._check_overdue(encoded for _, encoded in chunk)
-            self._replica.merge(self._puts(chunk), commits.add())
+            self._store(self._puts(chunk), commits.add())
             self.outcome.fetched += len(chunk)
 
     def _report_reused_dots(self, key: bytes, theirs: bytes) -> None:

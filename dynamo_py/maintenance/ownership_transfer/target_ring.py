@@ -79,7 +79,7 @@ class TargetRing:
         If no member is allowed to own tokens, return the current owners.
         """
         state = self._state
-        present, members = state.table.owners, state.members
+        present, members = state.table.owners, state.members.in_region(state.region)
         if present != self._current_owners:
             self._current_owners, self._unchanged_since_s = present, self._monotonic()
         if self._target is None or not self._is_valid(self._target, present, members.digest):
@@ -90,7 +90,8 @@ class TargetRing:
             self._unchanged_since_s = self._monotonic()
             # Tokens may already have moved towards this target, if other nodes computed it sooner.
             # The target is still valid then.
-            if not self._is_valid(target, state.table.owners, state.members.digest):
+            digest = state.members.in_region(state.region).digest
+            if not self._is_valid(target, state.table.owners, digest):
                 return None
             self._target = target
         return self._target.owners

@@ -128,9 +128,9 @@ class RollbackDetection:
 
     @property
     def _has_majority_answered(self) -> bool:
-        """Whether a majority of the members, including this node, has answered all requests."""
-        answered = sum(1 for node in self._view.nodes if self._has_answered(node))
-        return answered + 1 > len(self._view.nodes) // 2
+        """Whether a majority of this region, including this node, has answered all requests."""
+        answered = sum(1 for node in self._view.local_nodes if self._has_answered(node))
+        return answered + 1 > len(self._view.local_nodes) // 2
 
     @property
     def _is_too_old(self) -> bool:

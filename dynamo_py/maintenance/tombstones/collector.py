@@ -13,9 +13,9 @@ Age alone is never enough to purge a tombstone. Expired values are purged under 
 record that still has a value is *trimmed* when all its primaries hold the same record: the metadata
 that is needed only to recognize older writes is removed.
 
-The *collector* of a partition is its first primary that is up. It takes up to `KEYS_MAX` candidate
-keys (`dynamo_py.replica.tombstones.collection_candidates`) at a time through four rounds. Each
-round starts when all replies to the previous round have arrived:
+The *collector* of a partition is its first live primary in the oldest region. It takes up to
+`KEYS_MAX` candidate keys (`dynamo_py.replica.tombstones.collection_candidates`) at a time through
+four rounds, which span all regions. Each round starts when the previous round has been answered:
 
     request      sent to        the node's task
     InspectKeys  every member   report what is on disk, and watch these keys from now on
@@ -51,8 +51,10 @@ from dynamo_py.replica.tombstones.collection_candidates import (
     is_overgrown,
     trimmed,
 )
+from dynamo_py.replica.tombstones.inspections import WATCHES_MAX
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.runtime.environment import Clock
+from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.strong.receipts import floor_after_collection
 from dynamo_py.wire.client.buckets import is_strong
@@ -112,9 +114,9 @@ class _Batch(msgspec.Struct):
     """The retry floor that all members must store before the receipts of strong writes in ``rows``
     are removed. See `dynamo_py.strong.floor`."""
 
-    @property
-    def placement_digest(self) -> int:
-        return self.view.route(self.partition).placement_digest
+    def digest_for(self, node: bytes) -> int:
+        """Return the digest of the partition's placement in the region of ``node``."""
+        return self.view.placement_of(node).digest(self.partition)
 
     @property
     def members(self) -> list[bytes]:
@@ -182,8 +184,22 @@ class TombstoneCollector:
 
     async def _collect_due(self) -> bool:
         """Run one batch for each of this collector's partitions. Return True on any progress."""
+        partitions = self._candidates.partitions()
+        if not (partitions and self._view().remote):
+            return await self._collect_in_turn(partitions)
+        # A batch takes four long round trips, so each of the members' watches is used concurrently.
+        results = []
+
+        async def collect(watch: int) -> None:
+            own = [partition for partition in partitions if partition % WATCHES_MAX == watch]
+            results.append(await self._collect_in_turn(own))
+
+        await for_each(range(WATCHES_MAX), collect, at_once=WATCHES_MAX)
+        return any(results)
+
+    async def _collect_in_turn(self, partitions: Iterable[int]) -> bool:
         has_collected = False
-        for number, partition in enumerate(self._candidates.partitions(), 1):
+        for number, partition in enumerate(partitions, 1):
             if not number % PARTITIONS_PER_STEP:
                 await trio.lowlevel.checkpoint()
             view = self._view()
@@ -199,7 +215,7 @@ class TombstoneCollector:
     @staticmethod
     def _is_collector(view: ClusterView, partition: int) -> bool:
         ups = (node for node in view.route(partition).primaries if view.is_up(node))
-        return next(ups, None) == view.me
+        return next(ups, None) == view.me and view.region == view.regions.oldest
 
     async def _collect(self, view: ClusterView, partition: int, keys: list[bytes]) -> bool:
         """Take ``keys`` through the four rounds. Return whether any key was purged or trimmed."""
@@ -257,10 +273,13 @@ class TombstoneCollector:
 
     async def _inspect(self, batch: _Batch, blocked_by: dict[bytes, str]) -> None:
         view = batch.view
-        question = InspectKeys(
-            batch.partition, batch.placement_digest, view.me, batch.number, batch.keys
-        )
-        batch.inspections = await self._ask_all(batch, question, Inspection, wait_s=ANSWER_S)
+        questions = {
+            node: InspectKeys(
+                batch.partition, batch.digest_for(node), view.me, batch.number, batch.keys
+            )
+            for node in batch.members
+        }
+        batch.inspections = await self._ask_each(batch, questions, Inspection, wait_s=ANSWER_S)
         for node, inspection in batch.inspections.items():
             if inspection.members != view.members.digest:
                 raise _RoundFailedError(f"{view.name_of(node)}, which knows other members")
@@ -321,7 +340,7 @@ class TombstoneCollector:
             {
                 node: Confirm(
                     batch.partition,
-                    batch.placement_digest,
+                    batch.digest_for(node),
                     view.me,
                     batch.number,
                     batch.inspections[node].boot,
@@ -349,7 +368,7 @@ class TombstoneCollector:
             held_rows = [row for row in rows if inspection.states[index_of[row.key]].digest]
             if held_rows:
                 messages[node] = Collect(
-                    batch.partition, batch.placement_digest, inspection.boot, held_rows
+                    batch.partition, batch.digest_for(node), inspection.boot, held_rows
                 )
         collected: dict[bytes, CollectRow] = {}
         try:
@@ -499,7 +518,8 @@ def _obstacle(view: ClusterView, partition: int, states: Mapping[bytes, KeyState
     if all(state.is_gone for state in states.values()):
         return ""  # A member that has no record of the key has no older version either.
     # A member that was just removed remains a primary until other nodes take over its tokens.
-    primaries = view.route(partition).primaries
+    placements = (view.placement, *view.remote.values())
+    primaries = [node for each in placements for node in each.preference_list(partition).primaries]
     missing = [n for n in primaries if n not in states or not states[n].digest]
     if missing:
         return f"{view.name_of(missing[0])}, which has no copy of them yet"

@@ -29,6 +29,8 @@ from dynamo_py.wire.peer.tombstones import KeyState
 
 KEYS_MAX = 200
 """Maximum number of keys in one inspection. Reading them takes a few milliseconds."""
+WATCHES_MAX = 16
+"""Number of watches per collector. A partition uses the watch with its number modulo this."""
 
 # Reasons why a node blocks a collection. `cluster status` prints them after the node's name.
 HINTED = "keeps hints for them"
@@ -67,8 +69,8 @@ class Inspections:
         self._hints = hints
         self._read_committed = read_committed
         self._wall_ms = wall_ms
-        self._watches: dict[bytes, _Watch] = {}
-        """The current watch of each collector, by the collector's node id."""
+        self._watches: dict[tuple[bytes, int], _Watch] = {}
+        """The current watches, by the collector's node id and the watch's number."""
         self._watched: dict[tuple[int, bytes], int] = {}
         """The number of watches that include each key."""
         self.is_regrouping = False
@@ -104,7 +106,7 @@ class Inspections:
         other nodes are never repaired. Raises `StorageError` if the store rejects the request.
         """
         watch = _Watch(number, partition, tuple(keys))
-        self._replace_watch(collector, watch)
+        self._replace_watch((collector, partition % WATCHES_MAX), watch)
 
         def on_commit(error: StorageError | None) -> None:
             if error is not None:
@@ -158,25 +160,26 @@ class Inspections:
 
         Returns None if this node is not watching that inspection.
         """
-        watch = self._watches.get(collector)
-        if watch is None or watch.number != number:
+        watches = (self._watches.get((collector, at)) for at in range(WATCHES_MAX))
+        watch = next((each for each in watches if each and each.number == number), None)
+        if watch is None:
             return None
         return [index for index, key in enumerate(watch.keys) if key in watch.changed]
 
     def keep(self, members: Collection[bytes]) -> None:
         """Remove the watches of collectors that are no longer in ``members``."""
-        for collector in [node for node in self._watches if node not in members]:
-            self._remove_watch(collector)
+        for slot in [slot for slot in self._watches if slot[0] not in members]:
+            self._remove_watch(slot)
 
-    def _remove_watch(self, collector: bytes) -> None:
-        before = self._watches.pop(collector, None)
+    def _remove_watch(self, slot: tuple[bytes, int]) -> None:
+        before = self._watches.pop(slot, None)
         if before is not None:
             for key in before.keys:
                 self._count(before.partition, key, -1)
 
-    def _replace_watch(self, collector: bytes, watch: _Watch) -> None:
-        self._remove_watch(collector)
-        self._watches[collector] = watch
+    def _replace_watch(self, slot: tuple[bytes, int], watch: _Watch) -> None:
+        self._remove_watch(slot)
+        self._watches[slot] = watch
         for key in watch.keys:
             self._count(watch.partition, key, 1)
 

@@ -21,6 +21,7 @@ from dynamo_py.server.admin.explaining import explain
 from dynamo_py.server.admin.fencing_requests import FencingRequests
 from dynamo_py.server.admin.key_counting import KeyCounting
 from dynamo_py.server.admin.member_requests import MemberRequests
+from dynamo_py.server.admin.region_requests import RegionRequests
 from dynamo_py.server.admin.user_requests import UserRequests
 from dynamo_py.server.dispatch import OF_CLIENTS, ClientHandlers, one_table
 from dynamo_py.wire.client.activity import GetActivity
@@ -40,7 +41,7 @@ from dynamo_py.wire.client.cluster import (
     Status,
 )
 from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
-from dynamo_py.wire.client.members import DrainNode
+from dynamo_py.wire.client.members import DrainNode, SetReplicas
 from dynamo_py.wire.client.users import ChangeGrant
 from dynamo_py.wire.key_requests import ABOUT_KEYS
 from dynamo_py.wire.messages import Done, Message, Request
@@ -105,7 +106,8 @@ class Administration:
             MemberRequests(
                 membership, peers, offload, monotonic=monotonic, is_serving=is_serving
             ).handlers,
-            of=OF_CLIENTS - set(ABOUT_KEYS),
+            RegionRequests(membership, peers, offload, is_serving=is_serving).handlers,
+            of=OF_CLIENTS - {*ABOUT_KEYS, SetReplicas},
         )
 
     async def answer(self, message: Message, deadline: float, user: str | None = None) -> Message:
@@ -134,7 +136,7 @@ class Administration:
 
     async def _ring(self, asked: GetRing) -> Ring:
         view = self._membership.view
-        nodes = sorted(view.nodes.values(), key=lambda seen: seen.node)
+        nodes = sorted(view.local_nodes.values(), key=lambda seen: seen.node)
         index = {seen.node: i for i, seen in enumerate(nodes)}
         return Ring(
             view.cluster,
@@ -146,6 +148,7 @@ class Administration:
             view.buckets.entries,
             view.ring.spreads_over_zones,
             self._wall_ms(),
+            view.regions[view.region].name,
         )
 
     async def _explain(self, asked: Explain) -> Explanation:

@@ -78,7 +78,7 @@ def not_serving_yet(view: ClusterView | None = None) -> NodeUnavailable:
     If ``view`` is given, the message names the members that the node is waiting for. It does not
     suggest removing them, because after a restart of the whole cluster they may be back shortly.
     """
-    missing = sorted(n.name for n in view.nodes.values() if not view.is_up(n.node)) if view else []
+    missing = sorted(map(view.name_of, view.local_nodes.keys() - view.up)) if view else []
     more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
     advice = f"wait for {', '.join(missing[:NAMED_MAX])}{more}, or start them if they are down"
     return NodeUnavailable(
@@ -130,10 +130,16 @@ class ReplicaRequests:
         self._ballots = ballots
         self._snapshots = snapshots
         parts = (exchanges, tombstones, transfers, ballots, logs, snapshots)
-        self.handlers = one_table(own, *(part.handlers for part in parts if part is not None))
-        for kind, handler in self.handlers.items():
+        self.handlers: NodeHandlers = {}
+        self.include(own, *(part.handlers for part in parts if part is not None))
+
+    def include(self, *tables: NodeHandlers) -> None:
+        """Add handlers, which then run only on a serving node with the request's placement."""
+        added = one_table(*tables)
+        for kind, handler in added.items():
             if "placement_digest" in kind.__struct_fields__:
-                self.handlers[kind] = partial(self._if_placement_matches, handler)
+                added[kind] = partial(self._if_placement_matches, handler)
+        self.handlers = one_table(self.handlers, added)
 
     def answer(self, message: Message, reply: OnReply) -> None:
         """Execute ``message``, and call ``reply`` with the result or an error.

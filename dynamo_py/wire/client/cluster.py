@@ -58,6 +58,8 @@ class Ring(Message, frozen=True):
     now_ms: Counter = 0
     """The cluster's time, in milliseconds since 1970. Clients derive the sequence numbers of writes
     to strong buckets from it."""
+    region: str = "main"
+    """The name of the replying node's region. The nodes, the owners and N are this region's."""
 
 
 def _visible_ring(user: str, rights: Rights, asked: Message, answer: Ring) -> Ring:

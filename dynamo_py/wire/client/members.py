@@ -221,3 +221,44 @@ class DrainNode(Request[Drained], frozen=True):
     """The name of the node to drain."""
     force: bool = False
     """Whether to drain the node even if too few nodes would remain to form quorums."""
+
+
+class ReplicaSpace(NamedTuple):
+    """The data that one node holds before and after a change of the number of replicas."""
+
+    name: str
+    """The name of the node."""
+    bytes: int
+    """The size of its replicas now, or -1 if it is unknown."""
+    bytes_after: int
+    """The size of its replicas after the change, or -1 if it is unknown."""
+
+
+@message(192, since=3)
+class ReplicasPlan(Message, frozen=True):
+    """The reply to `SetReplicas`."""
+
+    region: str
+    """The name of the region."""
+    replicas: Counter
+    """Its current number of replicas (N)."""
+    target_replicas: Counter
+    """The N that it is changing to."""
+    nodes: list[ReplicaSpace]
+    """The disk space that each of its nodes needs."""
+    waiting_for: list[str]
+    """The reasons that the change cannot proceed now, as human-readable lines."""
+
+
+@request(191, needs=ADMIN_ALL, since=3)
+class SetReplicas(Request[ReplicasPlan], frozen=True):
+    """Change a region's number of replicas (N). It moves there in the background, in steps."""
+
+    replicas: int
+    """The new N."""
+    region: str = ""
+    """The name of the region. It may be empty if the cluster has only one."""
+    force: bool = False
+    """Whether to allow a single replica."""
+    is_dry_run: bool = False
+    """Whether to only validate the request and return the plan."""

@@ -24,6 +24,7 @@ from dynamo_py.wire.rights import ANY_USER, Scopes, read_of, write_of
 
 ALL = -1
 MAJORITY = -2
+EVERYWHERE = -3
 
 
 class Quorum(NamedTuple):
@@ -32,6 +33,7 @@ class Quorum(NamedTuple):
     In each field, -1 means all replicas and -2 means a majority. 0 selects the bucket's property.
     If that property is unset, ``answers`` is a majority, and ``durable`` and ``primaries`` require
     nothing. A number greater than the effective N (the number of primaries per key) is rejected.
+    As the ``answers`` of a write, -3 means a majority in every region.
     """
 
     answers: int = 0

@@ -20,6 +20,7 @@ from dynamo_py.wire.messages import (
     node_request,
     part,
 )
+from dynamo_py.wire.region_entries import RegionEntry
 
 
 class TableEntry(NamedTuple):
@@ -39,7 +40,7 @@ class TableEntry(NamedTuple):
     """The id of the owner, or 16 zero bytes if the token has no owner."""
 
 
-@part(fields_before=(9,))
+@part(fields_before=(9, 10, 10))
 class MemberEntry(NamedTuple):
     """The committed state of one cluster member.
 
@@ -80,6 +81,8 @@ class MemberEntry(NamedTuple):
     """The name of the machine that the node runs on, which all nodes on that machine share. If it
     is empty, the node's own name is used, and the field is omitted from digests and from stored
     entries."""
+    region: str = ""
+    """The id of the node's region. If it is empty, it is omitted like ``machine``."""
 
 
 class AccessEntry(NamedTuple):
@@ -132,9 +135,9 @@ class Table(Request[Done], frozen=True):
     partitions: int
     """The number of partitions (Q)."""
     replicas: int
-    """The configured number of replicas per key (N)."""
+    """The number of replicas per key (N) with which the cluster was founded."""
     entries: list[TableEntry]
-    """The owners of the ring tokens."""
+    """The owners of the ring tokens in the first region."""
     members: list[MemberEntry]
     """The members of the cluster."""
     buckets: list[BucketEntry] = []
@@ -144,6 +147,10 @@ class Table(Request[Done], frozen=True):
     spreads_over_zones: bool = False
     """Whether replicas are spread over the zones even if there are fewer zones than replicas. Once
     this is true on one node, it becomes true on all nodes, permanently."""
+    regions: list[RegionEntry] = []
+    """The regions. The first region is omitted while it is called ``main`` and has not changed."""
+    rings: dict[str, list[TableEntry]] = {}
+    """The owners of the ring tokens in each later region, by region id."""
 
 
 @node_request(47)
@@ -169,7 +176,7 @@ class Readmission(Message, frozen=True):
     """The complete cluster state."""
 
 
-@node_request(49, fields_before=(6,))
+@node_request(49, fields_before=(6, 7, 7))
 class Join(Request[Table], frozen=True):
     """Ask to admit the sender to the cluster. The reply arrives once it has been admitted.
 
@@ -194,6 +201,8 @@ class Join(Request[Table], frozen=True):
     machine: Address = ""
     """The name of the machine that the node runs on. A node that sets it cannot join through a
     member of level 0."""
+    region: Address = ""
+    """The name of the node's region. It may be empty if the cluster has only one region."""
 
 
 @node_request(52)

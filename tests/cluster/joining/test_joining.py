@@ -12,6 +12,7 @@ import trio
 
 from dynamo_py.cluster.joining.joining import Admissions, admit, ask_to_join
 from dynamo_py.cluster.joining.seeds import Seeds
+from dynamo_py.cluster.joining.waiting_nodes import WaitingNodes
 from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, REMOVED
 from dynamo_py.cluster.state import ClusterState, founding_table
 from dynamo_py.errors import (
@@ -177,6 +178,7 @@ async def test_the_address_of_a_new_node_is_remembered_in_case_it_loses_its_disk
     membership = SimpleNamespace(state=state, view=view, remember=addresses.__setitem__)
     admissions = Admissions(
         cast(Any, membership),
+        WaitingNodes(trio.current_time),
         is_serving=lambda: True,
         on_admitted=lambda link, join: None,
         on_unexpected=raise_again,

@@ -28,7 +28,10 @@ def view_of(mine: str, other: str = MEMBER, *, tokens: tuple[int, ...] = ()) -> 
         MemberEntry(OTHER, 1, other, "n2", 1, ""),
     ]
     placed = SimpleNamespace(tokens_of=lambda node: tokens)
-    return SimpleNamespace(me=ME, cluster="c", members=MemberMap(entries), ring=placed)
+    members = MemberMap(entries)
+    return SimpleNamespace(
+        me=ME, cluster="c", members=members, ring=placed, region="", regions=members.regions
+    )
 
 
 class FakeLink:

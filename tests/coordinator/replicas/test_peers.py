@@ -47,7 +47,7 @@ class FakeTables:
     is_news: bool
     learned: list[list[TableEntry]] = field(default_factory=list)
 
-    def merge_entries(self, entries):
+    def merge_entries(self, entries, source):
         self.learned.append(list(entries))
         return self.is_news
 

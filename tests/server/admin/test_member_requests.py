@@ -81,6 +81,8 @@ class Cluster:
             me=N1,
             cluster="c",
             nodes=nodes,
+            local_nodes=nodes,
+            name_of=self._name,
             ring=self.state.placement.ring,
             up={node for node in nodes if self._name(node) not in self.down},
             is_up=lambda node: self._name(node) not in self.down,

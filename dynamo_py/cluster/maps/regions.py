@@ -1,0 +1,113 @@
+"""The region map, which lists the cluster's regions with their state and number of replicas.
+
+    filling -> active -> leaving -> removed        (a region can skip states, but never go back)
+
+Every cluster has a first region. Its entry is implicit until it is named or changed, so a cluster
+that uses neither regions nor a new N has the same state and digests as in earlier releases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dynamo_py.errors import WrongState
+from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
+
+FIRST = ""
+"""The id of a cluster's first region."""
+DEFAULT_NAME = "main"
+"""The name of the first region, unless the founder chooses another."""
+
+FILLING, ACTIVE, LEAVING, REMOVED = _STATES = ("filling", "active", "leaving", "removed")
+
+
+def first_region(replicas: int, name: str = DEFAULT_NAME) -> RegionEntry:
+    """Return the entry of a new cluster's first region."""
+    count = VersionedCount(0, replicas)
+    return RegionEntry(FIRST, name, 0, ACTIVE, count, count)
+
+
+class RegionMap:
+    """An immutable map from region id to `RegionEntry`. Every change produces a new map."""
+
+    def __init__(self, founding_replicas: int, entries: Iterable[RegionEntry] = ()) -> None:
+        self.founding_replicas = founding_replicas
+        implicit = first_region(founding_replicas)
+        self._by_id = {FIRST: implicit} | {entry.id: entry for entry in entries}
+        oldest_first = sorted(self._by_id.values(), key=lambda entry: (entry.rank, entry.id))
+        self.entries = [entry for entry in oldest_first if entry != implicit]
+        """The entries to store and to send. If there are any, all members need release 0.4."""
+        self.present = [entry for entry in oldest_first if entry.state != REMOVED]
+        """The regions that have not been removed, oldest first."""
+
+    def __getitem__(self, region: str) -> RegionEntry:
+        """Return the entry of the region with this id."""
+        return self._by_id[region]
+
+    def __contains__(self, region: str) -> bool:
+        """Return whether a region with this id exists, or has existed."""
+        return region in self._by_id
+
+    @property
+    def names(self) -> str:
+        """The names of the present regions, for messages."""
+        return ", ".join(entry.name for entry in self.present)
+
+    @property
+    def oldest(self) -> str:
+        """The id of the oldest active region, whose nodes do the work that spans all regions.
+
+        Concurrent removals can leave no active region. The oldest remaining region is then used.
+        """
+        found = min(self.present, key=lambda entry: entry.state != ACTIVE, default=self[FIRST])
+        return found.id
+
+    @property
+    def home(self) -> str:
+        """The id of the region that decides the requests of strong buckets."""
+        return self.oldest
+
+    def is_open(self, region: str) -> bool:
+        """Return whether the region serves clients."""
+        state = self[region].state
+        return state == ACTIVE or (state == LEAVING and region in (self.oldest, self.home))
+
+    def named(self, name: str) -> RegionEntry | None:
+        """Return the present region with this name, or None."""
+        return next((entry for entry in self.present if entry.name == name), None)
+
+    def require(self, name: str) -> RegionEntry:
+        """Return the present region with this name. Raises `WrongState` if there is none."""
+        if entry := self.named(name):
+            return entry
+        raise WrongState(f"the cluster has no region {name!r}: its regions are {self.names}")
+
+    def uses_of(self, name: str) -> int:
+        """Return the number of regions that have or had this name."""
+        return sum(entry.name == name for entry in self._by_id.values())
+
+    def new_entry(self, name: str, replicas: int) -> RegionEntry:
+        """Return the entry of a new region. Nodes that add it concurrently choose the same id."""
+        region, count = f"{name}#{self.uses_of(name) + 1}", VersionedCount(0, replicas)
+        return RegionEntry(region, name, len(self._by_id), FILLING, count, count)
+
+    def merged(self, entries: Iterable[RegionEntry]) -> RegionMap:
+        """Return the map merged with ``entries``, or this same object if nothing changes."""
+        merged = dict(self._by_id)
+        for entry in entries:
+            if entry.state in _STATES:
+                merged[entry.id] = _merged(merged.get(entry.id, entry), entry)
+        return self if merged == self._by_id else RegionMap(self.founding_replicas, merged.values())
+
+
+def _merged(one: RegionEntry, other: RegionEntry) -> RegionEntry:
+    return one._replace(
+        rank=max(one.rank, other.rank),
+        state=max(one.state, other.state, key=_STATES.index),
+        current=max(one.current, other.current),
+        target=max(one.target, other.target),
+    )
+
+
+ONE_REGION = RegionMap(3)
+"""The regions of a cluster with the default settings."""

@@ -1,0 +1,62 @@
+"""Tracks which of this node's partitions another region may be missing writes of. No I/O.
+
+The backlog holds a few times per partition and no keys, so it cannot overflow. It is kept only in
+memory, because a starting node treats all its partitions as missed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Container
+
+
+class RegionBacklog:
+    """The state of one other region, as this node knows it. Times are in monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._missed: dict[int, tuple[float, float]] = {}
+        """The times of the first and the last write that each partition may be missing."""
+        self._confirmed_s: dict[int, float] = {}
+        self._unreachable_s = math.inf
+
+    @property
+    def partitions(self) -> Collection[int]:
+        """The partitions that have to be compared."""
+        return self._missed.keys()
+
+    def miss(self, partition: int, first_s: float, last_s: float) -> None:
+        """Record that the region may be missing records that were stored in this period."""
+        known = self._missed.get(partition, (first_s, last_s))
+        self._missed[partition] = min(known[0], first_s), max(known[1], last_s)
+
+    def confirm(self, partition: int, until_s: float) -> None:
+        """Record that the region has all records that were stored before ``until_s``."""
+        self._confirmed_s[partition] = until_s
+        first_s, last_s = self._missed.pop(partition, (0.0, -math.inf))
+        if last_s >= until_s:
+            self._missed[partition] = max(first_s, until_s), last_s
+
+    def reset(self, partition: int, now_s: float) -> None:
+        """Discard a partition's confirmation, because this node has a new replica of it."""
+        self._confirmed_s.pop(partition, None)
+        self.miss(partition, now_s, now_s)
+
+    def require(self, partition: int, until_s: float) -> bool:
+        """Return whether the partition is confirmed up to a time. If not, have it compared."""
+        is_confirmed = self._confirmed_s.get(partition, -math.inf) > until_s
+        if not is_confirmed:
+            self.miss(partition, until_s, until_s)
+        return is_confirmed
+
+    def keep(self, partitions: Container[int]) -> None:
+        """Drop all other partitions, whose primaries are responsible for them."""
+        self._missed = {at: times for at, times in self._missed.items() if at in partitions}
+
+    def set_reachable(self, now_s: float, *, is_reachable: bool) -> None:
+        """Record whether any node of the region is up."""
+        self._unreachable_s = math.inf if is_reachable else min(self._unreachable_s, now_s)
+
+    @property
+    def behind_since_s(self) -> float:
+        """The time of the oldest write that the region may be missing, or infinity."""
+        return min((self._unreachable_s, *(first_s for first_s, _ in self._missed.values())))

@@ -1,0 +1,143 @@
+"""Compares this node's replicas with another region's, and has that region fetch the differences.
+
+There are two kinds of round:
+
+- A *repair* covers the partitions in the backlog. A partition leaves the backlog when a majority of
+  its remote primaries has everything that this node had at the start of the round.
+- A *check* runs every ``exchange_interval_s``, and covers the partitions whose first live primary
+  is this node. It finds the differences that no node knows about, such as a delivered hint.
+
+Both compare Merkle tree roots first, and send `PullPartition` only for the partitions that differ.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.planning import is_first_primary_up
+from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.errors import DynamoError
+from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.regions.backlog import RegionBacklog
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.peer.regions import PullPartition
+
+POLL_S = 0.5
+"""Pause between two rounds."""
+PULL_S = 60.0
+"""Timeout for a pull. It continues after that, and the next round only waits for the rest."""
+REQUESTS_MAX = 6
+"""Maximum number of concurrent pulls that this node requests from one remote node."""
+PEERS_MAX = 8
+"""Maximum number of remote nodes that are compared concurrently."""
+POSTPONED_INTERVALS_MAX = 12
+"""Maximum number of intervals for which a check waits while this node is pulling."""
+
+
+class CatchUp:
+    """The background loop that brings one other region up to date with this node."""
+
+    def __init__(
+        self,
+        region: str,
+        backlog: RegionBacklog,
+        anti_entropy: AntiEntropy,
+        *,
+        interval_s: Callable[[], float],
+        is_pulling: Callable[[], bool],
+    ) -> None:
+        self._region = region
+        self._backlog = backlog
+        self._anti_entropy = anti_entropy
+        self._view = anti_entropy.view
+        self._interval_s = interval_s
+        self._is_pulling = is_pulling
+
+    async def run(self) -> None:
+        """Run the rounds when they are due, until cancelled."""
+        checked_s = trio.current_time()
+        while True:
+            await trio.sleep(POLL_S)
+            view = self._view()
+            if not view.is_reachable(self._region):
+                checked_s = trio.current_time()
+                continue
+            self._backlog.keep(view.placement.partitions_of(view.me))
+            if self._backlog.partitions:
+                await self._repair(view)
+            # While this node is catching up, a check would scan its replicas without any result.
+            intervals = POSTPONED_INTERVALS_MAX if self._is_pulling() else 1
+            if trio.current_time() >= checked_s + intervals * self._interval_s():
+                await self._check(self._view())
+                checked_s = trio.current_time()
+
+    async def _repair(self, view: ClusterView) -> None:
+        started_s, placement = trio.current_time(), view.remote[self._region]
+        required = majority(placement.ring.replicas_in_force)
+        holders = dict.fromkeys(sorted(self._backlog.partitions), 0)
+        for turn in range(placement.ring.replicas_in_force):
+            peers = {
+                partition: node
+                for partition, count in holders.items()
+                if count < required
+                for node in self._primaries_up(view, partition)[turn : turn + 1]
+            }
+            stored, busy = await self._offer(peers)
+            for partition in stored:
+                holders[partition] += 1
+            for partition in busy:  # Another primary would fetch the same records again.
+                del holders[partition]
+        now = self._view().remote.get(self._region, placement)
+        for partition, count in holders.items():
+            if count >= required and now.digest(partition) == placement.digest(partition):
+                self._backlog.confirm(partition, started_s)
+
+    async def _check(self, view: ClusterView) -> None:
+        await self._offer(
+            {
+                partition: node
+                for partition in sorted(view.placement.partitions_of(view.me))
+                if is_first_primary_up(view, partition)
+                for node in self._primaries_up(view, partition)[:1]
+            }
+        )
+
+    def _primaries_up(self, view: ClusterView, partition: int) -> list[bytes]:
+        """Return the remote primaries in an order that is the same for all senders."""
+        placement = view.remote.get(self._region)
+        primaries = placement.preference_list(partition).primaries if placement else ()
+        return [node for node in primaries if node in view.up]
+
+    async def _offer(self, peers: Mapping[int, bytes]) -> tuple[list[int], list[int]]:
+        """Offer each partition to a node. Return the stored partitions and the unfinished pulls."""
+        by_node: defaultdict[bytes, list[int]] = defaultdict(list)
+        for partition, node in peers.items():
+            by_node[node].append(partition)
+        stored: list[int] = []
+        busy: list[int] = []
+
+        async def pull(partition: int) -> None:
+            view, node, started_s = self._view(), peers[partition], trio.current_time()
+            asked = PullPartition(partition, view.placement_of(node).digest(partition), view.me)
+            try:
+                if view.is_up(node):
+                    await ask(self._anti_entropy.peers, view, node, asked, wait_s=PULL_S)
+                    stored.append(partition)
+            except DynamoError:
+                if trio.current_time() - started_s > PULL_S / 2:
+                    busy.append(partition)
+
+        async def compare(node: bytes) -> None:
+            with suppress(DynamoError):
+                roots = await self._anti_entropy.compare_roots(node, by_node[node])
+                stored.extend(roots.equal)
+                await for_each(roots.differing, pull, at_once=REQUESTS_MAX)
+
+        await for_each(sorted(by_node), compare, at_once=PEERS_MAX)
+        return stored, busy

@@ -1,0 +1,59 @@
+"""Asks the nodes of one region whether their data has reached another region."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.errors import DynamoError
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.peer.regions import GetDelivered
+
+REPLY_S = 2.0
+"""Timeout for each node's reply."""
+
+
+async def why_undelivered(
+    peers: PeerAsking,
+    view: ClusterView,
+    source: str,
+    target: str,
+    *,
+    until_s: float,
+    needs_all: bool = False,
+) -> str:
+    """Return "" if ``target`` has the records that ``source`` had at ``until_s``, or else why not.
+
+    The nodes compare the remaining partitions in the background, so call this repeatedly with the
+    same ``until_s``, which is a time on trio's clock. A partition is delivered if all its live
+    primaries in ``source`` say so, and they are a majority. With ``needs_all``, none may be down.
+    """
+    placement, nodes = view.placement_in(source), view.nodes_in(source)
+    asked = GetDelivered(target, int((trio.current_time() - until_s) * 1000))
+    delivered: dict[bytes, Collection[int]] = {}
+
+    async def ask_node(node: bytes) -> None:
+        with suppress(DynamoError):
+            reply = await ask(peers, view, node, asked, wait_s=REPLY_S)
+            is_current = reply.placement == placement.whole_digest
+            delivered[node] = set(reply.partitions) if is_current else ()
+
+    await for_each([node for node in nodes if node in view.up], ask_node, at_once=len(nodes))
+    left = 0
+    for partition, each in enumerate(placement.preference_lists):
+        needed = [node for node in each.primaries if needs_all or node in view.up]
+        is_delivered = all(partition in delivered.get(node, ()) for node in needed)
+        left += not is_delivered or len(needed) < majority(len(each.primaries))
+    if not left:
+        return ""
+    silent = ", ".join(sorted(seen.name for node, seen in nodes.items() if node not in delivered))
+    return (
+        f"{left} of {placement.partitions} partitions of {view.regions[source].name} are not"
+        f" confirmed in {view.regions[target].name} yet{silent and f' (no answer from {silent})'}"
+    )

@@ -1,0 +1,139 @@
+"""Opens a new region once it has the data, and removes a leaving region once the others have it.
+
+One node of the oldest region does this. It stores nothing but the final state, so another node can
+start again at any time. Opening a region takes two steps:
+
+1. Wait until the nodes that are up know the region, and so send it their new writes.
+2. Wait until every open region has delivered the records that it had at that time.
+
+Removing a region must not lose any write, so all its nodes have to be up:
+
+1. Wait until they know that the region is leaving, and so reject clients.
+2. Wait for their running requests, and until all records are on their primaries.
+3. Wait until each of these primaries has delivered its records to every other open region.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from dynamo_py.cluster.maps.regions import ACTIVE, FILLING, REMOVED
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import DynamoError
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.observability.log import get_logger
+from dynamo_py.regions.delivery import why_undelivered
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.client.cluster import GetTransfers
+from dynamo_py.wire.peer.membership import GetNodeFacts
+from dynamo_py.wire.peer.tombstones import Barrier
+from dynamo_py.wire.region_entries import RegionEntry
+
+POLL_S = 0.5
+"""Pause before the nodes are asked again."""
+
+log = get_logger(__name__)
+
+
+class RegionLifecycle:
+    """The background loop that completes `dyn-cli region add` and `region remove`."""
+
+    def __init__(self, membership: Membership, peers: PeerAsking) -> None:
+        self._membership = membership
+        self._peers = peers
+        self._ready_s: dict[RegionEntry, float] = {}
+        """The time up to which records have to be delivered, for each changing region."""
+        self.blocked: dict[str, str] = {}
+        """The reason that each region's change has not finished, by region id."""
+
+    async def run(self) -> None:
+        """Advance the regions that are filling or leaving, until cancelled."""
+        while True:
+            changed, view = self._membership.changed, self._membership.view
+            closed = [each for each in view.regions.present if not view.regions.is_open(each.id)]
+            if (
+                closed
+                and view.region == view.regions.oldest
+                and min(view.local_up, default=None) == view.me
+            ):
+                await for_each(closed, partial(self._advance, view), at_once=len(closed))
+                await trio.sleep(POLL_S)
+            else:
+                self._ready_s, self.blocked = {}, {}
+                await changed.wait()
+
+    async def _advance(self, view: ClusterView, entry: RegionEntry) -> None:
+        is_filling, state = entry.state == FILLING, self._membership.state
+        why = await (self._why_unfilled if is_filling else self._why_needed)(view, entry)
+        self.blocked[entry.id] = why
+        if not why and state.members is view.members:
+            await state.decide(regions=[entry._replace(state=ACTIVE if is_filling else REMOVED)])
+            log.info("region added" if is_filling else "region removed", region=entry.name)
+
+    async def _why_unfilled(self, view: ClusterView, entry: RegionEntry) -> str:
+        if entry not in self._ready_s:
+            if why := await _first_reason(view, sorted(view.up), self._why_uninformed):
+                return why
+            self._ready_s[entry] = trio.current_time()
+        until_s = self._ready_s[entry]
+        reasons = [
+            await why_undelivered(self._peers, view, source, entry.id, until_s=until_s)
+            for source in _open_regions(view)
+        ]
+        return "; ".join(filter(None, reasons))
+
+    async def _why_needed(self, view: ClusterView, entry: RegionEntry) -> str:
+        steps = [self._why_uninformed, self._why_busy, self._why_misplaced]
+        for step in steps[-1:] if entry in self._ready_s else steps:
+            if why := await _first_reason(view, list(view.nodes_in(entry.id)), step):
+                self._ready_s.pop(entry, None)
+                return why
+        until_s = self._ready_s.setdefault(entry, trio.current_time())
+        reasons = [
+            await why_undelivered(self._peers, view, entry.id, to, until_s=until_s, needs_all=True)
+            for to in _open_regions(view)
+        ]
+        return "; ".join(filter(None, reasons))
+
+    async def _why_uninformed(self, view: ClusterView, node: bytes) -> str:
+        stats = await ask(self._peers, view, node, GetNodeFacts())
+        is_informed = stats.members_digest == f"{view.members.digest:016x}"
+        return "" if is_informed else "has a different list of members and regions"
+
+    async def _why_busy(self, view: ClusterView, node: bytes) -> str:
+        # Client requests are not tied to a partition, so any barrier waits for all of them.
+        await ask(self._peers, view, node, Barrier(0))
+        return ""
+
+    async def _why_misplaced(self, view: ClusterView, node: bytes) -> str:
+        if (await ask(self._peers, view, node, GetNodeFacts())).hints:
+            return "has hints to deliver"
+        transfers = await ask(self._peers, view, node, GetTransfers())
+        return "has replicas to hand over" if transfers.left or transfers.cleaning else ""
+
+
+def _open_regions(view: ClusterView) -> list[str]:
+    return [entry.id for entry in view.regions.present if view.regions.is_open(entry.id)]
+
+
+async def _first_reason(
+    view: ClusterView, nodes: list[bytes], why: Callable[[ClusterView, bytes], Awaitable[str]]
+) -> str:
+    """Check all nodes concurrently. Return the name and the reason of one that is not ready."""
+    reasons = []
+
+    async def check(node: bytes) -> None:
+        try:
+            reason = await why(view, node) if view.is_up(node) else "is down"
+        except DynamoError as error:
+            reason = f"does not answer: {error.message}"
+        if reason:
+            reasons.append(f"{view.name_of(node)} {reason}")
+
+    await for_each(nodes, check, at_once=len(nodes))
+    return min(reasons, default="")

@@ -1,0 +1,94 @@
+"""Fetches the records that this node lacks from a replica in another region, at its request.
+
+After an outage, every replica in every other region offers the same partition. All of them ask the
+same primary first, which pulls from one at a time. So each record crosses the long link once, and
+the later pulls find nothing to do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import trio
+
+from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
+from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.regions.relay import Relay, check_source
+from dynamo_py.replica.store import OnCommit
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.peer.regions import PullPartition
+from dynamo_py.wire.peer.replicas import ReplicaPut
+
+PULLS_MAX = 6
+"""Maximum number of concurrent pulls. Each spends most of its time waiting for the long link."""
+
+
+class Pulls:
+    """Answers `PullPartition` requests, one at a time for each partition."""
+
+    def __init__(self, anti_entropy: AntiEntropy, relay: Relay) -> None:
+        self._anti_entropy = anti_entropy
+        self._view = anti_entropy.view
+        self._relay = relay
+        self._queued: dict[tuple[int, bytes], tuple[PullPartition, OnReply]] = {}
+        """At most one waiting request for each partition and source."""
+        self._running: set[int] = set()
+        self._work = Signal()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether any pull is running."""
+        return bool(self._running)
+
+    def answer(self, asked: PullPartition, reply: OnReply) -> None:
+        """Queue a pull, and reply when it has finished."""
+        check_source(self._view(), asked.source)
+        if earlier := self._queued.get((asked.partition, asked.source)):
+            earlier[1](NodeUnavailable("a newer request has replaced this request"))
+        self._queued[asked.partition, asked.source] = asked, reply
+        self._work.set()
+
+    async def run(self) -> None:
+        """Run the queued pulls, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                for partition, source in list(self._queued):
+                    if partition not in self._running and len(self._running) < PULLS_MAX:
+                        self._running.add(partition)
+                        nursery.start_soon(self._serve, *self._queued.pop((partition, source)))
+                await self._work.wait()
+
+    async def _serve(self, asked: PullPartition, reply: OnReply) -> None:
+        answer: Message | DynamoError = Done()
+        try:
+            self._check(asked)
+            outcome = await self._anti_entropy.pull(asked.partition, asked.source, self._store)
+            self._check(asked)
+            if outcome.failed:
+                answer = NodeUnavailable("some records could not be read")
+        except DynamoError as error:
+            answer = NodeUnavailable(error.message)
+        finally:
+            self._running.remove(asked.partition)
+            self._work.set()
+        reply(answer)
+
+    def _check(self, asked: PullPartition) -> None:
+        view = self._view()
+        if view.placement.digest(asked.partition) != asked.placement_digest:
+            raise NodeUnavailable("the ring is changing")
+        if not view.is_up(asked.source):
+            raise NodeUnavailable("the sender is down")
+
+    def _store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
+        """Report this node's commit once a majority has replied, so that it sets the pace."""
+        results: list[StorageError | None] = []
+
+        def on_result(error: StorageError | None) -> None:
+            results.append(error)
+            if len(results) > 1:
+                on_commit(results[0] or results[1])
+
+        self._relay.store(puts, on_result, lambda missed: on_result(None))

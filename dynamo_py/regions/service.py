@@ -1,0 +1,182 @@
+"""Assembles one node's part in the replication between regions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import trio
+
+from dynamo_py.cluster.joining.waiting_nodes import WaitingNodes
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.supervise import Supervisor
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.regions.backlog import RegionBacklog
+from dynamo_py.regions.catch_up import CatchUp
+from dynamo_py.regions.everywhere import MajorityWrite
+from dynamo_py.regions.lifecycle import RegionLifecycle
+from dynamo_py.regions.pulls import Pulls
+from dynamo_py.regions.relay import Relay
+from dynamo_py.regions.streaming import RegionStream
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.regions import (
+    Delivered,
+    GetDelivered,
+    PullPartition,
+    RegionPuts,
+    RegionReport,
+)
+from dynamo_py.wire.peer.replicas import ReplicaPut
+
+
+class _Remote(NamedTuple):
+    """The sending side for one other region."""
+
+    backlog: RegionBacklog
+    stream: RegionStream
+    scope: trio.CancelScope
+
+
+class RegionService:
+    """Sends this node's records to the other regions, and receives theirs.
+
+    It implements `dynamo_py.coordinator.other_regions.OtherRegions`.
+    """
+
+    _nursery: trio.Nursery
+
+    def __init__(
+        self,
+        membership: Membership,
+        anti_entropy: AntiEntropy,
+        in_sync_replicas: InSyncReplicas,
+        supervisor: Supervisor,
+        *,
+        interval_s: Callable[[], float],
+        confirmed: trio.Event,
+    ) -> None:
+        """``confirmed`` is set once the data directory is known not to be an old copy."""
+        self._membership = membership
+        self._anti_entropy = anti_entropy
+        self._peers, self._view = anti_entropy.peers, anti_entropy.view
+        self._in_sync_replicas = in_sync_replicas
+        self._supervise = supervisor.supervise
+        self._interval_s = interval_s
+        self._confirmed = confirmed
+        self._remotes: dict[str, _Remote] = {}
+        self._has_had_remotes = False
+        relay = Relay(anti_entropy.replica, self._peers, self._view, in_sync_replicas.is_voting)
+        self._pulls = Pulls(anti_entropy, relay)
+        self._lifecycle = RegionLifecycle(membership, self._peers)
+        self.waiting_nodes = WaitingNodes(anti_entropy.clock.monotonic)
+        self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
+            RegionPuts: relay.answer,
+            PullPartition: self._pulls.answer,
+            GetDelivered: self._delivered,
+        }
+        in_sync_replicas.on_in_sync.subscribe(self._on_in_sync)
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Run the background work in ``nursery``. A cluster with one region needs no tasks."""
+        self._nursery = nursery
+        self._membership.observe(self._on_view)
+
+    def _on_view(self, view: ClusterView) -> None:
+        if view.remote and not self._has_had_remotes:
+            self._has_had_remotes = True
+            self._nursery.start_soon(self._run)
+        for region in sorted(self._remotes.keys() - view.remote.keys()):
+            self._remotes.pop(region).scope.cancel()
+        for region in view.remote:
+            backlog = (self._remotes.get(region) or self._add_remote(region)).backlog
+            backlog.set_reachable(trio.current_time(), is_reachable=view.is_reachable(region))
+
+    def _add_remote(self, region: str) -> _Remote:
+        backlog = RegionBacklog()
+        stream = RegionStream(region, backlog, self._anti_entropy.replica, self._peers, self._view)
+        for partition in self._in_sync_replicas.held():
+            backlog.reset(partition, trio.current_time())
+        remote = self._remotes[region] = _Remote(backlog, stream, trio.CancelScope())
+        self._nursery.start_soon(self._run_remote, region, remote)
+        return remote
+
+    def _on_in_sync(self, partition: int) -> None:
+        for remote in self._remotes.values():
+            remote.backlog.reset(partition, trio.current_time())
+
+    async def _run(self) -> None:
+        await self._confirmed.wait()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._supervise, "pulls from other regions", self._pulls.run)
+            nursery.start_soon(self._supervise, "region lifecycle", self._lifecycle.run)
+
+    async def _run_remote(self, region: str, remote: _Remote) -> None:
+        catch_up = CatchUp(
+            region,
+            remote.backlog,
+            self._anti_entropy,
+            interval_s=self._interval_s,
+            is_pulling=lambda: self._pulls.is_busy,
+        )
+        with remote.scope:
+            await self._confirmed.wait()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._supervise, "region stream", remote.stream.run)
+                nursery.start_soon(self._supervise, "region catch-up", catch_up.run)
+
+    # --- writes -----------------------------------------------------------------------------------
+
+    def send(self, puts: Sequence[ReplicaPut]) -> None:
+        """See `OtherRegions.send`."""
+        for remote in self._remotes.values():
+            remote.stream.add(puts)
+
+    def send_and_confirm(
+        self, puts: Sequence[ReplicaPut], on_done: Callable[[str, bool], None], *, wait_s: float
+    ) -> None:
+        """See `OtherRegions.send_and_confirm`."""
+        in_flight, started_s = self._peers.in_flight, trio.current_time()
+
+        async def write(region: str, backlog: RegionBacklog, ticket: int) -> None:
+            try:
+                is_stored = await MajorityWrite(region, puts, self._peers, self._view).run(wait_s)
+            finally:
+                in_flight.end(ticket)
+            for put in () if is_stored else puts:
+                backlog.miss(put.partition, started_s, started_s)
+            on_done(region, is_stored)
+
+        for region, remote in self._remotes.items():
+            self._nursery.start_soon(write, region, remote.backlog, in_flight.register(None))
+
+    # --- reports ----------------------------------------------------------------------------------
+
+    def _delivered(self, asked: GetDelivered, reply: OnReply) -> None:
+        remote = self._remotes.get(asked.region)
+        if remote is None:
+            raise NodeUnavailable("this node does not know that region")
+        until_s = trio.current_time() - asked.age_ms / 1000
+        is_delivered = partial(remote.backlog.require, until_s=until_s)
+        delivered = list(filter(is_delivered, sorted(self._in_sync_replicas.voting())))
+        reply(Delivered(self._view().placement.whole_digest, delivered))
+
+    def _lags_s(self) -> dict[str, float]:
+        return {
+            region: max(0.0, trio.current_time() - since_s)
+            for region, (backlog, stream, _) in self._remotes.items()
+            for since_s in [min(backlog.behind_since_s, stream.behind_since_s)]
+        }
+
+    def report(self) -> RegionReport:
+        """Return this node's contribution to the list of regions."""
+        lags_ms = {region: int(lag_s * 1000) for region, lag_s in self._lags_s().items()}
+        return RegionReport(lags_ms, self.waiting_nodes.requests(), dict(self._lifecycle.blocked))
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics by name."""
+        return {"region_lag_seconds": max(self._lags_s().values(), default=0.0)}

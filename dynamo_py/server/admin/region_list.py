@@ -1,0 +1,85 @@
+"""Builds the list of regions from the reports of all members."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from itertools import permutations
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.regions.delivery import why_undelivered
+from dynamo_py.server.admin.all_members import ask_members
+from dynamo_py.wire.client.regions import GetRegions, Region, Regions
+from dynamo_py.wire.peer.membership import Join
+from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
+from dynamo_py.wire.region_entries import RegionEntry
+
+WAITING = "waiting"
+
+
+async def list_regions(peers: PeerAsking, view: ClusterView, asked: GetRegions) -> Regions:
+    """Return the regions of the cluster, followed by the regions that nodes are waiting for."""
+    undelivered: defaultdict[str, list[str]] = defaultdict(list)
+    until_s = trio.current_time() - (asked.compare_ms or 0) / 1000
+
+    async def compare(source: str, target: str) -> None:
+        why = await why_undelivered(peers, view, source, target, until_s=until_s)
+        undelivered[target].append(why)
+
+    async with trio.open_nursery() as nursery:
+        if asked.compare_ms is not None:
+            for source, target in permutations(view.regions.present, 2):
+                nursery.start_soon(compare, source.id, target.id)
+        reports = await ask_members(peers, view, view.up, GetRegionReport())
+    present = [_region(view, each, reports, undelivered[each.id]) for each in view.regions.present]
+    waiting = [
+        Region(name, WAITING, [join.name for join in joins], waiting_for=[advice])
+        for name, joins in waiting_nodes(view, reports.values()).items()
+        for advice in [f"its nodes wait for `dyn-cli region add {name}`"]
+    ]
+    return Regions(present + waiting)
+
+
+def waiting_nodes(view: ClusterView, reports: Iterable[RegionReport]) -> dict[str, list[Join]]:
+    """Return the requests of the nodes that wait for a region to be added, by the region's name."""
+    joins = {join.node: join for report in reports for join in report.waiting}
+    found: defaultdict[str, list[Join]] = defaultdict(list)
+    for join in sorted(joins.values(), key=lambda join: (join.region, join.name)):
+        if view.members.get(join.node) is None and not view.regions.named(join.region):
+            found[join.region].append(join)
+    return dict(found)
+
+
+def _region(
+    view: ClusterView,
+    entry: RegionEntry,
+    reports: Mapping[bytes, RegionReport],
+    undelivered: list[str],
+) -> Region:
+    nodes = sorted(view.nodes_in(entry.id).values(), key=lambda seen: seen.name)
+    # A region that cannot be reached may have accepted writes since it was last seen.
+    unreachable = [region for region in view.remote if not view.is_reachable(region)]
+    lags_ms = (
+        report.lags_ms.get(region, 0)
+        for report in reports.values()
+        for region in (entry.id, *unreachable)
+    )
+    reasons = list(undelivered)
+    if not view.regions.is_open(entry.id):
+        blocked = max((report.blocked.get(entry.id, "") for report in reports.values()), default="")
+        reasons.append(f"region {entry.name} is {entry.state}{blocked and f': {blocked}'}")
+    return Region(
+        entry.name,
+        entry.state,
+        [seen.name for seen in nodes],
+        [seen.name for seen in nodes if seen.node not in view.up],
+        entry.current.replicas,
+        entry.target.replicas,
+        entry.id == view.regions.home,
+        entry.id == view.region,
+        max(lags_ms, default=0) / 1000,
+        sorted(filter(None, reasons)),
+    )

@@ -1,0 +1,176 @@
+"""Handles the requests that add and remove regions. `dynamo_py.regions.lifecycle` finishes them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import trio
+
+from dynamo_py import ring
+from dynamo_py.cluster.changes.staging import claimants
+from dynamo_py.cluster.joining.joining import member_entry
+from dynamo_py.cluster.maps.members import MemberMap
+from dynamo_py.cluster.maps.regions import LEAVING, REMOVED
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.config import REPLICAS_MAX
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.environment import Offload
+from dynamo_py.server.admin.all_members import ask_members
+from dynamo_py.server.admin.region_list import list_regions, waiting_nodes
+from dynamo_py.server.dispatch import ClientHandlers
+from dynamo_py.server.peers.replica_requests import not_serving_yet
+from dynamo_py.wire.client.members import Changed
+from dynamo_py.wire.client.regions import AddRegion, GetRegions, RemoveRegion, SetHome
+from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
+from dynamo_py.wire.peer.membership import Join, TableEntry
+from dynamo_py.wire.peer.regions import GetRegionReport
+from dynamo_py.wire.region_entries import RegionEntry
+
+log = get_logger(__name__)
+
+
+class RegionRequests:
+    """Handles the requests about regions on one node."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        peers: PeerAsking,
+        offload: Offload,
+        *,
+        is_serving: Callable[[], bool],
+    ) -> None:
+        self._membership = membership
+        self._peers = peers
+        self._offload = offload
+        self._is_serving = is_serving
+        self._lock = trio.Lock()
+        self.handlers: ClientHandlers = {
+            GetRegions: lambda asked: list_regions(peers, membership.view, asked),
+            **dict.fromkeys((AddRegion, RemoveRegion), self._change),
+            SetHome: self._set_home,
+        }
+
+    async def _set_home(self, asked: SetHome) -> Changed:
+        raise WrongState("the home of strong buckets cannot be moved")
+
+    async def _change(self, asked: AddRegion | RemoveRegion) -> Changed:
+        if not self._is_serving():
+            raise not_serving_yet(self._membership.view)
+        async with self._lock:
+            done = await (self._add(asked) if isinstance(asked, AddRegion) else self._remove(asked))
+        if done:
+            log.info("regions changed", done="; ".join(done))
+            view = self._membership.view
+            # Wait until the other members have the change, because the next request may go to them.
+            others = [seen.node for seen in view.others_up]
+            await ask_members(self._peers, view, others, self._membership.state.message())
+        return Changed(done, [])
+
+    async def _add(self, asked: AddRegion) -> list[str]:
+        state, view = self._membership.state, self._membership.view
+        if existing := view.regions.named(asked.name):
+            _check_repeated(existing, asked)
+            return []
+        view.check_level(LEVEL_WITH_REGIONS, "regions")
+        replicas = asked.replicas or view.regions[view.region].target.replicas
+        _check_replicas(view, replicas)
+        reports = await ask_members(self._peers, view, view.up, GetRegionReport())
+        joins = _founders(view, waiting_nodes(view, reports.values()), asked.name, replicas)
+        entry = view.regions.new_entry(asked.name, replicas)
+        members = [member_entry(join, entry.id) for join in joins]
+        start, among = (joins[0].node,) * state.partitions, claimants(MemberMap(members))
+        owners = await self._offload(partial(ring.claim, start, among, replicas))
+        if state.members is not view.members or state.placement.unspread_partitions:
+            raise WrongState("the members are changing: run `dyn-cli cluster wait`, and try again")
+        # The rule for zones is the same in all regions. Switching now moves no replica.
+        await state.spread_over_zones()
+        tokens = [TableEntry(token, 0, 1, owner) for token, owner in enumerate(owners)]
+        await state.decide(tokens, members, regions=[entry], region=entry.id)
+        for join in joins:
+            self._membership.remember(join.node, join.peer_address)
+        return [f"region {entry.name} is added with {_names(joins)}, and is being filled"]
+
+    async def _remove(self, asked: RemoveRegion) -> list[str]:
+        state, view, name = self._membership.state, self._membership.view, asked.name
+        regions = view.regions
+        if regions.uses_of(name) and not regions.named(name):
+            return []
+        entry = regions.require(name)
+        if not any(regions.is_open(each.id) for each in regions.present if each is not entry):
+            raise WrongState(f"{name} is the last region that has all data, and cannot be removed")
+        if asked.force:
+            return await self._remove_by_force(view, entry)
+        if entry.id == regions.home:
+            raise WrongState(
+                f"{name} is the home region of strong buckets: move the home with `dyn-cli region"
+                " home` first, or use --force if the region is lost"
+            )
+        if entry.state == LEAVING:
+            return []
+        if down := sorted(
+            n.name for n in view.nodes_in(entry.id).values() if n.node not in view.up
+        ):
+            raise WrongState(
+                f"region {name} cannot hand its data over without {', '.join(down)}: start them, or"
+                " use --force to give up the writes that no other region has"
+            )
+        await state.decide(regions=[entry._replace(state=LEAVING)])
+        return [f"region {name} rejects clients, and leaves once the other regions have its data"]
+
+    async def _remove_by_force(self, view: ClusterView, entry: RegionEntry) -> list[str]:
+        if entry.id == view.region:
+            raise WrongState(
+                f"this node belongs to {entry.name}, and --force is for a lost region: connect to a"
+                " node of a region that stays"
+            )
+        await self._membership.state.decide(regions=[entry._replace(state=REMOVED)])
+        return [f"region {entry.name} is removed; writes that reached no other region are lost"]
+
+
+def _check_repeated(entry: RegionEntry, asked: AddRegion) -> None:
+    """Raise `WrongState` unless the existing region is the result that ``asked`` would have."""
+    if entry.state == LEAVING:
+        raise WrongState(f"region {entry.name} is being removed: add it again after it has left")
+    if asked.replicas not in (0, entry.target.replicas):
+        raise WrongState(
+            f"region {entry.name} already exists, with {entry.target.replicas} replicas: change"
+            f" that with `dyn-cli cluster replicas {asked.replicas} --region {entry.name}`"
+        )
+
+
+def _check_replicas(view: ClusterView, replicas: int) -> None:
+    if replicas > REPLICAS_MAX:
+        raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {replicas}")
+
+
+def _founders(
+    view: ClusterView, waiting: dict[str, list[Join]], name: str, replicas: int
+) -> list[Join]:
+    """Return the first members of a new region. Raises `WrongState` if they are not suitable."""
+    joins = waiting.get(name, [])
+    holders = [join for join in joins if join.weight]
+    if len(holders) < replicas:
+        others = "".join(
+            f"; {_names(its)} asked for {other!r}"
+            for other, its in waiting.items()
+            if other != name
+        )
+        raise WrongState(
+            f"region {name} needs at least {replicas} nodes for {replicas} replicas, but has"
+            f" {_names(holders) or 'none'}{others}: start more with `dyn-cli node run --region"
+            f" {name} --seed {view.address_of(view.me)}`"
+        )
+    names = Counter([*(join.name for join in joins), *(n.name for n in view.nodes.values())])
+    if taken := sorted({join.name for join in joins if names[join.name] > 1}):
+        raise WrongState(f"node names must be unique across regions: rename {', '.join(taken)}")
+    return joins
+
+
+def _names(joins: Sequence[Join]) -> str:
+    return ", ".join(join.name for join in joins)

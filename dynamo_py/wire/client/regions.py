@@ -1,0 +1,81 @@
+"""Listing, adding and removing regions."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dynamo_py.wire.client.members import Changed
+from dynamo_py.wire.messages import Counter, Message, Name, Request, Span, message, request
+from dynamo_py.wire.rights import ADMIN_ALL, READ_ALL
+
+
+class Region(NamedTuple):
+    """One region of a cluster, as the replying node sees it."""
+
+    name: str
+    """The name of the region."""
+    state: str
+    """``waiting`` if it has nodes but has not been added, ``filling`` while it copies the data,
+    ``active``, or ``leaving`` while it is being removed. Only an active region serves clients."""
+    nodes: list[str]
+    """The names of its nodes."""
+    down: list[str] = []
+    """The names of the nodes that are down or cannot be reached."""
+    replicas: Counter = 0
+    """Its number of replicas per key (N)."""
+    target_replicas: Counter = 0
+    """The N that it is changing to, or `replicas` if it is not changing."""
+    is_home: bool = False
+    """Whether it decides the requests of strong buckets."""
+    is_local: bool = False
+    """Whether the replying node belongs to it."""
+    lag_seconds: float = 0.0
+    """The age of the oldest write from another region that it may be missing. While a link is down,
+    this is at least the time since the failure was detected."""
+    waiting_for: list[str] = []
+    """The reasons that it has not settled or caught up, as human-readable lines."""
+
+
+@message(188, since=3)
+class Regions(Message, frozen=True):
+    """The reply to `GetRegions`."""
+
+    regions: list[Region]
+    """The regions, oldest first."""
+
+
+@request(187, needs=READ_ALL, since=3)
+class GetRegions(Request[Regions], frozen=True):
+    """Request the list of regions."""
+
+    compare_ms: Span | None = None
+    """If set, the regions compare their data. Each region's ``waiting_for`` then has a line until
+    the region has all writes that were acknowledged at least this many milliseconds ago."""
+
+
+@request(189, needs=ADMIN_ALL, since=3)
+class AddRegion(Request[Changed], frozen=True):
+    """Create a region from the nodes that are waiting for it. It then fills in the background."""
+
+    name: Name
+    """The name of the region. If it already exists, the request changes nothing."""
+    replicas: Counter = 0
+    """The region's number of replicas (N), or 0 for the N of the replying node's region."""
+
+
+@request(190, needs=ADMIN_ALL, since=3)
+class RemoveRegion(Request[Changed], frozen=True):
+    """Close a region to clients, and remove it once the other regions have all its data."""
+
+    name: Name
+    """The name of the region. If it is already removed, the request changes nothing."""
+    force: bool = False
+    """Whether to remove it immediately, and give up the writes that no other region has."""
+
+
+@request(193, needs=ADMIN_ALL, since=3)
+class SetHome(Request[Changed], frozen=True):
+    """Start handing the strong buckets over to another region. `Region.is_home` shows the end."""
+
+    name: Name
+    """The name of the new home. If it already is the home, the request changes nothing."""

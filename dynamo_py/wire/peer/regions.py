@@ -1,0 +1,89 @@
+"""Replication between regions."""
+
+from __future__ import annotations
+
+from dynamo_py.wire.messages import (
+    Counter,
+    Done,
+    Message,
+    NodeId,
+    Request,
+    RoutingKey,
+    Span,
+    message,
+    node_request,
+)
+from dynamo_py.wire.peer.membership import Join
+
+
+@message(181, since=3)
+class RegionAcks(Message, frozen=True):
+    """The reply to `RegionPuts`."""
+
+    missed: list[Counter]
+    """The partitions whose records are not known to be on a majority of the region's primaries."""
+
+
+@node_request(180, since=3)
+class RegionPuts(Request[RegionAcks], frozen=True):
+    """Merge records from another region, and pass the results on to the other local primaries."""
+
+    source: NodeId
+    """The id of the sender. The request is rejected unless the receiver knows it as a member."""
+    rows: list[tuple[Counter, RoutingKey, bytes]]
+    """The partition, the routing key and the encoded form of each record."""
+
+
+@node_request(182, since=3)
+class PullPartition(Request[Done], frozen=True):
+    """Ask a primary in another region to fetch the records that it lacks from the sender.
+
+    The reply means that the primary has committed everything that the sender had when it asked.
+    """
+
+    partition: Counter
+    """The partition number."""
+    placement_digest: int
+    """The digest of the partition's placement in the receiver's region."""
+    source: NodeId
+    """The id of the sender."""
+
+
+@message(184, since=3)
+class Delivered(Message, frozen=True):
+    """The reply to `GetDelivered`."""
+
+    placement: int
+    """A digest of the placement of all partitions in the replying node's region."""
+    partitions: list[Counter]
+    """The partitions whose replica on this node is in sync, and has been delivered."""
+
+
+@node_request(183, since=3)
+class GetDelivered(Request[Delivered], frozen=True):
+    """Ask which of the receiver's replicas have reached a majority in another region.
+
+    The receiver starts to compare the remaining replicas, so repeat the request until none is left.
+    """
+
+    region: str
+    """The id of the other region."""
+    age_ms: Span
+    """Only records that the receiver stored at least this many milliseconds ago count."""
+
+
+@message(186, since=3)
+class RegionReport(Message, frozen=True):
+    """The reply to `GetRegionReport`."""
+
+    lags_ms: dict[str, Span]
+    """For each other region's id, the age of this node's oldest write that it may be missing."""
+    waiting: list[Join]
+    """The requests of the nodes that are waiting at this node for their region to be added."""
+    blocked: dict[str, str]
+    """For each region that this node is adding or removing, the reason that it has not finished."""
+
+
+@node_request(185, since=3)
+class GetRegionReport(Request[RegionReport], frozen=True):
+    """Request the receiving node's contribution to the list of regions."""

@@ -1,0 +1,67 @@
+"""Runs tests in a simulated cluster with several regions."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+
+import trio
+
+from dynamo_py.testing import Simulation
+
+TWO = {"eu": 3, "us": 3}
+
+
+def in_regions(regions=TWO, **options):
+    """Turn ``async def test(sim, eu, us, ...)`` into a test, with one store for each region."""
+
+    def decorate(test):
+        @functools.wraps(test)
+        def run(**arguments):
+            async def main(sim, *stores):
+                if len(stores) == len(regions):
+                    return await test(sim, *stores, **arguments)
+                region = list(regions)[len(stores)]
+                async with sim.client(f"app-{region}", region=region) as store:
+                    return await main(sim, *stores, store)
+
+            Simulation(regions=regions, **{"partitions": 8, **options}).run(main)
+
+        del run.__wrapped__
+        others = list(inspect.signature(test).parameters.values())[1 + len(regions) :]
+        run.__signature__ = inspect.Signature(others)
+        return run
+
+    return decorate
+
+
+async def eventually(condition, timeout_s=60):
+    """Wait until ``condition()``, which may be a coroutine function, is true."""
+    with trio.fail_after(timeout_s):
+        while True:
+            result = condition()
+            if await result if inspect.isawaitable(result) else result:
+                return
+            await trio.sleep(0.1)
+
+
+async def caught_up(sim):
+    """Wait until the nodes have converged, and none has a write that another region may lack."""
+    await sim.wait_converged()
+    await eventually(lambda: not any(map(lag_s, sim.nodes.values())))
+
+
+def lag_s(node):
+    return node.regions.metrics()["region_lag_seconds"]
+
+
+def records_in(sim, region):
+    return sum(sim.nodes[k].stats().keys for k in sim.numbers_in(region) if k in sim.nodes)
+
+
+async def contents(bucket):
+    return {found.key: sorted(found.values) async for found in bucket.scan(values=True)}
+
+
+async def states(store):
+    return {region.name: region.state for region in await store.admin.regions()}

@@ -1,0 +1,93 @@
+"""Adding and removing regions."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py import NodeUnavailable, WrongState
+from simulated_regions import caught_up, contents, eventually, in_regions, states
+
+VALUES = {f"k{at}": [b"%d" % at] for at in range(40)}
+
+
+async def fill(store):
+    for key, (value,) in VALUES.items():
+        await store.bucket("b").put(key, value)
+
+
+async def start_nodes(sim, region, count=3):
+    names = {f"n{sim.add(region=region)}" for _ in range(count)}
+
+    async def are_waiting():
+        return any(names <= set(each.nodes) for each in await sim.store.admin.regions())
+
+    await eventually(are_waiting)
+
+
+@in_regions({"main": 3})
+async def test_a_new_region_rejects_clients_until_it_has_the_data(sim, main):
+    await fill(main)
+    await start_nodes(sim, "us")
+    assert await states(main) == {"main": "active", "us": "waiting"}
+    await main.admin.add_region("us")
+    await eventually(lambda: len(sim.nodes) == 6)
+    sim.cut("us")
+    await trio.sleep(20)
+    async with sim.client("phone", region="us") as us:
+        with pytest.raises(NodeUnavailable, match="region us is still copying"):
+            await us.bucket("b").get("k1")
+        sim.heal()
+        await eventually(lambda: all(sim.nodes[k].is_ready for k in (4, 5, 6)))
+        sim.cut("us")
+        assert await contents(us.bucket("b")) == VALUES
+
+
+@in_regions({"eu": 3})
+async def test_too_few_nodes_are_named_together_with_a_misspelt_region(sim, eu):
+    await start_nodes(sim, "us", 2)
+    await start_nodes(sim, "su", 1)
+    with pytest.raises(WrongState, match="but has n4, n5; n6 asked for 'su'"):
+        await eu.admin.add_region("us")
+    assert len(sim.nodes[1].view.nodes) == 3
+
+
+@in_regions()
+async def test_a_region_leaves_only_after_the_others_have_its_writes(sim, eu, us):
+    sim.cut("us")
+    await fill(us)
+    await us.admin.remove_region("us")
+    await trio.sleep(30)
+    assert len(sim.nodes) == 6
+    sim.heal()
+    await eventually(lambda: sorted(sim.nodes) == [1, 2, 3])
+    assert await contents(eu.bucket("b")) == VALUES
+    assert await states(eu) == {"eu": "active"}
+
+
+@in_regions(forget_after_s=1)
+async def test_a_lost_region_is_removed_in_one_step_and_its_name_can_be_reused(sim, eu, us):
+    await fill(eu)
+    await eu.bucket("b").put("gone", b"v", w="everywhere")
+    sim.cut("us")
+    await eu.admin.remove_region("us", force=True)
+    await eu.bucket("b").delete("gone")
+    await eventually(lambda: sim.nodes[1].stats().keys == len(VALUES))
+    sim.heal()
+    await eventually(lambda: sorted(sim.nodes) == [1, 2, 3])
+    await start_nodes(sim, "us")
+    await eu.admin.add_region("us")
+    await caught_up(sim)
+    async with sim.client("phone", region="us") as again:
+        assert await contents(again.bucket("b")) == VALUES
+
+
+@in_regions()
+async def test_neither_the_home_nor_the_last_region_can_be_removed(sim, eu, us):
+    with pytest.raises(WrongState, match="eu is the home"):
+        await us.admin.remove_region("eu")
+    with pytest.raises(WrongState, match="no region 'ap': its regions are eu, us"):
+        await us.admin.remove_region("ap")
+    await us.admin.remove_region("eu", force=True)
+    with pytest.raises(WrongState, match="us is the last region"):
+        await us.admin.remove_region("us", force=True)
