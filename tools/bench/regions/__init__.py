@@ -1,0 +1,1 @@
+"""Measures regions on real processes, which are joined by a delayed link on loopback."""

@@ -1,0 +1,141 @@
+"""Starts the nodes of the regions ``eu`` and ``us``, with a `LongLink` between them."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import trio
+
+from bench.regions.link import HOST, LongLink
+from dyn_cli.bench.servers import used
+from dyn_cli.dev.state import PORT_STEP
+from dyn_cli.dev.temporary import free_base_port, listens, wait_until
+from dynamo_py.client.bucket import Store
+from dynamo_py.client.connecting import connect
+
+CLIENT, PEER, RELAY = range(3)
+"""The offsets of each node's ports."""
+SETTLE_S = 900.0
+CAUGHT_UP_S = 1.0
+"""The lag below which a region counts as caught up while writes continue."""
+
+
+class TwoRegions:
+    """The processes of both regions. The nodes of ``us`` start with `add_us`."""
+
+    eu: Store
+
+    def __init__(self, directory: Path, eu_nodes: int, options: tuple[str, ...]) -> None:
+        self._directory, self._options = directory, options
+        self._regions = ["eu"] * eu_nodes + ["us"] * 3
+        self._base = free_base_port(len(self._regions))
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.link = LongLink()
+
+    def _port(self, node: int, offset: int) -> int:
+        return self._base + PORT_STEP * node + offset
+
+    def _address(self, node: int, offset: int) -> str:
+        return f"{HOST}:{self._port(node, offset)}"
+
+    def nodes_in(self, region: str) -> list[int]:
+        """Return the numbers of a region's nodes, which count from 0."""
+        return [node for node, each in enumerate(self._regions) if each == region]
+
+    def addresses(self, region: str) -> list[str]:
+        """Return the client addresses of a region's nodes."""
+        return [self._address(node, CLIENT) for node in self.nodes_in(region)]
+
+    def start(self, node: int) -> None:
+        """Start a node's process."""
+        region = self._regions[node]
+        remote = self.nodes_in("us" if region == "eu" else "eu")
+        redirects = {self._address(each, PEER): self._address(each, RELAY) for each in remote}
+        command = [
+            *(sys.executable, "-m", "bench.regions.node", json.dumps(redirects), "node", "run"),
+            *("--name", f"n{node}", "--region", region, "--data", str(self._directory / str(node))),
+            *("--listen", self._address(node, CLIENT), "--peer-listen", self._address(node, PEER)),
+            *self._options,
+            *(("--seed", self._address(0, PEER)) if node else ()),
+        ]
+        with (self._directory / f"{node}.log").open("ab") as log:
+            self._processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def kill(self, node: int) -> None:
+        """Kill a node's process."""
+        process = self._processes.pop(node)
+        process.kill()
+        process.wait()
+
+    def memory_bytes(self) -> list[int]:
+        """Return the resident memory of each node in ``eu``."""
+        usages = (used(self._processes[node].pid) for node in self.nodes_in("eu"))
+        return [usage.rss_bytes for usage in usages if usage]
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Run the link and ``eu``, and kill all nodes at the end."""
+        nodes = range(len(self._regions))
+        with self.link.running({self._port(at, RELAY): self._port(at, PEER) for at in nodes}):
+            try:
+                for node in self.nodes_in("eu"):
+                    self.start(node)
+                first = self._address(0, CLIENT)
+                await wait_until(lambda: listens(first), "no node listens", within_s=60)
+                async with connect(first) as self.eu:
+                    await self.wait_settled()
+                    yield
+            finally:
+                for node in list(self._processes):
+                    self.kill(node)
+
+    async def add_us(self) -> None:
+        """Start the second region, and wait until it is filled."""
+        for node in self.nodes_in("us"):
+            self.start(node)
+
+        async def are_waiting() -> bool:
+            return sum(len(each.nodes) for each in await self.eu.admin.regions()) == len(
+                self._regions
+            )
+
+        await wait_until(are_waiting, "the nodes of us are not waiting", within_s=60)
+        await self.eu.admin.add_region("us")
+        await self.wait_caught_up()
+
+    async def wait_settled(self) -> None:
+        """Wait until all nodes are up, own tokens and are in sync."""
+
+        async def is_settled() -> bool:
+            status = await self.eu.admin.status()
+            waits = [line for line in status.waiting_for if not line.startswith("tombstones")]
+            return len(status.nodes) == len(self._processes) and not waits
+
+        await wait_until(is_settled, "the nodes have not settled", within_s=SETTLE_S, poll_s=0.5)
+
+    async def wait_caught_up(self) -> None:
+        """Wait until both regions are active and have no backlog."""
+        await trio.sleep(CAUGHT_UP_S)  # A backlog that has just appeared shows no lag yet.
+
+        async def is_caught_up() -> bool:
+            return all(
+                each.state == "active" and not each.down and each.lag_seconds < CAUGHT_UP_S
+                for each in await self.eu.admin.regions()
+            )
+
+        await wait_until(is_caught_up, "a region is behind", within_s=SETTLE_S, poll_s=0.5)
+
+
+@asynccontextmanager
+async def first_region(*options: str, nodes: int = 3) -> AsyncIterator[TwoRegions]:
+    """Run ``eu`` in a temporary directory, with these options of `dyn-cli node run`."""
+    with TemporaryDirectory(prefix="dynamo-") as directory:
+        cluster = TwoRegions(Path(directory), nodes, options)
+        async with cluster.running():
+            yield cluster

@@ -1,0 +1,82 @@
+"""A TCP relay that behaves like a long link: it delays, counts, limits and blocks the traffic.
+
+It runs in its own process, so that it does not disturb the client that takes the measurements.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+
+DELAY_S = 0.04
+CHUNK_BYTES = 256 * 1024
+LIMITED_CHUNK_BYTES = 1500
+"""Replaces `CHUNK_BYTES` while the rate is limited, so that connections share the link fairly."""
+CUT_POLL_S = 0.1
+HOST = "127.0.0.1"
+_context = multiprocessing.get_context("spawn")
+
+
+class LongLink:
+    """The link between two regions. Its attributes are shared with the relay's process."""
+
+    def __init__(self) -> None:
+        self.total_bytes = _context.RawValue("q", 0)
+        """The TCP payload so far, in both directions."""
+        self.bytes_per_s = _context.RawValue("q", 0)
+        """The capacity of both directions together, or 0 for no limit."""
+        self.is_cut = _context.RawValue("b", 0)
+        self._free_at_s = 0.0
+
+    @contextmanager
+    def running(self, ports: Mapping[int, int]) -> Iterator[None]:
+        """Relay from each port in ``ports`` to the port that it maps to."""
+        process = _context.Process(target=self._run, args=(ports,), daemon=True)
+        process.start()
+        try:
+            yield
+        finally:
+            process.kill()
+            process.join()
+
+    def _run(self, ports: Mapping[int, int]) -> None:
+        async def serve() -> None:
+            for port, target in ports.items():
+                await asyncio.start_server(partial(self._relay, target), HOST, port)
+            parent = multiprocessing.parent_process()
+            assert parent is not None
+            await asyncio.to_thread(parent.join)
+
+        asyncio.run(serve())
+
+    async def _relay(
+        self, target: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        try:
+            far_reader, far_writer = await asyncio.open_connection(HOST, target)
+        except OSError:
+            writer.close()
+            return
+        await asyncio.gather(self._pump(reader, far_writer), self._pump(far_reader, writer))
+
+    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        loop, limit = asyncio.get_running_loop(), self.bytes_per_s
+        with suppress(OSError):
+            while data := await reader.read(LIMITED_CHUNK_BYTES if limit.value else CHUNK_BYTES):
+                while self.is_cut.value:  # noqa: ASYNC110 - another process sets it
+                    await asyncio.sleep(CUT_POLL_S)
+                if rate := limit.value:
+                    self._free_at_s = max(self._free_at_s, loop.time()) + len(data) / rate
+                    await asyncio.sleep(self._free_at_s - loop.time())
+                self.total_bytes.value += len(data)
+                loop.call_later(DELAY_S, _write, writer, data)
+                await writer.drain()
+        loop.call_later(DELAY_S, writer.close)
+
+
+def _write(writer: asyncio.StreamWriter, data: bytes) -> None:
+    if not writer.is_closing():
+        writer.write(data)
