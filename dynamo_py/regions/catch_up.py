@@ -23,7 +23,7 @@ from dynamo_py.coordinator.planning import is_first_primary_up
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
-from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.maintenance.peer_calls import ask, while_up
 from dynamo_py.regions.backlog import RegionBacklog
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.peer.regions import PullPartition
@@ -126,18 +126,18 @@ class CatchUp:
             view, node, started_s = self._view(), peers[partition], trio.current_time()
             asked = PullPartition(partition, view.placement_of(node).digest(partition), view.me)
             try:
-                if view.is_up(node):
-                    await ask(self._anti_entropy.peers, view, node, asked, wait_s=PULL_S)
-                    stored.append(partition)
+                await ask(self._anti_entropy.peers, view, node, asked, wait_s=PULL_S)
+                stored.append(partition)
             except DynamoError:
                 if trio.current_time() - started_s > PULL_S / 2:
                     busy.append(partition)
 
         async def compare(node: bytes) -> None:
             with suppress(DynamoError):
-                roots = await self._anti_entropy.compare_roots(node, by_node[node])
-                stored.extend(roots.equal)
-                await for_each(roots.differing, pull, at_once=REQUESTS_MAX)
+                async with while_up(self._view, node):
+                    roots = await self._anti_entropy.compare_roots(node, by_node[node])
+                    stored.extend(roots.equal)
+                    await for_each(roots.differing, pull, at_once=REQUESTS_MAX)
 
         await for_each(sorted(by_node), compare, at_once=PEERS_MAX)
         return stored, busy

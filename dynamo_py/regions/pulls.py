@@ -13,6 +13,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.peer_calls import while_up
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.regions.relay import Relay, check_source
 from dynamo_py.replica.store import OnCommit
@@ -23,6 +24,10 @@ from dynamo_py.wire.peer.replicas import ReplicaPut
 
 PULLS_MAX = 6
 """Maximum number of concurrent pulls. Each spends most of its time waiting for the long link."""
+ROWS_MIN, ROWS_MAX = 4, 500
+"""Bounds on the number of records per request, which adapts to the link."""
+SLOW_S = 1.0
+"""Time for one request beyond which the link counts as congested."""
 
 
 class Pulls:
@@ -36,6 +41,8 @@ class Pulls:
         """At most one waiting request for each partition and source."""
         self._running: set[int] = set()
         self._work = Signal()
+        self.rows_max = ROWS_MIN
+        """See `Puller.rows_max`."""
 
     @property
     def is_busy(self) -> bool:
@@ -64,7 +71,8 @@ class Pulls:
         answer: Message | DynamoError = Done()
         try:
             self._check(asked)
-            outcome = await self._anti_entropy.pull(asked.partition, asked.source, self._store)
+            async with while_up(self._view, asked.source):
+                outcome = await self._anti_entropy.pull(asked.partition, asked.source, self)
             self._check(asked)
             if outcome.failed:
                 answer = NodeUnavailable("some records could not be read")
@@ -76,13 +84,15 @@ class Pulls:
         reply(answer)
 
     def _check(self, asked: PullPartition) -> None:
-        view = self._view()
-        if view.placement.digest(asked.partition) != asked.placement_digest:
+        if self._view().placement.digest(asked.partition) != asked.placement_digest:
             raise NodeUnavailable("the ring is changing")
-        if not view.is_up(asked.source):
-            raise NodeUnavailable("the sender is down")
 
-    def _store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
+    def on_fetched(self, took_s: float) -> None:
+        """Request more records at a time while replies are quick, and fewer while they are slow."""
+        rows = self.rows_max // 2 if took_s > SLOW_S else self.rows_max * 5 // 4
+        self.rows_max = max(ROWS_MIN, min(rows, ROWS_MAX))
+
+    def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
         """Report this node's commit once a majority has replied, so that it sets the pace."""
         results: list[StorageError | None] = []
 

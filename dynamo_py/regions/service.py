@@ -93,7 +93,8 @@ class RegionService:
         for region in sorted(self._remotes.keys() - view.remote.keys()):
             self._remotes.pop(region).scope.cancel()
         for region in view.remote:
-            backlog = (self._remotes.get(region) or self._add_remote(region)).backlog
+            backlog, stream, _ = self._remotes.get(region) or self._add_remote(region)
+            stream.on_view(view)
             backlog.set_reachable(trio.current_time(), is_reachable=view.is_reachable(region))
 
     def _add_remote(self, region: str) -> _Remote:

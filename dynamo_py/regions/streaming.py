@@ -21,7 +21,7 @@ import trio
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.regions.backlog import RegionBacklog
 from dynamo_py.regions.window import SendWindow
 from dynamo_py.replica.replica import Replica
@@ -70,7 +70,8 @@ class RegionStream:
         self._waiting: OrderedDict[KeyAddress, float] = OrderedDict()
         """The keys to send, each with the time of its first unsent write."""
         self._waiting_bytes = 0
-        self._in_flight: dict[_Batch, None] = {}
+        self._in_flight: dict[_Batch, tuple[bytes, float]] = {}
+        """The unanswered batches, each with its gateway and the time at which it was sent."""
         self._window = SendWindow()
         self._work = Signal()
 
@@ -91,6 +92,12 @@ class RegionStream:
             elif (address := (put.partition, put.key)) not in waiting:
                 waiting[address] = now_s
                 self._waiting_bytes += len(put.key) + KEY_OVERHEAD_BYTES
+
+    def on_view(self, view: ClusterView) -> None:
+        """Stop waiting for gateways that are down, so that they do not use up the window."""
+        for batch, (gateway, _) in list(self._in_flight.items()):
+            if not view.is_up(gateway):
+                self._on_reply(batch, NodeUnavailable("the gateway is down"))
 
     async def run(self) -> None:
         """Send the waiting keys, until cancelled."""
@@ -127,14 +134,16 @@ class RegionStream:
             return None
 
     def _send(self, gateway: bytes, batch: _Batch) -> None:
-        view, on_reply = self._view(), partial(self._on_reply, batch, trio.current_time())
-        self._in_flight[batch] = None
+        view, on_reply = self._view(), partial(self._on_reply, batch)
+        self._in_flight[batch] = gateway, trio.current_time()
         self._window.take(batch.size_bytes)
         asked = RegionPuts(view.me, batch.rows)
         self._peers.ask(view, gateway, asked, wait_s=ACK_S, on_reply=on_reply)
 
-    def _on_reply(self, batch: _Batch, sent_s: float, reply: Message | DynamoError) -> None:
-        del self._in_flight[batch]
+    def _on_reply(self, batch: _Batch, reply: Message | DynamoError) -> None:
+        if batch not in self._in_flight:
+            return
+        _, sent_s = self._in_flight.pop(batch)
         is_acked = isinstance(reply, RegionAcks)
         self._window.release(batch.size_bytes, sent_s, trio.current_time(), is_acked=is_acked)
         missed = reply.missed if isinstance(reply, RegionAcks) else [row[0] for row in batch.rows]

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 import trio
 
 from dynamo_py import QuorumNotMet
+from dynamo_py.regions import streaming
+from dynamo_py.regions.window import WINDOW_BYTES_FIRST
+from dynamo_py.testing.machines.network import Pipe
 from simulated_regions import caught_up, contents, eventually, in_regions, lag_s, records_in
 
 
@@ -66,3 +71,84 @@ async def test_a_write_for_everywhere_needs_only_a_majority_there(sim, eu, us, f
         await eu.bucket("b").put(key, b"v", w="everywhere")
     sim.cut("us")
     assert records_in(sim, "us") == 16
+
+
+class LongLinkBytes:
+    """Counts the bytes that cross between the regions."""
+
+    def __init__(self, sim, monkeypatch):
+        self.count, put = 0, Pipe.put
+
+        def counted(pipe, what, leaves_in_s=0.0):
+            if isinstance(what, bytes):
+                route = pipe.route
+                self.count += len(what) * bool(
+                    sim.network.distance_s(route.source.name, route.target.name)
+                )
+            put(pipe, what, leaves_in_s)
+
+        monkeypatch.setattr(Pipe, "put", counted)
+
+
+@pytest.mark.parametrize("away_s", [0, 60])
+@in_regions()
+async def test_each_record_crosses_the_long_link_once(sim, eu, us, away_s, monkeypatch):
+    if away_s:
+        sim.cut("us")
+        await trio.sleep(away_s)
+    crossed = LongLinkBytes(sim, monkeypatch)
+    for number in range(100):
+        await eu.bucket("b").put(f"k{number}", bytes(10_000))
+    sim.heal()
+    await caught_up(sim)
+    await eventually(lambda: records_in(sim, "us") == 300)
+    assert 1e6 < crossed.count < 1.3e6
+
+
+@in_regions(exchange_interval_s=3600)
+async def test_a_slow_link_delays_no_put_and_loses_no_key_that_is_skipped(sim, eu, us, monkeypatch):
+    monkeypatch.setattr(streaming, "WAITING_BYTES_MAX", 2000)
+    await caught_up(sim)
+    for link in product((1, 2, 3), (4, 5, 6)):
+        sim.slow(link, delay_s=20)
+    crossed, started_s = LongLinkBytes(sim, monkeypatch), sim.now
+    for number in range(200):
+        assert not (await eu.bucket("b").put(f"k{number}", bytes(10_000))).degraded
+    assert sim.now - started_s < 200 * 0.02
+    assert crossed.count < 4 * WINDOW_BYTES_FIRST
+    sim.heal()
+    await eventually(lambda: records_in(sim, "us") == 600, 180)
+
+
+@in_regions(exchange_interval_s=3600)
+async def test_unsent_writes_survive_a_restart_of_their_region(sim, eu, us):
+    sim.cut("us")
+    await eu.bucket("b").put("k", b"v")
+    for step in (sim.crash, sim.restart):
+        for k in (1, 2, 3):
+            step(k)
+    sim.heal()
+    await caught_up(sim)
+    assert await contents(us.bucket("b")) == {"k": [b"v"]}
+
+
+@in_regions()
+async def test_counters_and_sets_merge_across_regions(sim, eu, us):
+    sim.cut("us")
+    for amount, store in enumerate((eu, us), 1):
+        await store.bucket("b").counter("c").add(amount)
+        await store.bucket("b").set_of("s").add(str(amount))
+    sim.heal()
+    await caught_up(sim)
+    for store in (eu, us):
+        assert await store.bucket("b").counter("c").value() == 3
+        assert await store.bucket("b").set_of("s").value() == {"1", "2"}
+
+
+@in_regions()
+async def test_a_hung_gateway_holds_the_stream_up_only_until_it_is_known_to_be_down(sim, eu, us):
+    sim.pause(5)
+    for number in range(100):
+        await eu.bucket("b").put(f"k{number}", bytes(10_000))
+    await eventually(lambda: all(len(sim.nodes[k].view.up) == 5 for k in (1, 2, 3)))
+    await eventually(lambda: records_in(sim, "us") == 200, 5)

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 import trio
@@ -93,6 +93,9 @@ ROOTS_PAUSES_S = (0.02, 0.05, 0.1)
 LISTING_S = 60.0
 """Timeout for `GetLeaves` and `GetPage`. It is long because the peer's throttle paces these
 reads."""
+REMOTE_S = 600.0
+"""Timeout for all requests to another region. On a slow link, a shorter timeout would discard the
+same records again and again."""
 SETTLE_S = 0.1
 """Time after which a write that was in flight has reached all responsive replicas."""
 LARGE_SETTLE_S = 2.0
@@ -121,10 +124,22 @@ _TREE_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 1.0, 1.0)
 """Pauses between retries of a `GetTree` request while the peer is building its tree."""
 
 T = TypeVar("T")
-StoreRecords = Callable[[Sequence[ReplicaPut], OnCommit], object]
-"""Merges fetched records into this node's replica, like `Replica.merge`."""
 
 log = get_logger(__name__)
+
+
+class Puller(Protocol):
+    """Sets the pace of an exchange with another region, and stores the records that it fetches."""
+
+    @property
+    def rows_max(self) -> int:
+        """Maximum number of records to request in one message."""
+
+    def on_fetched(self, took_s: float) -> None:
+        """Report how long the exchange has waited for one message with records."""
+
+    def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
+        """Merge records into this node's replica, like `Replica.merge`."""
 
 
 class RootComparison(msgspec.Struct):
@@ -242,12 +257,12 @@ class AntiEntropy:
         Raises `NodeUnavailable` if the peer does not answer or the ring is changing. Errors from
         the store are propagated.
         """
-        exchange = _Exchange(self, partition, peer, is_fetching, is_urgent, self.replica.merge)
+        exchange = _Exchange(self, partition, peer, is_fetching, is_urgent, None)
         return await self._run(partition, exchange)
 
-    async def pull(self, partition: int, peer: bytes, store: StoreRecords) -> ExchangeOutcome:
+    async def pull(self, partition: int, peer: bytes, puller: Puller) -> ExchangeOutcome:
         """Like `exchange`, but for a peer in another region, to which nothing is sent."""
-        return await self._run(partition, _Exchange(self, partition, peer, True, False, store))
+        return await self._run(partition, _Exchange(self, partition, peer, True, False, puller))
 
     async def _run(self, partition: int, exchange: _Exchange) -> ExchangeOutcome:
         try:
@@ -284,7 +299,7 @@ class _Exchange:
     _peer: bytes
     _is_fetching: bool
     _is_urgent: bool
-    _store: StoreRecords
+    _puller: Puller | None
     outcome: ExchangeOutcome = field(default_factory=ExchangeOutcome)
 
     def __post_init__(self) -> None:
@@ -513,7 +528,7 @@ class _Exchange:
     async def _fetch(self, keys: list[bytes]) -> None:
         while keys:
             reply = await self._ask(
-                GetRecords(self._partition, self._placement_digest, keys), Records
+                GetRecords(self._partition, self._placement_digest, keys[: self._rows_max]), Records
             )
             if not 0 < reply.answered <= len(keys):
                 raise NodeUnavailable(
@@ -549,11 +564,12 @@ class _Exchange:
     async def _ask_page(self, start: bytes) -> AwaitedReply:
         placement = self._partition, self._placement_digest
         await self._wait_permit()
-        asked = GetPage(*placement, b"", start, PAGE_ROWS, False, not self._is_urgent)
+        asked = GetPage(*placement, b"", start, self._rows_max, False, not self._is_urgent)
         return self._send(asked, LISTING_S)
 
     async def _merge(self, rows: Iterable[tuple[bytes, bytes]], commits: Commits) -> None:
         """Merge records into this node's replica. Use ``commits`` to wait for their commit."""
+        store = self._puller.store if self._puller else self._replica.merge
         for number, chunk in enumerate(_chunks(dict(rows).items())):
             if number:
                 await self._wait_permit()
@@ -562,7 +578,7 @@ class _Exchange:
                 if key in held:
                     self._report_reused_dots(key, encoded)
             self._check_overdue(encoded for _, encoded in chunk)
-            self._store(self._puts(chunk), commits.add())
+            store(self._puts(chunk), commits.add())
             self.outcome.fetched += len(chunk)
 
     def _report_reused_dots(self, key: bytes, theirs: bytes) -> None:
@@ -621,12 +637,20 @@ class _Exchange:
 
     def _send(self, message: Message, wait_s: float) -> AwaitedReply:
         self._anti_entropy.count_bytes(self.outcome, message)
+        wait_s = REMOTE_S if self._puller else wait_s
         return send(self._anti_entropy.peers, self._view, self._peer, message, wait_s=wait_s)
 
     async def _receive(self, reply: AwaitedReply, kind: type[M]) -> M:
+        started_s = trio.current_time()
         answer = await wait_reply(reply, kind)
+        if self._puller and isinstance(answer, Page | Records):
+            self._puller.on_fetched(trio.current_time() - started_s)
         self._anti_entropy.count_bytes(self.outcome, answer)
         return answer
+
+    @property
+    def _rows_max(self) -> int:
+        return min(PAGE_ROWS, self._puller.rows_max) if self._puller else PAGE_ROWS
 
     @property
     def _peer_level(self) -> int:
