@@ -9,7 +9,7 @@ from dynamo_py.config import STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.replica.data_types import COUNTER, STATE_BYTES_MAX
 from dynamo_py.ring import is_sorted
-from dynamo_py.wire.client.values import Get, Put, Scan
+from dynamo_py.wire.client.values import EVERYWHERE, Get, Put, Quorum, Scan
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.levels import (
     LEVEL_WITH_BOUNDS,
@@ -18,6 +18,8 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_SORTED,
     release_of,
 )
+
+_EVERYWHERE = Quorum(EVERYWHERE)
 
 
 def check_put(put: Put, view: ClusterView) -> None:
@@ -40,7 +42,7 @@ def check_put(put: Put, view: ClusterView) -> None:
 
 def check_strong(message: Get | Put, view: ClusterView) -> None:
     """Raise an error if ``message`` is not a valid request for a strong bucket."""
-    if any(message.quorum):
+    if any(message.quorum) and not (isinstance(message, Put) and message.quorum == _EVERYWHERE):
         raise InvalidRequest(
             "a majority decides in a strong bucket: leave the quorum out, or read one copy with r=1"
         )

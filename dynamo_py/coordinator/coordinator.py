@@ -25,6 +25,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
+from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.data_types import EXPIRE
 from dynamo_py.cluster.maps.buckets import (
     apply_put_defaults,
@@ -45,6 +46,7 @@ from dynamo_py.coordinator.copies import own_copy
 from dynamo_py.coordinator.earlier_writes import EarlierWrites
 from dynamo_py.coordinator.forwarding import Forwarding
 from dynamo_py.coordinator.get import GetCoordinator, OwnCopies
+from dynamo_py.coordinator.home import HomeForwarding
 from dynamo_py.coordinator.planning import (
     BatchPlanner,
     GetOrPut,
@@ -66,7 +68,10 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import (
+    EVERYWHERE,
+    VALUES_MAX,
     Copy,
     Fetched,
     Get,
@@ -113,6 +118,7 @@ class Coordinator:
         self._forwarding = Forwarding(
             links, dependencies.peers.in_flight, view, dependencies.clock.monotonic
         )
+        self.home = HomeForwarding(dependencies, view, config.server.client_requests_max)
         self._view = view
         self._monotonic = dependencies.clock.monotonic
         self.wall_ms = dependencies.clock.wall_ms
@@ -257,8 +263,12 @@ class Coordinator:
         numbers = range(len(gets))
         alone = [n for n in numbers if n not in found or isinstance(found[n], Retry)]
         if alone:
-            await for_each(alone, get_alone, at_once=UNBATCHED_MAX)
+            await for_each(alone, get_alone, at_once=self.unbatched_max(gets[alone[0]].key))
         return cast("list[Fetched | DynamoError]", [found[number] for number in numbers])
+
+    def unbatched_max(self, key: bytes) -> int:
+        """Return the number of concurrent requests for a bulk operation on keys like ``key``."""
+        return VALUES_MAX if is_strong(key) and not self.home.is_here else UNBATCHED_MAX
 
     def left_s(self, deadline: float) -> float:
         """Return the seconds left until ``deadline``, or 0 if it has passed."""
@@ -280,8 +290,10 @@ class Coordinator:
         partition = view.partition_of(message.key)
         is_primary = view.me in view.route(partition).primaries
         request = self._strong_request(view, partition, message)
+        if view.regions.deciding != view.region:
+            return await self.home.forward(message, partition, deadline, is_forwarded)
         if (is_primary and is_forwarded) or is_first_primary_up(view, partition):
-            return await self._strong.carry_out(request, deadline=deadline, unable=())
+            return await self._agree(request, message.quorum, deadline, unable=())
         asked = await self._forwarding.ask_primaries(view, partition, message, deadline)
         if asked.reply is not None:
             return asked.reply
@@ -292,9 +304,22 @@ class Coordinator:
                 text = "no primary of this key has answered: ask again"
                 raise NodeUnavailable(text, outcome="not_applied")
             request = self._strong_request(view, partition, asked.message)
-            return await self._strong.carry_out(request, deadline=deadline, unable=asked.unreached)
+            return await self._agree(request, message.quorum, deadline, unable=asked.unreached)
         except DynamoError as error:
             raise _final(error, asked.message) from None
+
+    async def _agree(
+        self, request: StrongRequest, quorum: Quorum, deadline: float, *, unable: Collection[bytes]
+    ) -> Message:
+        """Decide a request on this node, and wait for the other regions if ``quorum`` says so."""
+        reply = await self._strong.carry_out(request, deadline=deadline, unable=unable)
+        if quorum.answers == EVERYWHERE and isinstance(reply, Stored):
+            record = self._replica.record_or_none(request.partition, request.key)
+            if record is None or number_of(record) < decode_context(reply.context).vector.number:
+                raise NodeUnavailable("the write is applied, but this node could not pass it on")
+            put = ReplicaPut(request.partition, request.key, 0, record)
+            await self.home.confirm_everywhere(put, reply, deadline)
+        return reply
 
     def _strong_request(
         self, view: ClusterView, partition: int, message: GetOrPut
@@ -408,7 +433,7 @@ class Coordinator:
         # Do this even if another primary coordinates, because that node may not learn of the
         # proposal until the key is read.
         view = self._view()
-        if view.is_primary(view.partition_of(key), view.me):
+        if view.is_primary(view.partition_of(key), view.me) and self.home.is_here:
             deadline = self._monotonic() + SETTLE_TIMEOUT_S
             await self.carry_out(Get(key, Quorum(), 0), deadline=deadline)
 

@@ -27,7 +27,7 @@ from dynamo_py.errors import DynamoError, without_frames
 from dynamo_py.replica.writes import Write
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties, is_strong
-from dynamo_py.wire.client.values import Get, Put
+from dynamo_py.wire.client.values import EVERYWHERE, Get, Put
 from dynamo_py.wire.keys import group_by_bucket
 from dynamo_py.wire.levels import LEVEL_WITH_LANES
 
@@ -112,7 +112,9 @@ class BatchPlanner:
     def _plan_strong(
         self, plan: BatchPlan, view: ClusterView, number: int, partition: int, request: GetOrPut
     ) -> None:
-        if is_first_primary_up(view, partition) and self._strong.can_begin(view, partition):
+        if request.quorum.answers == EVERYWHERE:
+            plan.unbatched.append(number)
+        elif is_first_primary_up(view, partition) and self._strong.can_begin(view, partition):
             write = self.strong_write(view, partition, request)
             plan.strong.append((number, partition, request.key, write))
         else:

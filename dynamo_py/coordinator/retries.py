@@ -41,6 +41,12 @@ class BallotNeeded(Retry):
     reason = "the coordinator of this key is changing"
 
 
+class HomeMoved(Retry):
+    """This node's region has started or stopped deciding strong requests."""
+
+    reason = "the home region of strong buckets is moving"
+
+
 class OtherCoordinator(Retry):
     """Another primary coordinates the strong key, so the request has to go there."""
 

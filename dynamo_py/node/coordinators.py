@@ -75,6 +75,7 @@ class Coordinators:
     def configure(self, config: NodeConfig) -> None:
         """Apply changed settings to both coordinators."""
         self.main.configure(config.coordinator)
+        self.main.home.requests_max = config.server.client_requests_max
         self.strong.config = config.coordinator
 
     async def settle(self) -> None:

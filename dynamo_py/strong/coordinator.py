@@ -381,6 +381,7 @@ class StrongCoordinator:
         if proposed.unstored:  # A round chooses all of its proposals or none.
             self._choose(proposed.round.route.nearest_first[1:], proposed.unstored)
             proposed.unstored.clear()
+            self._dependencies.regions.send(proposed.round.puts)
         names = proposed.round.agreed
         for (request, _, _), result in zip(operations, results, strict=True):
             if isinstance(result, Applied):

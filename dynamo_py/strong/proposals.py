@@ -25,6 +25,7 @@ from dynamo_py.strong.acceptor import Acceptor, AcceptorUpdate
 from dynamo_py.strong.ballots import Promise, Proposal, ballot_of
 from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
+from dynamo_py.wire.region_entries import HomeState
 
 LOAD_ROWS = 500
 """Number of rows that are read from the store at a time."""
@@ -61,6 +62,10 @@ class Proposals:
         self._before_fields = before_fields
         self._on_accepted = on_accepted
         self.floor = RetryFloor(store)
+        self.home = HomeState()
+        """The home region as this node knows it, which it reports together with its promises."""
+        self.is_fenced = False
+        """Whether this node takes no part in Paxos, because its region is not the open home."""
         self._acceptors: list[Acceptor] = []
         self._obsolete: list[RowChange] = []
         """Pending deletions of the rows of proposals that have become regular records. They are
@@ -109,6 +114,8 @@ class Proposals:
 
     def accepts(self, partition: int, name: int) -> bool:
         """Return whether this node accepts proposals and reads under the promise ``name``."""
+        if self.is_fenced:
+            return False
         return self._acceptors[partition].accepts(name) and not self.is_given_away(partition)
 
     def is_given_away(self, partition: int) -> bool:

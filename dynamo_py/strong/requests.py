@@ -61,7 +61,9 @@ class AcceptorRequests:
         def answer(error: StorageError | None) -> None:
             ballot = proposals.promised(partition).ballot
             is_voting = was_voting and self._is_voting(partition)
-            reply(error or Promised(ballot, is_voting, *page, proposals.floor.value))
+            reply(
+                error or Promised(ballot, is_voting, *page, proposals.floor.value, proposals.home)
+            )
 
         if asked.start or not asked.ballot:
             proposals.flush(answer)
@@ -70,6 +72,8 @@ class AcceptorRequests:
         promise = Promise(asked.ballot, asked.node)
         if proposals.is_given_away(partition):
             reply(NodeUnavailable("another node is replacing this one"))
+        elif proposals.is_fenced:
+            reply(Promised(0, False, [], None, home=proposals.home))
         elif not (asked.is_established or was_voting):
             # The promise would not count now, and could not be repeated once this replica is in
             # sync.
@@ -84,7 +88,7 @@ class AcceptorRequests:
         """
         promised = self.proposals.promised
         ballots = [promised(each[0]).ballot if is_current(*each) else None for each in asked.asked]
-        return Ballots(ballots, self.proposals.floor.value)
+        return Ballots(ballots, self.proposals.floor.value, self.proposals.home)
 
     def _choose(self, chosen: Chosen, reply: OnReply) -> None:
         self.proposals.choose(chosen.records)

@@ -25,7 +25,7 @@ import trio
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import Needs, because_of, missing_nodes
-from dynamo_py.coordinator.retries import PlacementChanged
+from dynamo_py.coordinator.retries import HomeMoved, PlacementChanged
 from dynamo_py.errors import DeadlineExceeded, DynamoError, QuorumNotMet, StorageError
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.storage.pending import copied
@@ -128,6 +128,8 @@ class BallotTerms:
                 if self._current(view, partition) is None:
                     await self._rivals.check(view, partition, unable)
                     view = self._view()
+                if self._proposals.is_fenced:
+                    raise HomeMoved(outcome="not_applied")
                 if self._proposals.is_given_away(partition):
                     await trio.sleep(TRANSFER_POLL_S)
                     continue

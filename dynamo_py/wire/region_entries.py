@@ -21,6 +21,59 @@ class VersionedCount(NamedTuple):
     """The number of replicas per key."""
 
 
+class HomeTerm(NamedTuple):
+    """One period in which a region is the home of strong buckets. The greater tuple is later."""
+
+    version: Counter = 0
+    """A counter that increases with each move."""
+    region: str = ""
+    """The id of the region."""
+
+
+class HomeLoss(NamedTuple):
+    """The last takeover from a home that was removed by force. The greater tuple wins a merge."""
+
+    term: HomeTerm = HomeTerm()
+    """The term that took over. Its version is 0 if no home was ever lost."""
+    age_s: Counter = 0
+    """A lower bound on the seconds since the takeover."""
+
+
+class HomeState(NamedTuple):
+    """The home region of strong buckets. Two states are merged field by field."""
+
+    opened: HomeTerm = HomeTerm()
+    """The latest term whose region has finished taking over."""
+    claims: tuple[HomeTerm, ...] = ()
+    """The later terms that have started to take over. No region decides while there are any."""
+    wanted: HomeTerm = HomeTerm()
+    """The term that an operator has asked for."""
+    ballot: Counter = 0
+    """The highest Paxos ballot that a home has announced."""
+    loss: HomeLoss = HomeLoss()
+    """The last takeover from a lost home."""
+
+    @property
+    def term(self) -> HomeTerm:
+        """The latest term that has started."""
+        return max(self.claims, default=self.opened)
+
+    def next_term(self, region: str) -> HomeTerm:
+        """Return a term for ``region`` that is later than all known terms."""
+        return HomeTerm(max(self.term, self.wanted).version + 1, region)
+
+    def merged(self, other: HomeState) -> HomeState:
+        """Return the state that includes both states."""
+        opened = max(self.opened, other.opened)
+        return HomeState(
+            opened,
+            tuple(sorted({term for term in self.claims + other.claims if term > opened})),
+            max(self.wanted, other.wanted),
+            max(self.ballot, other.ballot),
+            max(self.loss, other.loss),
+        )
+
+
 class RegionEntry(NamedTuple):
     """The state of one region. Two entries with the same id are merged field by field."""
 
@@ -37,3 +90,5 @@ class RegionEntry(NamedTuple):
     """The number of replicas (N) that determines the primaries."""
     target: VersionedCount
     """The N that an operator has asked for. ``current`` moves towards it in steps of one."""
+    home: HomeState = HomeState()
+    """The home of strong buckets. Only the first region's entry holds it, even once removed."""

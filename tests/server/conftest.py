@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
 import pytest
@@ -53,6 +54,7 @@ class FakeCoordinator:
         self.calls: list[tuple[Message, float, Any]] = []
         self.error: Exception | None = None
         self.takes_batches = False
+        self.home = SimpleNamespace(is_here=True)
         self.batches: list[Begun] = []
         self.unbatched: list[int] = []
         """The result of `begin`."""

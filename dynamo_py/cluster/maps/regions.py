@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dynamo_py.errors import WrongState
-from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
+from dynamo_py.wire.region_entries import HomeState, RegionEntry, VersionedCount
 
 FIRST = ""
 """The id of a cluster's first region."""
@@ -39,6 +39,10 @@ class RegionMap:
         """The entries to store and to send. If there are any, all members need release 0.4."""
         self.present = [entry for entry in oldest_first if entry.state != REMOVED]
         """The regions that have not been removed, oldest first."""
+        self.home_state = home = self._by_id[FIRST].home
+        is_decided = not home.claims and self.is_present(home.opened.region)
+        self.deciding = home.opened.region if is_decided else None
+        """The id of the region that decides strong requests, or None while the home is moving."""
 
     def __getitem__(self, region: str) -> RegionEntry:
         """Return the entry of the region with this id."""
@@ -64,13 +68,37 @@ class RegionMap:
 
     @property
     def home(self) -> str:
-        """The id of the region that decides the requests of strong buckets."""
-        return self.oldest
+        """The id of the region that last decided strong requests, or of its heir if it is lost."""
+        terms = (self.home_state.opened, self.home_state.term)
+        return next((each.region for each in terms if self.is_present(each.region)), self.oldest)
+
+    @property
+    def next_home(self) -> str:
+        """The id of the region that will be the home once all pending moves have ended."""
+        wanted, term = self.home_state.wanted, self.home_state.term
+        if wanted > term and wanted.region in self and self[wanted.region].state == ACTIVE:
+            return wanted.region
+        return term.region if self.is_present(term.region) else self.home
+
+    @property
+    def possible_homes(self) -> set[str]:
+        """The ids of the regions that may have decided writes which no other region has."""
+        return {term.region for term in (self.home_state.opened, *self.home_state.claims)}
+
+    def with_home(self, news: HomeState) -> list[RegionEntry]:
+        """Return the entries to merge or to decide, in order to add ``news`` to `home_state`."""
+        return [self[FIRST]._replace(home=self.home_state.merged(news))]
+
+    def is_present(self, region: str) -> bool:
+        """Return whether a region with this id is known, and has not been removed."""
+        return region in self and self[region].state != REMOVED
 
     def is_open(self, region: str) -> bool:
         """Return whether the region serves clients."""
         state = self[region].state
-        return state == ACTIVE or (state == LEAVING and region in (self.oldest, self.home))
+        return state == ACTIVE or (
+            state == LEAVING and region in (self.oldest, *self.possible_homes)
+        )
 
     def named(self, name: str) -> RegionEntry | None:
         """Return the present region with this name, or None."""
@@ -106,6 +134,7 @@ def _merged(one: RegionEntry, other: RegionEntry) -> RegionEntry:
         state=max(one.state, other.state, key=_STATES.index),
         current=max(one.current, other.current),
         target=max(one.target, other.target),
+        home=one.home.merged(other.home),
     )
 
 

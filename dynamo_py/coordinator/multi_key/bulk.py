@@ -21,7 +21,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.coordinator.batch import Outcomes
 from dynamo_py.coordinator.bucket_kinds import check_sorted
-from dynamo_py.coordinator.coordinator import UNBATCHED_MAX, Coordinator
+from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.coordinator.retries import Retry
@@ -120,7 +120,8 @@ class BulkWriter:
             outcomes[number] = await self._overwrite_alone(put, deadline)
 
         if alone:
-            await for_each(alone, overwrite_alone, at_once=UNBATCHED_MAX)
+            at_once = self._coordinator.unbatched_max(values[alone[0]].key)
+            await for_each(alone, overwrite_alone, at_once=at_once)
         for number, outcome in outcomes.items():
             if isinstance(outcome, DynamoError) and (message.attempt or number in interrupted):
                 outcomes[number] = with_final_outcome(outcome, has_earlier_attempt=True)

@@ -364,7 +364,9 @@ class FindCoordinator:
         answers = _Answers(view, message, required, self._phases())
         wait_s = self._coordinator.left_s(deadline) / 2
         until_s = trio.current_time() + wait_s
-        nodes = [n for n in view.nodes if view.is_up(n) and view.nodes[n].level >= match.level]
+        nodes = [
+            n for n in view.local_nodes if view.is_up(n) and view.nodes[n].level >= match.level
+        ]
         if spare := self._spare.among(view, nodes):
             answers.ask(self._peers, [n for n in nodes if n not in spare], wait_s=wait_s)
             with trio.move_on_after(min(HEDGE_S, wait_s / 2)):
@@ -451,7 +453,7 @@ def _records_per_node(view: ClusterView, asked: Find) -> int:
     # A strong key may have a newer proposal, and gets reject sorted keys beside older members.
     if is_strong(asked.bucket) or (is_sorted(asked.bucket) and older_members(view)):
         return 0
-    return math.ceil(asked.limit * view.ring.replicas_in_force / len(view.nodes))
+    return math.ceil(asked.limit * view.ring.replicas_in_force / len(view.local_nodes))
 
 
 def _fitting(found: Sequence[_Result]) -> int:

@@ -33,7 +33,7 @@ from dynamo_py.causality import (
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
 from dynamo_py.cluster.maps.buckets import apply_write_defaults, is_last_write_wins
 from dynamo_py.coordinator.batch import Outcomes
-from dynamo_py.coordinator.coordinator import UNBATCHED_MAX, Coordinator
+from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.multi_key.bulk import Outcome, raise_if_refused
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.errors import (
@@ -122,7 +122,8 @@ class Restorer:
             written[number] = await self._write_strong(*strong[number], message.ring, deadline)
 
         if strong:
-            await for_each(strong, decide, at_once=UNBATCHED_MAX)
+            at_once = self._coordinator.unbatched_max(saved[min(strong)].key)
+            await for_each(strong, decide, at_once=at_once)
         for number, outcome in written.items():
             outcomes[number] = outcome if isinstance(outcome, DynamoError) else RESTORED
         return outcomes

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.home import home_unavailable
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, WrongState
@@ -84,17 +85,22 @@ class FencingRequests:
         return max(promised)
 
     async def _ask_primaries(self, partition: int, ballot: int) -> int:
-        """Ask a partition's primaries to promise ``ballot``, and return their highest promise.
+        """Ask the home's primaries to promise ``ballot``, and return their highest promise.
 
         Raises `QuorumNotMet` unless a majority replies.
         """
         view = self._view()
-        route = view.route(partition)
+        if view.regions.deciding is None:
+            raise home_unavailable(view)
+        placement = view.placement_in(view.regions.deciding)
+        primaries = placement.preference_list(partition).primaries
+        if view.regions.deciding != view.region and view.up.isdisjoint(primaries):
+            raise home_unavailable(view, *primaries)
         # No node proposes under this promise, so it cannot compete with a coordinator. Marking it
         # as established lets a replica grant it again, so a retry also waits for the commit.
         asked = AskPromise(
             partition,
-            route.placement_digest,
+            placement.digest(partition),
             ballot,
             _NO_COORDINATOR,
             b"" if ballot else _AFTER_ALL_KEYS,
@@ -102,7 +108,7 @@ class FencingRequests:
         )
         replies = {
             node: send(self._peers, view, node, asked, wait_s=ANSWER_S)
-            for node in route.primaries
+            for node in primaries
             if view.is_up(node)
         }
         promised: dict[bytes, int] = {}
@@ -111,12 +117,14 @@ class FencingRequests:
                 answer = await reply.wait()
                 # A replica that is bootstrapping may not know the earlier promises yet.
                 if isinstance(answer, OtherBallot) or (
-                    isinstance(answer, Promised) and answer.complete
+                    isinstance(answer, Promised)
+                    and answer.complete
+                    and answer.home.term <= view.regions.home_state.term
                 ):
                     promised[node] = answer.ballot
-        needed = majority(len(route.primaries))
+        needed = majority(len(primaries))
         if len(promised) < needed:
-            missing = sorted(view.name_of(node) for node in route.primaries if node not in promised)
+            missing = sorted(view.name_of(node) for node in primaries if node not in promised)
             raise QuorumNotMet(
                 f"fencing tokens need a majority of every partition, but only {len(promised)} of"
                 f" the {needed} required primaries of partition {partition} answered: try again"

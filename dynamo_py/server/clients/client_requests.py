@@ -383,7 +383,8 @@ class ClientRequests:
         puts = []
         for job in jobs:
             assert isinstance(job.message, Put)
-            if job.message.key.startswith(LOCK_PREFIX):
+            # The queues are in the home region, which has to see every poll.
+            if job.message.key.startswith(LOCK_PREFIX) and self._coordinator.home.is_here:
                 on_reply = self._replies.callback(job)
                 job.message, job.reply_to = self._locks.admit(job.message, on_reply)
                 if isinstance(job.message, Get):

@@ -96,15 +96,26 @@ class ClientReplies:
         else:
             self._activity.record_error(error)
 
-    def measure(self, jobs: Sequence[ClientJob], outcomes: Sequence[Message | DynamoError]) -> None:
-        """Record the latencies of answered jobs, which are either all gets or all puts."""
+    def measure(
+        self,
+        jobs: Sequence[ClientJob],
+        outcomes: Sequence[Message | DynamoError],
+        *,
+        is_remote: bool = False,
+    ) -> None:
+        """Record the latencies of answered jobs, which are either all gets or all puts.
+
+        ``is_remote`` means that they waited for another region, which must not slow down this
+        node's background work.
+        """
         now_s, on_latency = self._monotonic(), self._on_latency
         latencies_s = []
         for job in jobs:
             latency_s = now_s - job.started_s
             latencies_s.append(latency_s)
             # Include the delay, because background work makes a request wait before it is read.
-            on_latency(latency_s + job.delay_ms / 1000)
+            if not is_remote:
+                on_latency(latency_s + job.delay_ms / 1000)
         self.latencies[type(jobs[0].message)].count_all(latencies_s)
         if self._activity.is_watched:
             for job, outcome, latency_s in zip(jobs, outcomes, latencies_s, strict=True):

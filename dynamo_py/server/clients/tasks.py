@@ -114,7 +114,8 @@ class ClientTasks:
         self._open_jobs.finish(ticket, (job,))
         self._replies.send((job,), (outcome,))
         if isinstance(job.message, GetOrPut):
-            self._replies.measure((job,), (outcome,))
+            is_remote = job.message.is_decided and not self._coordinator.home.is_here
+            self._replies.measure((job,), (outcome,), is_remote=is_remote)
 
     def _with_current_age(self, job: ClientJob) -> Message:
         """Return the job's message, with an updated age if it is a retried write.
@@ -143,14 +144,20 @@ class ClientTasks:
                 return await self._bulk_writer.overwrite(message, deadline=deadline)
             case RestoreMany():
                 return await Restorer(self._coordinator).restore(message, deadline=deadline)
-            case Scan():
-                return await self._scan(message, deadline)
-            case Find():
-                return await self._finder.find(message, deadline=deadline)
+            case Scan() | Find() if message.needs_home:
+                home, read = self._coordinator.home, partial(self._page, message, deadline)
+                return await home.read_page(message, read, deadline, job.is_forwarded)
+            case Scan() | Find():
+                return await self._page(message, deadline)
             case ReadChanges():
                 return await self._feed.read(message, deadline=deadline)
             case _:  # The admin handler also rejects messages that are not client requests.
                 return await self._administration(message, deadline, job.user)
+
+    async def _page(self, asked: Scan | Find, deadline: float) -> Message:
+        if isinstance(asked, Scan):
+            return await self._scan(asked, deadline)
+        return await self._finder.find(asked, deadline=deadline)
 
     async def _scan(self, scan: Scan, deadline: float) -> Message:
         """Return one page of a scan, and leave half of the time to any concurrent gets and puts.

@@ -19,9 +19,10 @@ from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.server.dispatch import OF_NODES, TRACED, one_table, without_trace
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
+from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
-from dynamo_py.wire.client.values import Get, Put
+from dynamo_py.wire.client.values import Get, Put, Scan
 from dynamo_py.wire.codec import decode_body
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import Frame
@@ -110,7 +111,7 @@ class PeerRequests:
             ElectFounder: self._refuse_election,
             GetConfig: self._answer_config,
             SetConfig: self._answer_config,
-            **dict.fromkeys((Get, Put, DrainNode), forwarded),
+            **dict.fromkeys((Get, Put, Scan, Find, DrainNode), forwarded),
         }
         self._handlers = one_table(
             own,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.client.values import Quorum
 from dynamo_py.wire.messages import AboutKeys, Counter, Message, Request, message, request
 from dynamo_py.wire.rights import read_of
@@ -60,6 +61,7 @@ class FoundPage(Message, frozen=True):
     125,
     needs=read_of("bucket"),
     about_keys=AboutKeys("range", is_routed=False),
+    nodes_ask=True,
     since=2,
     fields_before=(9, 9, 9),
 )
@@ -94,3 +96,8 @@ class Find(Request[FoundPage], frozen=True):
     conditions: list[Condition] = []
     """The conditions for the leading fields of the index, which replace ``low`` and ``high``. If
     there are none, ``low`` and ``high`` form a single ``literal`` condition."""
+
+    @property
+    def needs_home(self) -> bool:
+        """Whether the page has to be read in the home region of strong buckets."""
+        return self.bucket.startswith(STRONG_KEYS) and self.quorum.answers != 1

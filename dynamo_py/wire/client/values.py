@@ -315,6 +315,7 @@ class ScanPage(Message, frozen=True):
     14,
     needs=read_of("prefix", write_if="deletes"),
     about_keys=AboutKeys("range"),
+    nodes_ask=True,
     fields_before=(6, 8, 15),
 )
 class Scan(Request[ScanPage], frozen=True):
@@ -364,6 +365,15 @@ class Scan(Request[ScanPage], frozen=True):
     cut: bytes = b""
     """The id of a cut to read instead of the current records, or empty. A cut needs a majority,
     regardless of ``quorum``. The nodes may free its records up to ``start``."""
+    is_local: bool = False
+    """Whether to read a strong bucket from this region's copies, and not from the home region.
+    ``cut``, ``patient`` and a quorum of one imply this."""
+
+    @property
+    def needs_home(self) -> bool:
+        """Whether the page has to be read in the home region of strong buckets."""
+        is_local = self.is_local or self.cut or self.patient or self.quorum.answers == 1
+        return self.prefix.startswith(STRONG_KEYS) and not is_local
 
 
 VALUES_MAX: Final = 128

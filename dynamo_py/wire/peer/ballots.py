@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from dynamo_py.wire.messages import Counter, Done, Message, NodeId, Request, message, node_request
 from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
+from dynamo_py.wire.region_entries import HomeState
 
 
 @message(119, since=2)
@@ -41,6 +42,8 @@ class Promised(Message, frozen=True):
     """The ``start`` to send for the next page of proposals, or None if this is the last page."""
     retry_floor: Counter = 0
     """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
+    home: HomeState = HomeState()
+    """The home region as the node knows it. Like a promise, it binds the node's successors."""
 
 
 @node_request(120, since=2, fields_before=(5, 5, 5))
@@ -76,6 +79,8 @@ class Ballots(Message, frozen=True):
     It is None if the node has a different placement for that partition."""
     retry_floor: Counter = 0
     """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
+    home: HomeState = HomeState()
+    """The home region as the node knows it. Like a promise, it binds the node's successors."""
 
 
 @node_request(123, since=2)

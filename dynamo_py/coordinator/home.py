@@ -1,0 +1,194 @@
+"""Sends the requests of strong buckets to the home region, if this node's region is not deciding.
+
+A request goes straight to its key's coordinator there, so it takes one long round trip. While the
+home is moving, the request waits. A forwarded request is never passed on to a third node in another
+region, because two nodes with different views would otherwise send it back and forth.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+from msgspec.structs import replace
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.batch import CoordinatorDependencies
+from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.coordinator.retries import HomeMoved
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    NodeUnavailable,
+    Overloaded,
+    QuorumNotMet,
+    StorageError,
+    with_final_outcome,
+)
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.values import Get, Put, Scan, Stored, repeated
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
+from dynamo_py.wire.peer.ballots import Ballots, GetBallots
+from dynamo_py.wire.peer.replicas import ReplicaPut
+
+WAITING_SHARE = 0.25
+"""Maximum share of a node's request limit for the requests that wait for the home."""
+TIME_SHARE = 0.9
+"""The share of its time for which a request waits, so that its error still reaches the client."""
+ATTEMPT_SHARE = 0.7
+"""The share of the remaining time after which the next primary is asked."""
+POLL_S = 0.05
+"""Pause before a request looks for the home again."""
+
+
+class HomeForwarding:
+    """The steps that a strong request needs only in a cluster with several regions."""
+
+    def __init__(
+        self,
+        dependencies: CoordinatorDependencies,
+        view: Callable[[], ClusterView],
+        requests_max: int,
+    ) -> None:
+        self._peers, self._regions = dependencies.peers, dependencies.regions
+        self._monotonic = dependencies.clock.monotonic
+        self._view = view
+        self.requests_max = requests_max
+        self._waiting = 0
+
+    @property
+    def is_here(self) -> bool:
+        """Whether this node's region decides strong requests."""
+        view = self._view()
+        return view.regions.deciding == view.region
+
+    async def forward(
+        self, message: Get | Put | Scan | Find, partition: int, deadline: float, is_forwarded: bool
+    ) -> Message:
+        """Return the home's reply. Raises `HomeMoved` if this region has become the home."""
+        if self._waiting >= WAITING_SHARE * self.requests_max:
+            regions = self._view().regions
+            name = regions[regions.home].name
+            raise Overloaded(f"too many requests are waiting for the home region {name}: try again")
+        began_s, silent, is_write = self._monotonic(), 0, isinstance(message, Put)
+        deadline = began_s + TIME_SHARE * (deadline - began_s)
+        tried: set[bytes] = set()
+        reason = ""
+        self._waiting += 1
+        try:
+            while (left_s := deadline - self._monotonic()) > POLL_S:
+                node = self._next_node(partition, tried, is_forwarded)
+                if node is None:
+                    tried.clear()
+                    await trio.sleep(POLL_S)
+                    continue
+                tried.add(node)
+                sent, reply, wait_s = message, AwaitedReply(), ATTEMPT_SHARE * left_s
+                if isinstance(sent, Put) and (sent.attempt or silent):
+                    sent = repeated(sent, silent, self._monotonic() - began_s)
+                self._peers.ask(self._view(), node, sent, wait_s=wait_s, on_reply=reply)
+                try:
+                    return await reply.wait()
+                except (NodeUnavailable, DeadlineExceeded, StorageError) as error:
+                    self._peers.in_flight.record_reply(node, error)
+                    silent += error.outcome == "unknown"
+                    reason = f" ({error.message})"
+            raise home_unavailable(self._view(), reason=reason)
+        except DynamoError as error:
+            raise with_final_outcome(
+                error, is_write=is_write, has_earlier_attempt=silent > 0
+            ) from None
+        finally:
+            self._waiting -= 1
+
+    def _next_node(self, partition: int, tried: set[bytes], is_forwarded: bool) -> bytes | None:
+        """Return the primary to ask, or None to wait. Raises if waiting is pointless."""
+        view = self._view()
+        home = view.regions.deciding
+        if home == view.region:
+            raise HomeMoved(outcome="not_applied")
+        if is_forwarded:
+            raise NodeUnavailable("the home of strong buckets is moving", outcome="not_applied")
+        if home is None:
+            for region in view.remote:
+                if view.regions.is_open(region) and not view.is_reachable(region):
+                    raise home_unavailable(view, *view.nodes_in(region))
+            return None
+        primaries = view.placement_in(home).preference_list(partition).primaries
+        if view.up.isdisjoint(primaries):
+            raise home_unavailable(view, *primaries)
+        return next((node for node in primaries if node in view.up and node not in tried), None)
+
+    async def read_page(
+        self,
+        asked: Scan | Find,
+        read: Callable[[], Awaitable[Message]],
+        deadline: float,
+        is_forwarded: bool,
+    ) -> Message:
+        """Return a page of a strong bucket from the home. ``read`` reads it in this region."""
+        view = self._view()
+        partition = asked.partition if isinstance(asked, Scan) else view.partition_of(asked.bucket)
+        if partition >= view.ring.partitions:
+            return await read()  # This reports the error.
+        if not self.is_here:
+            return await self.forward(asked, partition, deadline, is_forwarded)
+        is_current = not view.remote or await self._is_still_home(view, partition, deadline)
+        page = await read()
+        return page if is_current else replace(page, degraded=True)
+
+    async def _is_still_home(self, view: ClusterView, partition: int, deadline: float) -> bool:
+        """Return whether a majority knows no later home, which therefore cannot have opened.
+
+        A page is read without a ballot, so nothing else would stop a node that has missed a move.
+        """
+        route, wait_s = view.route(partition), max(0.0, deadline - self._monotonic()) / 2
+        nodes, needed = list(filter(view.is_up, route.primaries)), majority(len(route.primaries))
+        sender, replies = trio.open_memory_channel[Message | DynamoError](len(nodes))
+        asked = GetBallots([PartitionPlacement(partition, route.placement_digest)])
+        for node in nodes:
+            self._peers.ask(view, node, asked, wait_s=wait_s, on_reply=sender.send_nowait)
+        for _ in nodes:
+            reply = await replies.receive()
+            if isinstance(reply, Ballots) and reply.ballots != [None]:
+                if reply.home.term > view.regions.home_state.term:
+                    raise HomeMoved(outcome="not_applied")
+                if not (needed := needed - 1):
+                    return True
+        return False
+
+    async def confirm_everywhere(self, put: ReplicaPut, stored: Stored, deadline: float) -> None:
+        """Wait until a majority in every region has a chosen record. Raises `QuorumNotMet`."""
+        view, wait_s = self._view(), TIME_SHARE * max(0.0, deadline - self._monotonic())
+        sender, replies = trio.open_memory_channel[tuple[str, bool]](len(view.remote))
+        self._regions.send_and_confirm(
+            [put], lambda region, is_stored: sender.send_nowait((region, is_stored)), wait_s=wait_s
+        )
+        for _ in view.remote:
+            region, is_stored = await replies.receive()
+            if not is_stored:
+                raise QuorumNotMet(
+                    f'w="everywhere": no majority in region {view.regions[region].name} has'
+                    " confirmed the write; it is applied in the home region, and will reach the"
+                    " other regions later",
+                    required=len(stored.acked),
+                    acked=tuple(stored.acked),
+                    down=tuple(sorted(map(view.name_of, view.nodes_in(region).keys() - view.up))),
+                )
+
+
+def home_unavailable(view: ClusterView, *down: bytes, reason: str = "") -> QuorumNotMet:
+    """Return the error for a home that cannot decide. Clients retry unless nodes are ``down``."""
+    regions = view.regions
+    if regions.deciding is None:
+        text = f"the home region of strong buckets is moving to {regions[regions.next_home].name}"
+    else:
+        text = f"{regions[regions.home].name}, the home region of strong buckets, does not answer"
+    return QuorumNotMet(
+        f"{text}{reason}: see `dyn-cli region list`, or read a possibly stale copy with r=1",
+        required=majority(regions[regions.home].current.replicas),
+        down=tuple(sorted(map(view.name_of, down))),
+        outcome="not_applied",
+    )
