@@ -30,6 +30,7 @@ from .events import (
     Send,
     SetAddress,
     SetPayload,
+    SetSites,
     Tick,
 )
 from .members import Member, Payload, State
@@ -57,6 +58,7 @@ __all__ = [
     "Send",
     "SetAddress",
     "SetPayload",
+    "SetSites",
     "State",
     "Swim",
     "SwimStatistics",

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import trio
@@ -32,6 +32,7 @@ from .events import (
     Send,
     SetAddress,
     SetPayload,
+    SetSites,
     Tick,
 )
 from .members import Member, State
@@ -187,6 +188,14 @@ class Agent:
     def set_seeds(self, seeds: Sequence[str]) -> None:
         """Replace the seed addresses that are used to find the cluster."""
         self._swim.set_seeds(seeds)
+
+    def set_sites(self, by_node: Mapping[bytes, str]) -> None:
+        """Name the site, such as the datacentre, of each member, including this node.
+
+        A slow or cut connection between sites then affects neither failure detection nor gossip
+        within a site. All nodes should use the same mapping. An empty mapping disables sites.
+        """
+        self._step(SetSites(by_node))
 
     async def leave(self) -> None:
         """Announce that this node is leaving, and wait up to ``leave_s`` until the news is sent.

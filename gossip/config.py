@@ -10,6 +10,8 @@ from dataclasses import dataclass
 
 from .errors import GossipError
 
+PERIOD_S_MAX = 60
+
 
 @dataclass(frozen=True, slots=True)
 class GossipConfig:
@@ -97,6 +99,11 @@ class GossipConfig:
     leave_s: float = 1.0
     """Maximum time that `Agent.leave` waits for its announcement to be sent. Range: 0 to 60."""
 
+    far_factor: float = 2.0
+    """Multiplies ``period_s``, and so the suspicion timeout, for members at other sites (see
+    `Agent.set_sites`). The product should be at least twice the round trip between two sites.
+    Range: 1 to 100."""
+
     def __post_init__(self) -> None:
         for name, low, high in _RANGES:
             value = getattr(self, name)
@@ -110,7 +117,7 @@ class GossipConfig:
 
 
 _RANGES: tuple[tuple[str, float, float], ...] = (
-    ("period_s", 0.05, 60),
+    ("period_s", 0.05, PERIOD_S_MAX),
     ("ack_timeout_s", 0.001, 30),
     ("helpers", 0, 10),
     ("suspicion_periods", 1, 20),
@@ -129,4 +136,5 @@ _RANGES: tuple[tuple[str, float, float], ...] = (
     ("forget_after_s", 1, 10_000_000),
     ("members_max", 2, 65_536),
     ("leave_s", 0, 60),
+    ("far_factor", 1, 100),
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from .members import Member
@@ -55,7 +56,14 @@ class SetAddress:
     address: str
 
 
-Event = Tick | Received | LinkLost | LinkMade | SetPayload | SetAddress | Leave
+@dataclass(frozen=True, slots=True)
+class SetSites:
+    """A request to replace the sites of all members, including this node. See `gossip.sites`."""
+
+    by_node: Mapping[bytes, str]
+
+
+Event = Tick | Received | LinkLost | LinkMade | SetPayload | SetAddress | SetSites | Leave
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ Sources: Das et al. 2002 (SWIM), sections 3.1 (indirect probes by k members) and
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from .config import GossipConfig
@@ -86,7 +87,9 @@ class Relay:
 class ProbeOrder:
     """The order in which members are probed."""
 
-    def __init__(self, generator: random.Random) -> None:
+    def __init__(self, generator: random.Random, covers: Callable[[bytes], bool]) -> None:
+        """``covers`` returns whether a node is one of the members to probe."""
+        self._covers = covers
         self._random = generator
         self._round: list[bytes] = []
         """The members still to be probed in this round. The next member is at the end of the
@@ -107,16 +110,16 @@ class ProbeOrder:
             node = next(iter(self._suspects))
             del self._suspects[node]
             member = table.get(node)
-            if member is not None and member.is_live:
+            if member is not None and member.is_live and self._covers(member.node):
                 return member
-        if not table.peers():
+        if not any(self._covers(peer.node) for peer in table.peers()):
             return None
         while True:
             if not self._round:
                 self._round = [peer.node for peer in table.peers()]
                 self._random.shuffle(self._round)
             member = table.get(self._round.pop())
-            if member is not None and member.is_live:
+            if member is not None and member.is_live and self._covers(member.node):
                 return member
 
     def drop_forgotten(self, table: MemberTable) -> None:
@@ -143,7 +146,9 @@ class FailureDetector:
         counters: Counters,
         generator: random.Random,
         now: float,
+        is_far: bool = False,
     ) -> None:
+        """``is_far`` selects the members at other sites instead of those at this node's site."""
         self._config = config
         self._membership = membership
         self._health = health
@@ -156,7 +161,7 @@ class FailureDetector:
         # probe.
         self._sequence = generator.getrandbits(48)
         self._probe_at = now + config.period_s * generator.random()
-        self.order = ProbeOrder(generator)
+        self.order = ProbeOrder(generator, lambda node: membership.sites.is_far(node) == is_far)
 
     @property
     def probes_count(self) -> int:
@@ -167,6 +172,10 @@ class FailureDetector:
     def relays_count(self) -> int:
         """The number of pings on behalf of other nodes that are waiting for a reply."""
         return len(self._relays)
+
+    def awaits(self, sequence: int) -> bool:
+        """Return whether the ping with this sequence number is waiting for a reply."""
+        return sequence in self._probes or sequence in self._relays
 
     # --- timers -------------------------------------------------------------------------
 
@@ -251,7 +260,7 @@ class FailureDetector:
         target = probe.target
         candidates = [
             peer
-            for peer in self._membership.table.peers()
+            for peer in self._membership.near_peers()
             if peer.state is State.ALIVE and peer.node != target.node
         ]
         self._outbox.send(target.address, Ping(sequence, target.node), to=target.node)

@@ -39,8 +39,13 @@ from .members import (
     merge,
 )
 from .messages import Update
+from .sites import Sites, far_config
 from .suspicion import LocalHealth, Suspicion
 from .table import MemberTable
+
+FAR_SENDS = 1
+"""Number of times that a node sends an update about its own site to each other site. Its neighbours
+send the update too, and the receiver spreads it within the other site."""
 
 
 class Membership:
@@ -55,6 +60,10 @@ class Membership:
         self._changes: list[Change] = []
         self.table = MemberTable(me, members_max=config.members_max)
         self.queue = UpdateQueue(config.queue_max)
+        self.sites = Sites(me.node, {})
+        self._far_config = far_config(config)
+        self._far_queues: dict[str | None, UpdateQueue] = {}
+        """A queue for each other site, so that messages to a lost site cannot use up `queue`."""
         self.me = me.core()
         """This node's record without its payloads, which is included in every message."""
         self.refutations = 0
@@ -68,12 +77,30 @@ class Membership:
         changes, self._changes = self._changes, []
         return changes
 
+    def set_sites(self, by_node: Mapping[bytes, str]) -> None:
+        """Replace the sites of all members."""
+        self.sites, self._next_expiry = Sites(self.me.node, by_node), None
+        self._far_queues = {
+            site: self._far_queues.get(site) or UpdateQueue(self._config.queue_max)
+            for site in self.sites.others
+        }
+
+    def near_peers(self) -> list[Member]:
+        """Return the other live members at this node's site. Do not modify the result."""
+        return self.sites.near(self.table.peers())
+
+    def far_peers(self) -> list[Member]:
+        """Return the live members at other sites."""
+        return self.sites.far(self.table.peers())
+
     # --- updates about other members ----------------------------------------------------
 
     def apply(self, now: float, update: Update, *, from_push_pull: bool = False) -> None:
         """Merge a received update into the member table. O(1)."""
         member = update.member
         if member.node == self.me.node:
+            if member.state is State.SUSPECT and _must_be_refuted(self.me, member):
+                self._health.worse()
             self._apply_to_me(now, member)
             return
         known = self.table.get(member.node)
@@ -85,6 +112,15 @@ class Membership:
         self._store(now, known, merged)
         if member.state is State.SUSPECT and merged.precedence() == member.precedence():
             self._confirm(merged.node, update.accusers)
+
+    def apply_hearsay(self, now: float, update: Update) -> None:
+        """Handle an update that may only help to find a member (see `Sites.is_hearsay`)."""
+        member = update.member
+        known = self.table.get(member.node)
+        if member.node == self.me.node:
+            self._apply_to_me(now, member)
+        elif member.state is State.ALIVE and (known is None or known.state is not State.ALIVE):
+            self.apply(now, update)
 
     def suspect(self, now: float, node: bytes) -> None:
         """Mark a live member as suspect, because this node could not reach it."""
@@ -117,7 +153,9 @@ class Membership:
     def forget_gone(self, now: float) -> None:
         """Remove the members that went down or left at least ``forget_after_s`` ago. O(n)."""
         for node in self.table.gone_before(now - self._config.forget_after_s):
-            self._forget(node)
+            # The addresses of another site are needed to find it again, however long that takes.
+            if not self.sites.is_far(node):
+                self._forget(node)
 
     # --- this node ----------------------------------------------------------------------
 
@@ -141,7 +179,7 @@ class Membership:
             )
         published = Member(me.node, me.name, me.address, payloads={topic: Payload(version, data)})
         self.table.put(merge(me, published), now=now)
-        self.queue.put((me.node, topic))
+        self._enqueue((me.node, topic))
 
     def set_address(self, now: float, address: str) -> None:
         """Publish a new address, with a higher incarnation so that other nodes accept it."""
@@ -160,8 +198,6 @@ class Membership:
         """Handle a record about this node: refute it if necessary, and adopt newer payloads."""
         me = self.table.me
         if _must_be_refuted(me, member):
-            if member.state is State.SUSPECT:
-                self._health.worse()
             self.refutations += 1
             incarnation = min(member.incarnation + 1, INCARNATION_MAX)
             self._store(now, me, msgspec.structs.replace(me, incarnation=incarnation))
@@ -177,9 +213,10 @@ class Membership:
         member = self.table.get(node)
         return None if member is None else self._update(member, member.payloads)
 
-    def next_updates(self) -> tuple[Update, ...]:
-        """Return the queued updates to attach to the next message, and count them as sent."""
-        if not self.queue:
+    def next_updates(self, to: bytes = b"") -> tuple[Update, ...]:
+        """Return the queued updates for a message to the node ``to``, and count them as sent."""
+        queue = self._far_queues.get(self.sites.of(to), self.queue)
+        if not queue:
             return ()
         found: dict[Key, Update] = {}
 
@@ -187,9 +224,10 @@ class Membership:
             found[key] = self._update_on(key[0], (key[1],))
             return found[key].bytes_max()
 
-        keys = self.queue.take(
+        near_sends = retransmissions(self.table.live_count, self._config.retransmit_factor)
+        keys = queue.take(
             bytes_max=self._config.piggyback_bytes_max,
-            sends_max=retransmissions(self.table.live_count, self._config.retransmit_factor),
+            sends_max=near_sends if queue is self.queue else FAR_SENDS,
             bytes_of=bytes_of,
         )
         topics_by_node: dict[bytes, list[int]] = {}
@@ -240,15 +278,21 @@ class Membership:
         self.table.put(after, now=now)
         if before is None or before.precedence() != after.precedence():
             self._start_or_end_suspicion(now, before, after)
-            self.queue.put((after.node, CORE))
+            self._enqueue((after.node, CORE))
             self._changes.append(MemberChanged(before, after))
         known = {} if before is None else before.payloads
         for topic, payload in after.payloads.items():
             if known.get(topic) != payload:
-                self.queue.put((after.node, topic))
+                self._enqueue((after.node, topic))
                 self._changes.append(PayloadChanged(after.node, topic, *payload))
         if after.node == self.me.node:
             self.me = after.core()
+
+    def _enqueue(self, key: Key) -> None:
+        self.queue.put(key)
+        if not self.sites.is_far(key[0]):
+            for queue in self._far_queues.values():
+                queue.put(key)
 
     def _start_or_end_suspicion(self, now: float, before: Member | None, after: Member) -> None:
         if after.state is not State.SUSPECT:
@@ -268,11 +312,14 @@ class Membership:
             self.queue.put((node, CORE))
 
     def _deadline_of(self, node: bytes) -> float:
+        alive = self.table.count(State.ALIVE) - 1
+        if self.sites:
+            alive = sum(peer.state is State.ALIVE for peer in self.near_peers())
         return self._suspicions[node].deadline(
-            self._config,
+            self._far_config if self.sites.is_far(node) else self._config,
             members=self.table.live_count,
             # Exclude suspects, because a node that does not reply cannot confirm a suspicion.
-            confirmers=self.table.count(State.ALIVE) - 1,
+            confirmers=alive,
         )
 
     def _try_admit(self, now: float, member: Member) -> bool:
@@ -288,7 +335,8 @@ class Membership:
         return True
 
     def _forget(self, node: bytes) -> None:
-        self.queue.discard_node(node)
+        for queue in (self.queue, *self._far_queues.values()):
+            queue.discard_node(node)
         self._changes.append(MemberChanged(self.table.forget(node), None))
 
     def _check(self) -> None:

@@ -28,7 +28,7 @@ class Outbox:
         If this node does not consider the member alive, the first update tells the member so.
         """
         buddy_update = self._membership.buddy_update(to, address)
-        updates = self._membership.next_updates()
+        updates = self._membership.next_updates(to)
         self.send_with(address, body, updates if buddy_update is None else (buddy_update, *updates))
 
     def send_with(self, address: str, body: Body, updates: tuple[Update, ...] = ()) -> None:

@@ -25,6 +25,8 @@ Each node tracks the state of every member independently, with these transitions
 An update can skip a state. Members that are down or have left are removed from the table after a
 long time.
 
+If members are grouped into sites (`gossip.sites`), each part treats the other sites separately.
+
 Sources: Das et al. 2002 (SWIM), sections 3 and 4; Dadgar et al. 2018 (Lifeguard), section IV.
 """
 
@@ -32,7 +34,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -50,6 +52,7 @@ from .events import (
     Received,
     SetAddress,
     SetPayload,
+    SetSites,
     Tick,
 )
 from .failure_detector import FailureDetector
@@ -72,6 +75,7 @@ from .messages import (
 )
 from .outbox import Outbox
 from .push_pull import differences, differing_ranges, digest_pages, first_answer, split
+from .sites import far_config
 from .statistics import Counters, SwimStatistics
 from .suspicion import LocalHealth
 
@@ -129,9 +133,13 @@ class Swim:
             generator=generator,
             now=now,
         )
+        self._detectors = [self._detector]
+        """The detector for this node's site, and one for all other sites if there are any."""
         self._unreached: list[str] | None = None
         self._reconnect_turn = 0
         self._gossip_at = now
+        self._far_gossip_at = math.inf
+        """The time at which to send this node's new payloads to the other sites."""
         self._sync_at = now + config.sync_interval_s * generator.random()
         self._payload_backoff_s = config.period_s
         self._payload_sync_at = math.inf
@@ -159,7 +167,7 @@ class Swim:
         if self._membership.me.state is not State.LEFT:
             return False
         return (
-            not self._membership.table.peers()
+            not self._membership.near_peers()
             or (self._membership.me.node, CORE) not in self._membership.queue
         )
 
@@ -181,11 +189,16 @@ class Swim:
                 self._tick(now)
             case SetPayload(topic, version, data):
                 self._membership.set_payload(now, topic, version, data)
+                if self._membership.sites:
+                    due = now + self._config.gossip_interval_s
+                    self._far_gossip_at = min(self._far_gossip_at, due)
+            case SetSites(by_node):
+                self._set_sites(now, by_node)
             case SetAddress(address):
                 self._membership.set_address(now, address)
             case LinkLost(address):
                 if self._membership.me.state is State.ALIVE:
-                    self._detector.on_link_lost(now, address)
+                    self._detector_at(address).on_link_lost(now, address)
             case LinkMade(address):
                 if self._membership.me.state is State.ALIVE:
                     self._on_link_made(now, address)
@@ -210,47 +223,98 @@ class Swim:
             local_health=self._health.multiplier,
             rumours_waiting=len(queue),
             rumours_dropped=queue.dropped,
-            probes_waiting=self._detector.probes_count,
-            relays_waiting=self._detector.relays_count,
+            probes_waiting=sum(each.probes_count for each in self._detectors),
+            relays_waiting=sum(each.relays_count for each in self._detectors),
             refutations=self._membership.refutations,
             not_admitted=self._membership.not_admitted,
             **counters,
         )
 
+    # --- sites --------------------------------------------------------------------------
+
+    def _set_sites(self, now: float, by_node: Mapping[bytes, str]) -> None:
+        self._membership.set_sites(by_node)
+        if by_node and len(self._detectors) == 1:
+            far = FailureDetector(
+                config=far_config(self._config),
+                membership=self._membership,
+                # Failed probes of another site must not extend the timeouts within this site.
+                health=LocalHealth(self._config.local_health_max),
+                outbox=self._outbox,
+                counters=self._counters,
+                generator=self._random,
+                now=now,
+                is_far=True,
+            )
+            self._detectors.append(far)
+
+    def _detector_of(self, node: bytes) -> FailureDetector:
+        return self._detectors[-1] if self._membership.sites.is_far(node) else self._detector
+
+    def _detector_at(self, address: str) -> FailureDetector:
+        member = self._membership.table.peer_at(address)
+        return self._detector if member is None else self._detector_of(member.node)
+
+    def _detector_awaiting(self, sequence: int) -> FailureDetector:
+        return self._detector if self._detector.awaits(sequence) else self._detectors[-1]
+
+    def _gossip_far_if_due(self, now: float) -> None:
+        """Send new payloads to one member of each other site. Other updates wait for a probe."""
+        if now < self._far_gossip_at:
+            return
+        self._far_gossip_at = math.inf
+        sites, far = self._membership.sites, self._membership.far_peers()
+        for site in sites.others:
+            if peers := [peer for peer in far if sites.of(peer.node) == site]:
+                peer = self._random.choice(peers)
+                self._outbox.send(peer.address, Gossip(), to=peer.node)
+
+    def _reconnect_near(self) -> None:
+        """Contact a lost member of this site, which should not wait for a whole lost site."""
+        gone = [member for member in self._membership.table if not member.is_live]
+        if near := self._membership.sites.near(gone):
+            self._start_push_pull(self._random.choice(near).address)
+
     # --- timers -------------------------------------------------------------------------
 
     def _next_deadline(self) -> float:
-        membership, detector = self._membership, self._detector
-        earliest = self._forget_at
+        membership = self._membership
+        earliest = min(self._forget_at, self._far_gossip_at)
         if membership.table.count(State.SUSPECT):
             earliest = min(earliest, membership.next_expiry())
-        if detector.is_waiting:
-            earliest = min(earliest, detector.deadline())
+        for detector in self._detectors:
+            if detector.is_waiting:
+                earliest = min(earliest, detector.deadline())
         has_peers = bool(membership.table.peers())
-        if has_peers and membership.queue:
+        if membership.queue and membership.near_peers():
             earliest = min(earliest, self._gossip_at)
         if membership.me.state is State.LEFT:
             return earliest
         if has_peers:
-            earliest = min(earliest, detector.next_probe_at, self._sync_at, self._payload_sync_at)
+            probe_at = min(self._detector.next_probe_at, self._detectors[-1].next_probe_at)
+            earliest = min(earliest, probe_at, self._sync_at, self._payload_sync_at)
         if self._unreached_addresses():
             earliest = min(earliest, self._reconnect_at)
         return earliest
 
     def _tick(self, now: float) -> None:
-        self._detector.expire(now)
+        for detector in self._detectors:
+            detector.expire(now)
         self._membership.expire_suspicions(now)
         if now >= self._forget_at:
             self._forget_at = now + FORGET_INTERVAL_S
             self._membership.forget_gone(now)
-            self._detector.order.drop_forgotten(self._membership.table)
+            for detector in self._detectors:
+                detector.order.drop_forgotten(self._membership.table)
         if self._membership.me.state is State.ALIVE:
-            self._detector.probe_if_due(now)
+            for detector in self._detectors:
+                detector.probe_if_due(now)
             self._sync_if_due(now)
             self._sync_payloads_if_due(now)
             self._reconnect_if_due(now)
         # Gossip last, so that updates from the steps above are sent immediately.
         self._gossip_if_due(now)
+        self._gossip_far_if_due(now)
 
     def _handle_stall(self, now: float) -> None:
         """Detect that this process was paused, and extend other members' deadlines by the pause."""
@@ -260,10 +324,11 @@ class Swim:
         self._counters.stalls += 1
         self._health.worse()
         self._membership.postpone(late)
-        self._detector.postpone(late)
+        for detector in self._detectors:
+            detector.postpone(late)
 
     def _gossip_if_due(self, now: float) -> None:
-        peers = self._membership.table.peers()
+        peers = self._membership.near_peers()
         if now < self._gossip_at or not peers:
             return
         fanout = min(self._config.gossip_fanout, len(peers))
@@ -277,10 +342,9 @@ class Swim:
         if now < self._sync_at:
             return
         self._sync_at = now + self._config.sync_interval_s * (0.5 + self._random.random())
-        peers = self._membership.table.peers()
-        if peers:
-            peer = self._random.choice(peers)
-            self._start_push_pull(peer.address)
+        for peers in (self._membership.near_peers(), self._membership.far_peers()):
+            if peers:
+                self._start_push_pull(self._random.choice(peers).address)
 
     def _sync_payloads_if_due(self, now: float) -> None:
         """Start a push-pull with a live member for which this node has no payloads.
@@ -317,6 +381,8 @@ class Swim:
         for _ in range(min(attempts, len(unreached))):
             self._reconnect_turn += 1
             self._start_push_pull(unreached[self._reconnect_turn % len(unreached)])
+        if self._membership.sites and len(unreached) > attempts:
+            self._reconnect_near()
 
     def set_seeds(self, seeds: Sequence[str]) -> None:
         """Replace the seed addresses that are used to find the cluster."""
@@ -327,7 +393,7 @@ class Swim:
         if address in self._unreached_addresses():
             self._start_push_pull(address)
         else:
-            self._detector.on_link_made(now, address)
+            self._detector_at(address).on_link_made(now, address)
 
     def _unreached_addresses(self) -> list[str]:
         """Return the addresses of seeds and of down or left members that no live member uses.
@@ -359,7 +425,10 @@ class Swim:
         self._membership.apply(now, Update(sender))
         from_push_pull = isinstance(message.body, States)
         for update in message.updates:
-            self._membership.apply(now, update, from_push_pull=from_push_pull)
+            if self._membership.sites.is_hearsay(sender.node, update.member.node):
+                self._membership.apply_hearsay(now, update)
+            else:
+                self._membership.apply(now, update, from_push_pull=from_push_pull)
         self._handle_body(now, message)
         if was_alone and self._membership.table.peers():
             # This is the first contact with the cluster, so fetch the full member table.
@@ -371,12 +440,12 @@ class Swim:
             case Ping(sequence, target):
                 self._detector.on_ping(sender, sequence, target)
             case Ack(sequence):
-                self._detector.on_ack(sender.node, sequence)
+                self._detector_awaiting(sequence).on_ack(sender.node, sequence)
                 self._prompt_refutation(sender)
             case Nack(sequence):
-                self._detector.on_nack(sender.node, sequence)
+                self._detector_awaiting(sequence).on_nack(sender.node, sequence)
             case PingRequest():
-                self._detector.on_ping_request(now, sender, message.body)
+                self._detector_of(message.body.target).on_ping_request(now, sender, message.body)
             case TableSummary(summary):
                 if summary != table.summary:
                     self._outbox.send(sender.address, first_answer(table), to=sender.node)
@@ -408,7 +477,8 @@ class Swim:
 
     def _leave(self, now: float) -> None:
         self._membership.leave(now)
-        self._detector.stop()
+        for detector in self._detectors:
+            detector.stop()
         peers = self._membership.table.peers()
         for peer in self._random.sample(peers, min(LEAVE_MESSAGES_MAX, len(peers))):
             self._outbox.send(peer.address, Gossip(), to=peer.node)
@@ -456,14 +526,15 @@ class Swim:
             return
         if after.state is State.SUSPECT:
             if self._random.random() * self._membership.table.live_count < SUSPECT_PROBERS:
-                self._detector.order.add_suspect(after.node)
+                self._detector_of(after.node).order.add_suspect(after.node)
         elif before is None or not before.is_live:
-            self._detector.order.add(after.node)
+            self._detector_of(after.node).order.add(after.node)
 
     def _check(self) -> None:
         """Assert the invariants of all components."""
         self._membership._check()
-        self._detector._check()
+        for detector in self._detectors:
+            detector._check()
 
 
 def _reached_at(member: Member | None) -> tuple[str, bool] | None:

@@ -149,6 +149,8 @@ class LogPosition(msgspec.Struct, omit_defaults=True):
     since: Annotated[int, msgspec.Meta(gt=0, le=2**62)]
     nodes: dict[Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")], int] = {}
     """An earlier time for each node whose log could not be read, by node id."""
+    region: str = ""
+    """The id of the region whose logs these are. It is empty for a cluster's first region."""
 
 
 class Increment(msgspec.Struct, omit_defaults=True):

@@ -22,6 +22,7 @@ from dynamo_py.backup.chains.chain import Chain, folder_of, marker_of, read_chai
 from dynamo_py.backup.chains.checking import first_fault
 from dynamo_py.backup.chains.merging import KeyTable
 from dynamo_py.backup.chains.positions import (
+    are_of_different_regions,
     current_positions,
     deferred_partitions,
     feed_position,
@@ -73,6 +74,8 @@ async def take_increment(run: BackupRun, place: BackupPlace, settings: SavedSett
         reason = await trio.to_thread.run_sync(_reason_to_copy_all, chain, settings)
         description = run.description(CHAIN_FORMAT)
         positions = await current_positions(requests, run.scope, wait_s=run.wait_s, needs_logs=True)
+        if are_of_different_regions(chain.last.manifest.positions, positions):
+            reason = "the previous backup was taken in another region"
         folder = place.child(folder_of(len(chain.links)))
         with folder.writing(), closing(KeyTable()) as saved:
             files = await trio.to_thread.run_sync(

@@ -19,7 +19,7 @@ from typing import IO, NamedTuple
 import trio
 import zstandard
 
-from dynamo_py.backup.chains.positions import current_positions
+from dynamo_py.backup.chains.positions import check_resumable, current_positions
 from dynamo_py.backup.cuts import Cut, held_cut
 from dynamo_py.backup.fencing import read_token_bound
 from dynamo_py.backup.format import (
@@ -138,6 +138,8 @@ async def take_full(
         files = await trio.to_thread.run_sync(
             UnfinishedBackup, place, wanted, settings, requests.write_id()
         )
+        if not wanted.positions:
+            await check_resumable(requests, run.scope, files.description.positions)
         adopted = []
         while receipt := await trio.to_thread.run_sync(files.adopt_next):
             adopted.append(receipt)

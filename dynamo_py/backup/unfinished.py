@@ -29,6 +29,7 @@ from typing import IO
 
 import msgspec
 
+from dynamo_py.backup.chains.positions import are_of_different_regions
 from dynamo_py.backup.claims import CLAIM, MARK, RunClaim
 from dynamo_py.backup.format import (
     MANIFEST,
@@ -207,6 +208,8 @@ def _read_description(place: BackupPlace, wanted: Unfinished) -> Unfinished:
         difference = f"has format {description.format}"
     elif (description.cluster_id, description.partitions) != (wanted.cluster_id, wanted.partitions):
         difference = f"is of another cluster, {description.cluster}"
+    elif are_of_different_regions(description.positions, wanted.positions):
+        difference = "was started in another region"
     elif description.scope != wanted.scope:
         difference = "is of other buckets, or another prefix"
     else:

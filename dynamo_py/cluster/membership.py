@@ -12,11 +12,13 @@ must not be able to add admins.
 
 Gossip also carries each node's addresses, the nodes for which it holds hints, the number of batches
 that its store has committed, and the error of its clock. The gossip failure detector only decides
-which nodes are up. It never causes data to move.
+which nodes are up. It never causes data to move. Each region is a gossip *site*, so the nodes of a
+region decide among themselves which of them are up.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -36,7 +38,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
-from dynamo_py.wire.levels import LEVEL_WITH_PURGING, UNKNOWN_LEVEL
+from dynamo_py.wire.levels import LEVEL_WITH_PURGING, LEVEL_WITH_REGIONS, UNKNOWN_LEVEL
 from dynamo_py.wire.peer.membership import GetTable, Gossip, Table
 
 FETCH_S = 5.0
@@ -177,6 +179,9 @@ class Membership:
         self._publish(CLOCK, 0)
         self._me, self._name = me, name
         self._addresses = addresses
+        self._sites: dict[bytes, str] = {}
+        self._is_fetching_remote = False
+        self._set_sites()
         self.view = self._build()
         state.on_change.subscribe(self._on_state)
         state.on_decided.subscribe(self._on_decided)
@@ -208,9 +213,9 @@ class Membership:
 
     @property
     def has_current_users(self) -> bool:
-        """Whether a majority of the members is up, and all of these have this node's users."""
+        """Whether a majority of this region is up, and all live members have this node's users."""
         view, known = self.view, self._comparable_digests()
-        return len(view.up) * 2 > len(view.nodes) and all(
+        return len(view.local_up) * 2 > len(view.local_nodes) and all(
             seen.node in known and known[seen.node].access == self.state.access.digest
             for seen in view.others_up
         )
@@ -242,6 +247,13 @@ class Membership:
         """
         if not is_authenticated:
             table = msgspec.structs.replace(table, access=[])
+        if not self.state.members.regions.merged(table.regions).present:
+            # Two sides have removed each other, and merging would stop both. Learn only the other
+            # side's members, so that `Removal` rejects them and decides which side stays.
+            regions = self.state.members.regions
+            ours = {entry.id for entry in regions.present}
+            theirs = [entry for entry in table.members if entry.region not in ours]
+            return table.cluster_id == self.state.cluster_id and self.state.merge((), theirs)
         return table.cluster_id == self.state.cluster_id and self.state.merge_table(table)
 
     def link_lost(self, address: str, *, has_moved_there: bool = False) -> None:
@@ -347,21 +359,36 @@ class Membership:
         cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._agent.run)
-            nursery.start_soon(self._synchronise)
+            nursery.start_soon(self._synchronise, nursery)
 
     async def announce_stop(self) -> None:
         """Announce that this node is shutting down, so that other nodes do not wait for it."""
         await self._agent.leave()
 
-    async def _synchronise(self) -> None:
+    async def _synchronise(self, nursery: trio.Nursery) -> None:
         while True:
             await trio.sleep(SETTLE_S)
-            differing = self._nodes_with_other_state()
+            if not self._is_fetching_remote and self._nodes_with_other_state(is_remote=True):
+                self._is_fetching_remote = True
+                nursery.start_soon(self._synchronise_remote)
+            differing = self._nodes_with_other_state(is_remote=False)
             for name, address in differing:
                 await self._synchronise_with(name, address)
             await self.purge_deleted()
             with trio.move_on_after(RETRY_S if differing else math.inf):
                 await self._work.wait()
+
+    async def _synchronise_remote(self) -> None:
+        """Fetch from other regions in a separate task, so that timeouts delay no local fetch."""
+        try:
+            for turn in itertools.count():
+                await trio.sleep(RETRY_S)
+                differing = self._nodes_with_other_state(is_remote=True)
+                if not differing:
+                    return
+                await self._synchronise_with(*differing[turn % len(differing)])
+        finally:
+            self._is_fetching_remote = False
 
     async def purge_deleted(self) -> None:
         """Purge the entries of deleted users, rights and bucket properties, if that is safe.
@@ -384,11 +411,12 @@ class Membership:
         except StorageError as error:
             log.debug("entries of what is gone are not dropped yet", reason=error.message)
 
-    def _nodes_with_other_state(self) -> list[tuple[str, str]]:
+    def _nodes_with_other_state(self, *, is_remote: bool) -> list[tuple[str, str]]:
         """Return the name and address of each node that is up and has a different state.
 
         Nodes with an older ownership table are omitted, because by the same rule they will fetch
-        the state from this node.
+        the state from this node. ``is_remote`` selects the nodes that are not known to be in this
+        region, instead of the nodes that are.
         """
         known, mine = self._comparable_digests(), self._own_digest()
         nodes = [(seen.node, seen.name, seen.peer_address) for seen in self.view.others_up]
@@ -403,6 +431,7 @@ class Membership:
             (name, address)
             for node, name, address in nodes
             if (theirs := known.get(node, mine)) != mine and theirs.version >= mine.version
+            if (self._sites.get(node) != self._sites.get(self._me)) == is_remote
         ]
 
     def _comparable_digests(self) -> dict[bytes, StateDigest]:
@@ -442,11 +471,21 @@ class Membership:
 
     def _on_state(self, before: Placement) -> None:
         self.is_placing = self.state.placement is not before
+        self._set_sites()
         self._publish_digest()
         self._rebuild()
         if self.is_placing:
             self.on_placement(before)
         self.is_placing = False
+
+    def _set_sites(self) -> None:
+        members, region = self.state.members, self.state.region
+        # A removed region counts too, because nodes that it has admitted may still send gossip.
+        if any(entry.region != region for entry in members.entries):
+            sites = {entry.node: entry.region for entry in members.present} | {self._me: region}
+            if sites != self._sites:
+                self._sites = sites
+                self._agent.set_sites(sites)
 
     def _on_decided(self, news: Table) -> None:
         """Send new entries to all members that are up.
@@ -531,7 +570,7 @@ class Membership:
                 peer,
                 addresses.client,
                 addresses.http,
-                addresses.level,
+                self._level_of(addresses),
                 machines.get(entry.node, ""),
                 entry.region,
             )
@@ -552,16 +591,21 @@ class Membership:
             state.remote,
         )
 
+    def _level_of(self, addresses: Addresses) -> int:
+        """Return a member's level. With region entries, handshakes reject all older nodes."""
+        is_implied = addresses.level == UNKNOWN_LEVEL and self.state.members.regions.entries
+        return LEVEL_WITH_REGIONS if is_implied else addresses.level
+
     def _nodes_with_pending_hints(
         self, nodes: dict[bytes, NodeView], known: dict[bytes, gossip.Member]
     ) -> frozenset[bytes]:
         """Return the nodes for which any member holds hints, even if that member is down."""
         hinted: set[bytes] = set()
-        for node in nodes:
+        for node, seen in nodes.items():
             published = HINT_TARGETS.of(known.get(node))
             if node == self._me:
                 published = self._hint_targets
-            others = (other for other in nodes if other != node)
+            others = (n for n in nodes if n != node and nodes[n].region == seen.region)
             hinted.update(others if published.anybody else published.targets)
         return frozenset(hinted)
 

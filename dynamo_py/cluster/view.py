@@ -19,7 +19,7 @@ from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS, BucketMap
 from dynamo_py.cluster.maps.members import MemberMap, find_by_name_or_id
 from dynamo_py.cluster.maps.ownership import OwnershipTable, digest_of
-from dynamo_py.cluster.maps.regions import FIRST, RegionMap
+from dynamo_py.cluster.maps.regions import FILLING, FIRST, RegionMap
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.ring import (
     Change,
@@ -260,6 +260,16 @@ class ClusterView:
     def local_up(self) -> frozenset[bytes]:
         """The members of this node's region that are not down."""
         return self.up.intersection(self.local_nodes) if self.remote else self.up
+
+    def check_open(self) -> None:
+        """Raise `NodeUnavailable` unless this node's region has all data and serves clients."""
+        if not self.regions.is_open(self.region):
+            entry = self.regions[self.region]
+            doing = "is still copying the data" if entry.state == FILLING else "is being removed"
+            raise NodeUnavailable(
+                f"region {entry.name} {doing}, and serves no clients: see `dyn-cli region list`",
+                outcome="not_applied",
+            )
 
     def is_reachable(self, region: str) -> bool:
         """Return whether any member of the region is up."""

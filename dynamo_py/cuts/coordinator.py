@@ -1,4 +1,4 @@
-"""Takes a cut for a client, in three rounds:
+"""Takes a cut of this node's region for a client, in three rounds:
 
     probe      Find the nodes that answer, so that a frozen node does not prolong the pause.
     take       Each of these nodes takes a snapshot, and starts to delay its replies.
@@ -60,8 +60,9 @@ class CutCoordinator:
         if not 0 < len(asked.prefixes) <= PREFIXES_MAX:
             raise InvalidRequest(f"a cut covers 1 to {PREFIXES_MAX} buckets or prefixes")
         view = self._view()
+        view.check_open()
         check_members("consistent cuts", view, LEVEL_WITH_CUTS)
-        ready = await self._ask(view, view.nodes, ProbeSnapshot(user))
+        ready = await self._ask(view, view.local_nodes, ProbeSnapshot(user))
         _check_majorities(view, ready)
         log_time, time_ms = max(each.log_time for each in ready.values()), self._wall_ms()
         cut = CutId(self._random.randbytes(NONCE_BYTES), time_ms, log_time).encoded()
@@ -80,8 +81,8 @@ class CutCoordinator:
 
     async def _keep(self, asked: RenewCut | ReleaseCut, user: str) -> Done:
         view, keeps = self._view(), isinstance(asked, RenewCut)
-        answered = await self._ask(view, view.nodes, KeepSnapshot(asked.cut, user, keeps))
-        if len(answered) < (required := majority(len(view.nodes))):
+        answered = await self._ask(view, view.local_nodes, KeepSnapshot(asked.cut, user, keeps))
+        if len(answered) < (required := majority(len(view.local_nodes))):
             text = "this node cannot reach a majority of the members: ask another one"
             raise QuorumNotMet(text, required=required)
         return Done()
@@ -91,7 +92,7 @@ class CutCoordinator:
     ) -> dict[bytes, SnapshotStatus]:
         rounds = Rounds(self._peers, view, lambda: ROUND_S / ROUND_SHARE)
         requests = dict.fromkeys(nodes, message)
-        rounds.silent |= view.nodes.keys() - requests.keys()
+        rounds.silent |= view.local_nodes.keys() - requests.keys()
         return await rounds.ask(requests, SnapshotStatus)
 
 

@@ -76,6 +76,17 @@ def primaries_of(view: ClusterView, partitions: range) -> set[bytes]:
     return {node for each in lists for node in each.primaries}
 
 
+def _check_region(view: ClusterView, position: FeedPosition) -> None:
+    """Reject another region's position, because each region logs a write at a different time."""
+    if not position.since or position.region == view.region:
+        return
+    own, theirs = view.regions[view.region].name, position.region
+    name = view.regions[theirs].name if theirs in view.regions else theirs.partition("#")[0]
+    if name == own:
+        raise cursor_expired(f"it belongs to an earlier region {own}, which has been removed")
+    raise cursor_expired(f"it belongs to region {name:.64}, and this node is in region {own}")
+
+
 class FeedCoordinator:
     """Coordinates the `ReadChanges` requests that reach one node."""
 
@@ -85,8 +96,13 @@ class FeedCoordinator:
 
     async def read(self, asked: ReadChanges, *, deadline: float) -> ChangePage:
         """Return the next page. Raises `CursorExpired`, `QuorumNotMet` or `WrongState`."""
-        if not asked.cut:
-            return await self._read(asked, deadline)
+        view = self._coordinator.view
+        _check_region(view, asked.position)
+        page = await (self._read_cut if asked.cut else self._read)(asked, deadline)
+        base, following = (each._replace(region=view.region) for each in (page.base, page.next))
+        return replace(page, base=base, next=following)
+
+    async def _read_cut(self, asked: ReadChanges, deadline: float) -> ChangePage:
         log_time = decode_cut_id(asked.cut).log_time
         try:
             page = await self._read(asked, deadline)

@@ -186,13 +186,26 @@ class Connections:
 
     def on_view(self, view: ClusterView) -> None:
         """Close the connections of nodes and users that the new view shows as removed."""
-        self._view = view
+        before, self._view = self._view, view
+        if before is not None and view.remote:
+            self._close_dead_remote_links(before, view)
         self.removal.on_view(view)
         self._close_links_of_older_nodes(view)
         if self.access_control is not None and self.access_control.on_view(view):
             # Rights are revoked immediately, but connections are closed later, so that users who
             # change their own password receive the reply first.
             self._timers.set(CLOSE_DELAY_S, self._close_invalid_logins)
+
+    def _close_dead_remote_links(self, before: ClusterView, view: ClusterView) -> None:
+        """Give up the connections with nodes of other regions that have just gone down.
+
+        After a cut, TCP may take minutes to retransmit. It would then deliver old gossip, whose
+        clock readings could outvote the clocks of this region.
+        """
+        if lost := (before.up - view.up).difference(view.local_nodes).intersection(view.nodes):
+            self.incoming_links.close_if(lost.__contains__, NodeUnavailable("its node is down"))
+            for node in sorted(lost):
+                self.links.probe(view.address_of(node))
 
     def _close_links_of_older_nodes(self, view: ClusterView) -> None:
         """Disconnect nodes whose release is too old for the rule for zones, regions or a new N.

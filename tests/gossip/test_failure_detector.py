@@ -30,7 +30,7 @@ def following(order: ProbeOrder, table: MemberTable) -> bytes:
 
 
 def test_each_member_is_probed_once_in_a_round():
-    order, table = ProbeOrder(random.Random(1)), table_of(7)
+    order, table = ProbeOrder(random.Random(1), lambda node: True), table_of(7)
     for _ in range(5):
         assert Counter(following(order, table) for _ in range(7)) == Counter(
             bytes([number]) for number in range(7)
@@ -38,14 +38,14 @@ def test_each_member_is_probed_once_in_a_round():
 
 
 def test_there_is_no_target_without_live_members():
-    order, table = ProbeOrder(random.Random(1)), table_of(1)
+    order, table = ProbeOrder(random.Random(1), lambda node: True), table_of(1)
     table.put(member(0, State.DOWN), now=0.0)
     order.add_suspect(bytes([0]))
     assert order.next(table) is None
 
 
 def test_a_suspect_is_probed_before_all_others_once():
-    order, table = ProbeOrder(random.Random(1)), table_of(5)
+    order, table = ProbeOrder(random.Random(1), lambda node: True), table_of(5)
     following(order, table)
     order.add_suspect(bytes([3]))
     assert following(order, table) == bytes([3])
@@ -53,7 +53,7 @@ def test_a_suspect_is_probed_before_all_others_once():
 
 
 def test_a_new_member_is_probed_within_the_present_round():
-    order, table = ProbeOrder(random.Random(1)), table_of(5)
+    order, table = ProbeOrder(random.Random(1), lambda node: True), table_of(5)
     following(order, table)
     table.put(member(9), now=0.0)
     order.add(bytes([9]))
@@ -61,7 +61,7 @@ def test_a_new_member_is_probed_within_the_present_round():
 
 
 def test_a_member_that_left_is_not_probed():
-    order, table = ProbeOrder(random.Random(1)), table_of(3)
+    order, table = ProbeOrder(random.Random(1), lambda node: True), table_of(3)
     following(order, table)
     table.put(member(1, State.LEFT), now=0.0)
     assert bytes([1]) not in {following(order, table) for _ in range(6)}

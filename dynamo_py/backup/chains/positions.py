@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from dynamo_py.backup.format import LogPosition, Scope
+from dynamo_py.backup.format import BackupError, LogPosition, Scope
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
-from dynamo_py.errors import DynamoError, ProtocolError, WrongState
+from dynamo_py.errors import CursorExpired, DynamoError, ProtocolError, WrongState
 from dynamo_py.wire.client.changes import Backlog, ChangePage, FeedPosition, ReadChanges
 from dynamo_py.wire.client.cluster import GetRing
 
@@ -57,7 +57,8 @@ async def current_positions(
             position = (await read(prefix, FeedPosition())).next
             while position.until:
                 position = (await read(prefix, position)).next
-            positions[bucket] = with_backlog(LogPosition(position.since), position.backlog)
+            start = LogPosition(position.since, region=position.region)
+            positions[bucket] = with_backlog(start, position.backlog)
     except DynamoError as error:
         if needs_logs and not error.retryable:
             raise
@@ -65,18 +66,46 @@ async def current_positions(
     return positions
 
 
+def are_of_different_regions(one: dict[str, LogPosition], other: dict[str, LogPosition]) -> bool:
+    """Return whether two values of `Manifest.positions` are known to be from different regions."""
+    return len({position.region for position in (*one.values(), *other.values())}) > 1
+
+
+async def check_resumable(
+    requests: Requests, scope: Scope, positions: dict[str, LogPosition]
+) -> None:
+    """Raise `BackupError` if the nodes reject the positions of an unfinished backup.
+
+    Another region may lack writes from before these positions, which no increment would add. A node
+    recognizes the positions of another region even if it cannot read the logs.
+    """
+    bucket, prefix = next(iter(scope.prefix_by_bucket.items()))
+    if bucket not in positions:
+        return
+    try:
+        position = feed_position(positions[bucket])
+        await read_page(requests, prefix, position, b"", wait_s=POSITION_S_MAX)
+    except CursorExpired as error:
+        raise BackupError(
+            "the unfinished backup here was started in another region, or before a rollback: name"
+            " another folder"
+        ) from error
+    except DynamoError:
+        pass  # A full backup does not need the logs.
+
+
 def with_backlog(position: LogPosition, backlog: Backlog) -> LogPosition:
     """Move ``position`` back for each node whose log a sweep could not read."""
     nodes = dict(position.nodes)
     for node, since in backlog.nodes:
         nodes[node.hex()] = min(since, nodes.get(node.hex(), position.since))
-    return LogPosition(position.since, nodes)
+    return LogPosition(position.since, nodes, position.region)
 
 
 def feed_position(position: LogPosition) -> FeedPosition:
     """Convert a position from a manifest to the form that nodes accept."""
     nodes = sorted((bytes.fromhex(node), since) for node, since in position.nodes.items())
-    return FeedPosition(position.since, backlog=Backlog(tuple(nodes)))
+    return FeedPosition(position.since, backlog=Backlog(tuple(nodes)), region=position.region)
 
 
 def deferred_partitions(position: FeedPosition) -> set[int]:

@@ -258,10 +258,10 @@ class FeedReader:
         raise WrongState(f"change feeds need release 0.4 on every node: upgrade {names}")
 
     def _buffer_changes(self, page: ChangePage) -> None:
-        encode, (since, until, _, backlog, next_backlog) = self._cursors.encode, page.base
+        encode, (since, until, _, backlog, next_backlog, region) = self._cursors.encode, page.base
         for offset, record in zip(page.offsets, page.records, strict=True):
             if self._fingerprints.is_new(offset.key, record, page.now_ms):
-                cursor = encode(FeedPosition(since, until, offset, backlog, next_backlog))
+                cursor = encode(FeedPosition(since, until, offset, backlog, next_backlog, region))
                 self._buffer.append(ChangedRecord(offset.key, record, page.now_ms, cursor))
         if self._buffer:
             self._buffer[-1] = self._buffer[-1]._replace(cursor=encode(page.next))

@@ -61,6 +61,9 @@ class Discovery:
         kept = self._others([*view.peer_addresses.values(), *self._seeds.addresses, *before])
         for each in (self._links, self._handshakes, self._removal):
             each.keep(kept)
+        self._links.set_far(
+            {n.peer_address for n in view.nodes.values() if n.region != view.region}
+        )
 
     async def run(self, membership: Membership) -> None:
         """Resolve host names periodically until cancelled, because their addresses can change.

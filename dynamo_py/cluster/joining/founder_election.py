@@ -14,6 +14,9 @@ is elected, or until one of them has a cluster that the others can join:
 This is single-value Paxos (Lamport 2001, "Paxos Made Simple"). ``expect`` is more than half of the
 nodes, so any two elections share a voter and have the same result. Votes are written to disk before
 they are sent, so that a crash cannot change them.
+
+The nodes of a new region may have a majority among their seeds, although the other seeds have a
+cluster. A node with a region name therefore proposes a founder only if every seed has answered.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ import trio
 
 from dynamo_py.cluster.joining.seeds import Seeds
 from dynamo_py.cluster.state import save_row
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.log import get_logger
@@ -128,8 +131,12 @@ class FounderElection:
         *,
         is_own: Callable[[str], bool],
         random_: random.Random,
+        region: str = "",
     ) -> None:
-        """``is_own`` returns whether an address belongs to this node."""
+        """``is_own`` returns whether an address belongs to this node. ``region`` is its setting."""
+        self._region = region
+        self._failures: dict[str, DynamoError] = {}
+        """The error of each seed that did not vote in the last round."""
         self._voter = voter
         self._links = links
         self._seeds = seeds
@@ -172,6 +179,7 @@ class FounderElection:
         ballot = (self._round, me)
         votes = await self._ask(addresses, ElectFounder(*ballot))
         self._round = max(self._round, *(vote.promised_round for vote in votes))
+        self._check_no_cluster()
         voters = {vote.voter for vote in votes}
         elected = elected_by(votes, self._expect)
         is_complete = len(votes) == len(addresses) and self._are_all_nodes(elected, voters)
@@ -195,6 +203,17 @@ class FounderElection:
             raise _undecided(_CONCURRENT_BALLOTS)
         return founder
 
+    def _check_no_cluster(self) -> None:
+        """Raise `NodeUnavailable` if a seed has a cluster, or may have one in another region."""
+        for seed, error in sorted(self._failures.items()):
+            if isinstance(error, WrongState):
+                raise _undecided(f"{seed} has a cluster, so this node can only join it")
+        if self._region and (silent := sorted({*self._failures, *self._seeds.reasons})):
+            raise _undecided(
+                "a node with --region founds a cluster only if all seeds answer, because one of"
+                f" them may have a cluster: no answer from {', '.join(silent)}"
+            )
+
     def _are_all_nodes(self, elected: bytes, voters: Collection[bytes]) -> bool:
         """Return whether ``voters`` are all the nodes, so that a missing founder must be lost.
 
@@ -213,11 +232,13 @@ class FounderElection:
         # This node votes first, so that after a crash it cannot reuse the ballot for a different
         # founder.
         votes = {self._voter.node: await self._voter.vote(message)}
+        self._failures = {}
 
         async def ask(seed: str) -> None:
             try:
                 reply = await self._links.ask(seed, message, wait_s=VOTE_S)
-            except DynamoError:
+            except DynamoError as error:
+                self._failures[seed] = error
                 return  # The node is down, or already has a cluster that this node will join.
             if isinstance(reply, FounderVote):
                 votes[reply.voter] = reply

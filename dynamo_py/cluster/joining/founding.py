@@ -184,19 +184,6 @@ async def _join(
     await peers.seeds.refresh()
     if is_new and (peers.seeds.are_shared or config.expect):
         peers.accept()  # A seed may be this node, which it finds out by answering itself.
-
-    def request() -> Join:
-        return Join(
-            storage.node_id,
-            config.name,
-            config.zone,
-            config.weight,
-            peers.ports.published.peer,
-            is_staged=config.stage,
-            region=config.region,
-            machine=config.machine,
-        )
-
     logged: set[tuple[str, str]] = set()
 
     def on_wait(reasons: Mapping[str, str]) -> None:
@@ -210,12 +197,18 @@ async def _join(
 
     is_own = peers.ports.is_own_peer_address
     election = FounderElection(
-        peers.voter, peers.links, peers.seeds, config.expect, is_own=is_own, random_=random_
+        peers.voter,
+        peers.links,
+        peers.seeds,
+        config.expect,
+        is_own=is_own,
+        random_=random_,
+        region=config.region,
     )
     admitted = await ask_to_join(
         peers.links,
         peers.seeds,
-        request,
+        lambda: _join_request(config, storage, peers.ports),
         on_wait=on_wait,
         is_own=is_own,
         is_founder=election.is_founder if is_new and config.expect else None,
@@ -227,3 +220,16 @@ async def _join(
     storage.join_cluster(table.cluster_id, admitted.node)
     log.info("cluster joined", cluster=table.cluster, id=table.cluster_id.hex())
     return table
+
+
+def _join_request(config: NodeConfig, storage: NodeStorage, ports: Ports) -> Join:
+    return Join(
+        storage.node_id,
+        config.name,
+        config.zone,
+        config.weight,
+        ports.published.peer,
+        is_staged=config.stage,
+        region=config.region,
+        machine=config.machine,
+    )

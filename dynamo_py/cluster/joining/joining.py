@@ -20,8 +20,9 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.cluster.joining.seeds import Seeds
-from dynamo_py.cluster.joining.waiting_nodes import WaitingNodes, region_to_join
+from dynamo_py.cluster.joining.waiting_nodes import WAITING_MAX, WaitingNodes, region_to_join
 from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED
+from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
@@ -67,6 +68,8 @@ class Admissions:
         self._on_unexpected = on_unexpected
         self._is_serving = is_serving
         self._lock = trio.Lock()
+        self._refusals: dict[bytes, str] = {}
+        """The last reason that was logged for each node that has to keep asking."""
 
     async def answer(self, link: Link, frame: Frame, join: Join) -> None:
         """Admit the node that sent ``join``, or reply with the reason for rejecting it."""
@@ -82,7 +85,8 @@ class Admissions:
                 # Remember the address now, because the node could lose its disk before gossip has
                 # spread the address.
                 self._membership.remember(join.node, join.peer_address)
-            if is_new:
+            self._refusals.pop(join.node, None)
+            if self._is_founder_of_region(join) or is_new:
                 self._on_admitted(link, join)
             log.info(
                 "node admitted",
@@ -91,13 +95,27 @@ class Admissions:
                 waits_for_commit=join.is_staged,
             )
         except DynamoError as error:
-            log.warning("node refused", node=join.name, reason=error.message)
+            self._log_refusal(join, error)
             reply = to_message(error)
         except Exception as error:
             link.fail(frame, refusal())
             self._on_unexpected(error)
             return
         link.reply(frame, reply)
+
+    def _is_founder_of_region(self, join: Join) -> bool:
+        """Return whether `region add` has made this node a member before it could join."""
+        entry = self._membership.state.members.regions.named(join.region)
+        was_waiting = self._waiting_nodes.discard(join.node)
+        return was_waiting or (entry is not None and entry.state == FILLING)
+
+    def _log_refusal(self, join: Join, error: DynamoError) -> None:
+        if self._refusals.pop(join.node, None) != error.message:
+            log.warning("node refused", node=join.name, reason=error.message)
+        if error.retryable:
+            self._refusals[join.node] = error.message
+        if len(self._refusals) > WAITING_MAX:
+            del self._refusals[next(iter(self._refusals))]
 
 
 async def ask_to_join(
@@ -187,6 +205,7 @@ async def admit(
     if known is not None:
         if known.state == REMOVED:
             raise removed_error(state.cluster, known.name)
+        _check_same_region(state, known.node, join)
         return state.message()
     named = [entry.node for entry in state.members.present if entry.name == join.name]
     if named:
@@ -194,6 +213,7 @@ async def admit(
         # `dynamo_py.cluster.changes.duplicate_names`).
         member = max(named, key=lambda node: view.address_of(node) == join.peer_address)
         _check_is_returning_member(view, member, join)
+        _check_same_region(state, member, join)
         return Readmission(member, state.message())
     if not is_serving:
         raise NodeUnavailable("this node has just started: ask again", outcome="not_applied")
@@ -243,6 +263,18 @@ def _needs_upgrade(nodes: str) -> NodeUnavailable:
         f" of the cluster: upgrade {nodes}",
         outcome="not_applied",
     )
+
+
+def _check_same_region(state: ClusterState, member: bytes, join: Join) -> None:
+    """Raise `WrongState` if ``join`` asks for a region other than the region of ``member``."""
+    entry = state.members.get(member)
+    assert entry is not None
+    region = state.members.regions[entry.region].name
+    if join.region not in ("", region):
+        raise WrongState(
+            f"node {entry.name!r} is a member of region {region}, and cannot move to {join.region}:"
+            f" start it with --region {region}, or with another name and an empty directory"
+        )
 
 
 def _check_is_returning_member(view: ClusterView, member: bytes, join: Join) -> None:

@@ -7,7 +7,8 @@ its links, because they may have collected tombstones without it, and its old re
 the deleted values back (see docs/design/tombstones.md).
 
 A node that has left voluntarily (see `maintenance.ownership_transfer.leave`) exits without an
-error.
+error. So does a node of a region that was leaving, unless it was cut off from the other regions.
+They could not confirm that they have its data then, so the removal must have been forced.
 
 During a network split, operators on each side may remove the nodes on the other side. When the
 split heals, each side rejects the other, and all nodes would exit unless a rule decided between
@@ -53,6 +54,7 @@ class Removal:
         self._state = ""
         self._has_left = False
         self._is_region_leaving = False
+        """Whether this node's region is leaving, and can reach a region that takes its data."""
         self._error: NodeRemoved | None = None
         self._removed = trio.Event()
         self._refusals: dict[str, str] = {}
@@ -75,6 +77,8 @@ class Removal:
 
         If this node itself is removed, wake up `run`.
         """
+        if view.regions[view.region].state == LEAVING:
+            self._is_region_leaving = any(map(view.is_reachable, view.remote))
         if view.members is self._members:
             return
         self._members, self._cluster = view.members, view.cluster
@@ -84,7 +88,6 @@ class Removal:
             log.warning("link of a removed node closed", node=_name_of(view.members, node))
         self.standing = standing_of(view.members, view.me)
         mine = view.members.get(view.me)
-        self._is_region_leaving |= view.regions[view.region].state == LEAVING
         before, self._state = self._state, "" if mine is None else mine.state
         if self._state == REMOVED and before != REMOVED:
             self._has_left = before == LEAVING and not view.ring.tokens_of(view.me)
@@ -130,8 +133,12 @@ class Removal:
             self._stop_as_removed(removed_error(self._cluster, self._name, standing))
 
     def _has_removed(self, standing: str) -> bool:
-        """Return whether this node's member map lists the sender of ``standing`` as removed."""
-        return any(
+        """Return whether this node's member map lists the sender of ``standing`` as removed.
+
+        The sender may be unknown here, if a removed region has admitted it during a split.
+        """
+        regions = (each.id for each in self._members.regions.entries if each.state == REMOVED)
+        return any(_region_tag(region) in standing for region in regions) or any(
             entry.state == REMOVED and standing.endswith(entry.node.hex())
             for entry in self._members.entries
         )
@@ -167,10 +174,16 @@ def standing_of(members: MemberMap, me: bytes) -> str:
 
     After a network split, the nodes on the side with more members rank higher. If the sides are
     equal in size, the side that contains the lowest node id ranks lower. The string ends with the
-    node's id.
+    node's region, if the cluster has region entries, and its id.
     """
     present = [entry.node for entry in members.present]
-    return f"{len(present):08x}-{min(present, default=me).hex()}-{me.hex()}"
+    mine = members.get(me)
+    region = _region_tag(mine.region) if mine and members.regions.entries else ""
+    return f"{len(present):08x}-{min(present, default=me).hex()}-{region}{me.hex()}"
+
+
+def _region_tag(region: str) -> str:
+    return f"r{region.encode().hex()}-"
 
 
 async def announce_removal(links: Links, addresses: Iterable[str], table: Table) -> None:

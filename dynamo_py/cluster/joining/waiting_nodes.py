@@ -47,6 +47,10 @@ class WaitingNodes:
         if len(self._by_node) > WAITING_MAX:
             del self._by_node[next(iter(self._by_node))]
 
+    def discard(self, node: bytes) -> bool:
+        """Remove a node that has been admitted. Return whether it was waiting."""
+        return self._by_node.pop(node, None) is not None
+
     def requests(self) -> list[Join]:
         """Return the requests of the nodes that are still waiting."""
         oldest_s = self._monotonic() - WAITING_S

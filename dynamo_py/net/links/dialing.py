@@ -60,6 +60,9 @@ OVERDUE_AFTER_S = 0.3
 """An attempt that started longer ago than this has probably lost its first packet, which the
 operating system retransmits only after 1 s. It is replaced by a new attempt when the address
 appears to be reachable again."""
+FAR_OVERDUE_AFTER_S = 2.0
+"""Replaces `OVERDUE_AFTER_S` for a node in another region. Connecting takes up to three long round
+trips, and two nodes would otherwise restart each other's attempts forever."""
 NEXT_ENDPOINT_S = 0.5
 """How long to wait for the pending endpoints of an address before also dialing the next endpoint.
 
@@ -84,6 +87,8 @@ class Dialer:
         self.is_new = True
         """Whether the first attempt has not ended yet."""
         self.is_dialing = False
+        self.is_far = False
+        """Whether the address is in another region."""
         self._new_until_s = monotonic() + HANDSHAKE_S
         self._is_looking_up = False
         self._started_s = -math.inf
@@ -157,7 +162,8 @@ class Dialer:
         better."""
         if self.reason is None or self._is_looking_up:  # Do not ask a slow name server twice.
             return False
-        return self._monotonic() - self._started_s > OVERDUE_AFTER_S
+        after_s = FAR_OVERDUE_AFTER_S if self.is_far else OVERDUE_AFTER_S
+        return self._monotonic() - self._started_s > after_s
 
 
 class HappyEyeballs(Generic[T]):

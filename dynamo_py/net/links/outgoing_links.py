@@ -12,14 +12,21 @@ lost, and then dials again. One more task fails the requests that have timed out
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from functools import partial
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.dialing import Dialer, HappyEyeballs
-from dynamo_py.net.links.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnNthReply, OnReply
+from dynamo_py.net.links.link import (
+    SILENCE_STEP_S,
+    SILENT_S,
+    LinkCore,
+    LinkOwner,
+    OnNthReply,
+    OnReply,
+)
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.environment import LookUp
 from dynamo_py.wire.messages import Message
@@ -182,6 +189,16 @@ class OutgoingLinks(Generic[L]):
             self._drop(self._destinations.pop(address), "its address is no longer in use")
         for address in wanted:
             self._destination(address)
+
+    def set_far(self, addresses: Collection[str]) -> None:
+        """Mark exactly these of the kept addresses as being in other regions."""
+        for address, destination in self._destinations.items():
+            destination.is_far = address in addresses
+
+    def probe(self, address: str) -> None:
+        """Send a probe on the link to ``address``, so that the link is closed if it is dead."""
+        if self._owner.probe is not None and self.is_connected(address):
+            self.request(address, self._owner.probe, wait_s=SILENT_S, on_reply=lambda reply: None)
 
     def hurry(self, address: str) -> None:
         """Skip the backoff and dial ``address`` immediately, because its node appears to be up."""
@@ -361,8 +378,11 @@ class OutgoingLinks(Generic[L]):
         all.
 
         Otherwise a client would try one dead link after another until its request timed out.
+        A silent link to another region says nothing about the links within this region.
         """
-        for destination in self._destinations.values():
+        far = [each for each in self._destinations.values() if each.is_far]
+        is_far = any(each.link is silent for each in far)
+        for destination in far if is_far else self._destinations.values():
             if destination.link is not None and not destination.is_being_tested:
                 destination.is_being_tested = True
                 self._start(partial(self._test, destination, destination.link))

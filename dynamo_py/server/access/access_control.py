@@ -6,7 +6,7 @@ from making themselves an admin while a running cluster is being secured.
 
 A node that cannot reach half of the members may miss the revocation of a right. It trusts its last
 known users and rights for ``trust_s``, and then rejects everyone except the holder of its local
-``admin.token``.
+``admin.token``. Half of the node's own region is also enough, so that an isolated region can serve.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class AccessControl:
 
         If they have, the caller should check its open connections with `is_valid`.
         """
-        if len(view.up) * 2 >= len(view.nodes):
+        if len(view.up) * 2 >= len(view.nodes) or len(view.local_up) * 2 >= len(view.local_nodes):
             self._isolated_since_s = None
         elif self._isolated_since_s is None:
             self._isolated_since_s = self._monotonic()

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 
 import trio
 
@@ -21,7 +22,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.buckets import BucketEntry
 from dynamo_py.wire.client.cluster import HintFigures
 from dynamo_py.wire.client.members import Drained, HintsLeft
-from dynamo_py.wire.client.values import ALL, MAJORITY
+from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY
 from dynamo_py.wire.peer.membership import NodeFacts
 
 PROGRESS_S = 0.5
@@ -84,6 +85,8 @@ class Draining:
         self.is_asked = True
         try:
             view = self._view()
+            if view.remote:  # Other regions cannot cover for this node, so do not wait for them.
+                view = replace(view, up=view.local_up)
             reason = "" if is_forced else why_needed(view, await self._stats(view))
             if reason:
                 raise WrongState(
@@ -116,12 +119,14 @@ def why_needed(view: ClusterView, stats: Mapping[bytes, NodeFacts | None]) -> st
     """Return the reason why the cluster cannot spare this node, or "" if it can be drained."""
     if len(view.nodes) == 1:
         return "it is the only node, and nobody else has its data"
+    if len(view.local_nodes) == 1:
+        return f"it is the only node of region {view.regions[view.region].name}"
     unavailable = {
         node: why
-        for node in view.nodes
+        for node in view.local_nodes
         if node != view.me and (why := _why_unavailable(view.nodes[node], stats.get(node)))
     }
-    left = view.nodes.keys() - unavailable.keys() - {view.me}
+    left = view.local_nodes.keys() - unavailable.keys() - {view.me}
     lists = [each.primaries for each in view.placement.preference_lists]
     own_lists = [primaries for primaries in lists if view.me in primaries]
     if not own_lists:
@@ -154,7 +159,7 @@ def _unmet_quorum(entry: BucketEntry, replicas: int, owners_left: int, primaries
 
     Returns "" if all quorums could be met.
     """
-    numbers = {ALL: replicas, MAJORITY: replicas // 2 + 1}
+    numbers = {ALL: replicas, MAJORITY: replicas // 2 + 1, EVERYWHERE: replicas // 2 + 1}
     for name in ("r", "w", "dw", "pr", "pw"):
         value = getattr(entry.properties, name)
         available = primaries_left if name in ("pr", "pw") else owners_left

@@ -26,11 +26,12 @@ from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaRecord
 async def explain(
     peers: PeerAsking, view: ClusterView, key: bytes, slow: list[str], now_ms: int
 ) -> Explanation:
-    """Query every member for ``key``, and return its placement and each member's versions.
+    """Query this region's members for ``key``, and return its placement and their versions.
 
     ``slow`` lists the stages of the most recent slow request for the key. ``now_ms`` is the time
     used to decide whether a value has expired.
     """
+    view.check_open()
     partition = view.partition_of(key)
     primaries = view.preference_list(partition).primaries
     fallbacks = list(view.placement.fallbacks(partition))
@@ -55,9 +56,9 @@ async def explain(
                     undecided.append(view.name_of(node))
 
     async with trio.open_nursery() as nursery:
-        for node in view.nodes:
+        for node in view.local_nodes:
             nursery.start_soon(ask_one, node)
-    order = dict.fromkeys([*primaries, *fallbacks, *view.nodes])
+    order = dict.fromkeys([*primaries, *fallbacks, *view.local_nodes])
     return Explanation(
         position_of(key),
         partition,

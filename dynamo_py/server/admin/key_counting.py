@@ -33,6 +33,7 @@ class KeyCounting:
         failed, return an empty reply whose ``complete`` is false.
         """
         view = self._view()
+        view.check_open()
         if asked.partition >= view.ring.partitions:
             raise InvalidRequest(f"there is no partition {asked.partition}")
         asked = msgspec.structs.replace(asked, now_ms=self._wall_ms())

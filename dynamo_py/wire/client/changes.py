@@ -76,6 +76,8 @@ class FeedPosition(NamedTuple):
     """The work that earlier sweeps have left to this sweep."""
     next_backlog: Backlog = Backlog()
     """The work that this sweep leaves to the next."""
+    region: str = ""
+    """The id of the region whose logs the times refer to. Other regions reject the position."""
 
 
 @message(151, since=3)

@@ -30,7 +30,8 @@ TRUST_S = 100.0
 
 
 def view_of(up: int, members: int = 3, access: AccessMap = NOBODY) -> Any:
-    return SimpleNamespace(up=range(up), nodes=range(members), access=access)
+    live, nodes = range(up), range(members)
+    return SimpleNamespace(up=live, local_up=live, nodes=nodes, local_nodes=nodes, access=access)
 
 
 def connection(*, certificate: Certificate | None = None, is_encrypted: bool = True) -> Any:

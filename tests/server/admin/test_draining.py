@@ -15,7 +15,7 @@ from dynamo_py.wire.client.members import HintsLeft
 async def test_a_drain_ends_though_a_node_that_is_up_takes_no_hints(autojump_clock):
     target = SimpleNamespace(node=b"2", name="n2")
     view = SimpleNamespace(
-        me=b"1", nodes={b"2": target}, is_up=lambda node: True, name_of=lambda node: "n1"
+        me=b"1", remote={}, nodes={b"2": target}, is_up=lambda node: True, name_of=lambda node: "n1"
     )
     draining = Draining(
         lambda: cast(Any, view),

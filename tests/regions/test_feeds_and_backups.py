@@ -1,0 +1,128 @@
+"""Change feeds, cuts and backups work within each region."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from backups import add_increment, back_up, restore
+from dynamo_py import CursorExpired, NodeUnavailable
+from dynamo_py.backup import taking
+from dynamo_py.backup.cuts import held_cut
+from dynamo_py.backup.format import BackupError
+from dynamo_py.backup.places import Folder
+from dynamo_py.http.changes import feed_response
+from dynamo_py.http.protocol.exchange import HttpRequest
+from feeds import cursor_now, read_all
+from simulated_regions import caught_up, contents, eventually, in_regions
+
+SMALL = {"eu": 1, "us": 1}
+
+
+@pytest.fixture
+def place(tmp_path, monkeypatch):
+    async def without_thread(call, *arguments):  # Virtual time would pass while a thread works.
+        await trio.lowlevel.checkpoint()
+        return call(*arguments)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_thread)
+    return Folder(tmp_path / "chain")
+
+
+@in_regions()
+async def test_a_feed_shows_remote_writes_when_they_arrive(sim, eu, us):
+    sim.cut("us")
+    await eu.bucket("b").put("far", b"v")
+    await us.bucket("b").put("near", b"v", w=3)
+    with trio.fail_after(0.2):
+        changes, cursor = await read_all(us.bucket("b"))
+    assert changes == [("near", b"v")]
+    sim.heal()
+    await caught_up(sim)
+    changes, _ = await read_all(us.bucket("b"), cursor)
+    assert ("far", b"v") in changes
+
+
+@in_regions(SMALL, replicas=1)
+async def test_a_cursor_is_valid_only_in_its_own_region(sim, eu, us):
+    cursor = await cursor_now(us.bucket("b"))
+    with pytest.raises(CursorExpired, match="region us, and this node is in region eu"):
+        await read_all(eu.bucket("b"), cursor)
+    with pytest.raises(CursorExpired, match="region eu, and this node is in region us"):
+        await read_all(us.bucket("b"), await cursor_now(eu.bucket("b")))
+    with pytest.raises(CursorExpired, match="belongs to region us"):
+        await feed_response(sim.nodes[1], HttpRequest("GET", (), {"cursor": cursor}), b"b\0")
+    await eu.admin.remove_region("us", force=True)
+    sim.add(region="us")
+    await trio.sleep(5)
+    await eu.admin.add_region("us")
+    await caught_up(sim)
+    async with sim.client("again", region="us") as again:
+        with pytest.raises(CursorExpired, match="an earlier region us"):
+            await read_all(again.bucket("b"), cursor)
+
+
+@in_regions({"eu": 3, "us": 1})
+async def test_an_isolated_minority_backs_up_and_restores(sim, eu, us, place):
+    await eu.bucket("strong/s").put("k", b"v")
+    await caught_up(sim)
+    sim.cut("us")
+    await eventually(lambda: len(sim.nodes[4].view.up) == 1, 15)
+    bucket = us.bucket("b")
+    await bucket.put("one", b"1")
+    with trio.fail_after(5):
+        full = await back_up(place, us)
+        assert full.cut
+        assert full.keys == {"b": 1, "strong/s": 1}
+        await bucket.put("two", b"2")
+        added = await add_increment(place, us)
+        assert added.cut
+        assert not added.increment.copied
+        assert (await read_all(us.bucket("strong/s")))[0] == [("k", b"v")]
+        await bucket.delete("two")
+        await restore(place, us, replaces=True)
+    sim.heal()
+    await caught_up(sim)
+    assert await contents(eu.bucket("b")) == {"one": [b"1"], "two": [b"2"]}
+
+
+@in_regions(SMALL, replicas=1)
+async def test_an_increment_through_another_region_copies_all_keys(sim, eu, us, place):
+    sim.cut("us")
+    await us.bucket("b").put("early", b"v")
+    await trio.sleep(5)
+    await back_up(place, eu)
+    added = await add_increment(place, us)
+    assert added.keys == {"b": 1}
+    assert "another region" in added.increment.copy_reason
+
+
+@pytest.mark.parametrize("has_logs", [True, False])
+@in_regions(SMALL, replicas=1)
+async def test_a_backup_is_resumed_only_in_its_region(sim, eu, us, place, monkeypatch, has_logs):
+    async def no_positions(*arguments, **options):
+        return {}
+
+    await eu.bucket("b").put("k", b"v")
+    with pytest.raises(ZeroDivisionError):
+        await back_up(place, eu, on_progress=lambda progress: 1 / 0)
+    if not has_logs:
+        monkeypatch.setattr(taking, "current_positions", no_positions)
+    with pytest.raises(BackupError, match="started in another region"):
+        await back_up(place, us)
+    assert (await back_up(place, eu)).keys == {"b": 1}
+
+
+@in_regions({"eu": 1}, replicas=1)
+async def test_a_region_that_is_being_filled_does_not_report_an_empty_store(sim, eu):
+    sim.add(region="us")
+    await trio.sleep(2)
+    await eu.admin.add_region("us")
+    await eventually(lambda: 2 in sim.nodes)
+    sim.cut("us")
+    async with sim.client("early", region="us") as us:
+        for call in (us.admin.bucket_sizes, lambda: us.admin.explain("b", "k")):
+            with pytest.raises(NodeUnavailable, match="still copying"):
+                await call()
+        async with held_cut(us.low_level.requests, [b""], wait_s=0) as cut:
+            assert "still copying" in cut.problem
