@@ -108,13 +108,15 @@ NODES ?= 5
 FAULTS ?= bounded
 WORKLOADS ?= standard
 
-sim: $(RUN_READY) ## simulate a cluster: SEED= DURATION= NODES= FAULTS= WORKLOADS=
+sim: $(RUN_READY) ## simulate a cluster: SEED= DURATION= NODES= FAULTS= WORKLOADS= TOPOLOGY=
 	@$(BIN)/python -m dynamo_py.testing one --seed $(SEED) --duration $(DURATION) \
-		--nodes $(NODES) --faults $(FAULTS) --workloads $(WORKLOADS)
+		--nodes $(NODES) --faults $(FAULTS) --workloads $(WORKLOADS) \
+		--topology $(or $(TOPOLOGY),mixed)
 
-sim-many: $(RUN_READY) ## simulate many seeds: COUNT= FROM= DURATION= NODES= FAULTS= WORKLOADS=
+sim-many: $(RUN_READY) ## simulate many seeds: COUNT= FROM= DURATION= NODES= FAULTS= WORKLOADS= TOPOLOGY=
 	@$(BIN)/python -m dynamo_py.testing many --count $(or $(COUNT),300) --from $(FROM) \
-		--duration $(DURATION) --nodes $(NODES) --faults $(FAULTS) --workloads $(WORKLOADS)
+		--duration $(DURATION) --nodes $(NODES) --faults $(FAULTS) --workloads $(WORKLOADS) \
+		--topology $(or $(TOPOLOGY),mixed)
 
 sim-same: $(RUN_READY) ## check that each seed runs the same in two processes: COUNT= FROM=
 	@$(BIN)/python -m dynamo_py.testing same --count $(or $(COUNT),50) --from $(FROM)

@@ -23,6 +23,7 @@ from dynamo_py.testing.logs import show_logs, silence_logs
 from dynamo_py.testing.processes import carry_out, carry_out_each
 from dynamo_py.testing.report import RunResult, StandardRun, replay_command
 from dynamo_py.testing.standard import kinds_in
+from dynamo_py.testing.topology import MIXED, TOPOLOGIES
 from dynamo_py.testing.workloads import MIXES
 
 INTERRUPTED = 130
@@ -69,6 +70,14 @@ ONE_RUN = (
         help="Client operations: standard (a mix), strong (only strong buckets and locks), listed"
         " (ordered scans and secondary index queries), bulk (backups, restores, bulk writes), or"
         " sessions (expire against deletes).",
+    ),
+    click.option(
+        "--topology",
+        type=click.Choice(TOPOLOGIES),
+        default=MIXED,
+        help="Shape of the cluster: fixed (one region with a constant N), replicas (N changes),"
+        " regions (several regions, whose N and home change; ignores --nodes), or mixed (each seed"
+        " chooses).",
     ),
 )
 MANY_RUNS = (

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
@@ -36,6 +36,10 @@ NODES_MAX = 6
 NODES_MIN = 4
 """Minimum number of nodes that stay in the cluster. This is one more than the number of replicas,
 so that there is a fallback."""
+REGION_NODES_MIN, REGION_NODES_MAX = 3, 5
+"""The same bounds for each region, if there are several."""
+CUT = "cut"
+"""The name of the fault that isolates a region."""
 COMMAND_RETRY_S = 1.0
 MOVED_PORT = 8000
 """The base of the port numbers for nodes that restart on a new port."""
@@ -84,6 +88,22 @@ class FaultInjector:
     unheard_until_s: dict[str, float] = field(default_factory=dict)
     """For each machine, the time until which it could receive writes but could not report its
     progress to other nodes."""
+    admins: Mapping[str, Admin] = field(default_factory=dict)
+    """The admin client in each region other than the first."""
+
+    def admin_in(self, region: str) -> Admin:
+        """Return the region's admin client, or the first region's if it has none."""
+        return self.admins.get(region) or self.sim.store.admin
+
+    @property
+    def regions(self) -> list[str]:
+        """The regions of `hosts`, oldest first."""
+        return list(dict.fromkeys(host.region for host in self.hosts))
+
+    def can_spare(self, host: Host) -> bool:
+        """Return whether enough nodes would stay in the host's region without it."""
+        least = REGION_NODES_MIN if len(self.regions) > 1 else NODES_MIN
+        return sum(each.region == host.region for each in self.staying) > least
 
     def has_reported(self, host: Host) -> bool:
         """Return whether the host has been able to report its store's progress to other nodes for
@@ -171,7 +191,7 @@ class FaultInjector:
         self.leaving.append(host.name)
         host.is_declared_dead = True
 
-    def command(self, call: Callable[[Admin], Awaitable[object]]) -> None:
+    def command(self, call: Callable[[Admin], Awaitable[object]], region: str = "") -> None:
         """Run an admin command in the background, and retry it until the cluster accepts it.
 
         The cluster rejects the command as long as it would lose data, and permanently if the
@@ -181,7 +201,7 @@ class FaultInjector:
         async def operate() -> None:
             while True:
                 try:
-                    await call(self.sim.store.admin)
+                    await call(self.admin_in(region))
                     return
                 except DynamoError as error:
                     self.sim.trace.note("command refused", error.message)
@@ -322,6 +342,17 @@ def ring_of_majorities(injector: FaultInjector) -> Course:
         (one, two) for one in names for two in names if distance(one, two) > reach
     )
     yield f"ring of majorities: {' '.join(names)}"
+    heal()
+
+
+@fault(CUT, ended="healed", excludes=COPY)
+def cut(injector: FaultInjector) -> Course:
+    """Cut one region off from the others. Its clients still reach it."""
+    if len(injector.regions) < 2:
+        return
+    region = injector.random.choice(injector.regions)
+    heal = injector.sim.geography.cut(region)
+    yield f"cut: {region}"
     heal()
 
 
@@ -533,13 +564,14 @@ def rot(injector: FaultInjector) -> Course:
 
 @fault("jump", ended="corrected")
 def clock_jump(injector: FaultInjector) -> Course:
-    """Make one wall clock jump forwards or backwards, as long as most clocks remain correct."""
+    """Make one wall clock jump forwards or backwards, if most clocks in its region stay correct."""
     host = injector.random.choice(injector.hosts)
     seconds = injector.random.choice((-1, 1)) * injector.random.choice(JUMPS_S)
     if host.clock.is_far_off and abs(seconds) > 1:
         return  # If two jumps cancelled each other out, ending one would make the clock wrong.
-    wrong = [each for each in injector.hosts if each is host or each.clock.is_far_off]
-    if 2 * len(wrong) >= len(injector.hosts) > 1:
+    local = [each for each in injector.hosts if each.region == host.region]
+    wrong = [each for each in local if each is host or each.clock.is_far_off]
+    if 2 * len(wrong) >= len(local) > 1:
         return
     host.clock.jump(seconds)
     yield f"clock jump: {host.name} by {seconds:+g} s"
@@ -564,7 +596,11 @@ def clock_drift(injector: FaultInjector) -> Course:
 @fault("join", ended="")
 def join(injector: FaultInjector) -> Course:
     """Add a node, which takes over its share of the tokens."""
-    if len(injector.hosts) < NODES_MAX:
+    if len(injector.regions) > 1:
+        region = injector.random.choice(injector.regions)
+        if sum(host.region == region for host in injector.hosts) < REGION_NODES_MAX:
+            yield f"join: n{injector.sim.add(region=region)} in {region}"
+    elif len(injector.hosts) < NODES_MAX:
         yield f"join: n{injector.sim.add()}"
 
 
@@ -572,23 +608,24 @@ def join(injector: FaultInjector) -> Course:
 def leave(injector: FaultInjector) -> Course:
     """Make a node leave the cluster. It hands over all its data, and then exits."""
     among = [host for host in injector.staying if host not in injector.victims]
-    if len(injector.staying) <= NODES_MIN or len(among) < 2:
+    among = list(filter(injector.can_spare, among))
+    if len(among) < 2:
         return
-    name = injector.random.choice(among).name
-    injector.leaving.append(name)
-    injector.command(lambda admin: admin.leave(name))
-    yield f"leave: {name}"
+    host = injector.random.choice(among)
+    injector.leaving.append(host.name)
+    injector.command(lambda admin: admin.leave(host.name), host.region)
+    yield f"leave: {host.name}"
 
 
 @fault("remove", ended="started again", excludes=COPY)
 def remove(injector: FaultInjector) -> Course:
     """Crash a node and remove it from the cluster. When it restarts later, it must be rejected."""
     host = injector.running(injector.victims_staying)
-    if len(injector.staying) <= NODES_MIN:
+    if not injector.can_spare(host):
         return
     injector.declare_dead(host)
     text = injector.crash(host)
-    injector.command(lambda admin: admin.remove(host.name))
+    injector.command(lambda admin: admin.remove(host.name), host.region)
     yield f"remove: {text}"
     host.start()
 
@@ -599,8 +636,9 @@ def replace_node(injector: FaultInjector) -> Course:
     host = injector.running(injector.victims_staying)
     injector.declare_dead(host)
     text = injector.crash(host)
-    successor = f"n{injector.sim.add(is_staged=True)}"
-    injector.command(lambda admin: admin.replace(host.name, successor))
+    region = host.region if len(injector.regions) > 1 else None
+    successor = f"n{injector.sim.add(is_staged=True, region=region)}"
+    injector.command(lambda admin: admin.replace(host.name, successor), host.region)
     yield f"replace, by {successor}: {text}"
     host.start()
 
@@ -612,14 +650,15 @@ def rescue(injector: FaultInjector) -> Course:
     The lost node restarts later together with the others, and must be rejected.
     """
     lost = injector.running(injector.victims_staying)
-    survivor = injector.running(host for host in injector.staying if host is not lost)
-    if len(injector.staying) <= NODES_MIN:
+    local = [host for host in injector.staying if host.region == lost.region]
+    survivor = injector.running(host for host in local if host is not lost)
+    if not injector.can_spare(lost):
         return
     crashed = [host for host in injector.hosts if host.is_running]
     injector.declare_dead(lost)
     injector.crash(*crashed)
     survivor.start()
-    injector.command(lambda admin: admin.remove(lost.name, force=True))
+    injector.command(lambda admin: admin.remove(lost.name, force=True), lost.region)
     yield f"rescue: {survivor.name} is alone, {lost.name} is lost"
     for host in crashed:
         host.start()
@@ -662,7 +701,7 @@ def address(injector: FaultInjector) -> Course:
     address.
     """
     host = injector.running(injector.members)
-    others = [each for each in injector.members if each is not host]
+    others = [each for each in injector.members if each is not host and each.region == host.region]
     other = injector.random.choice(others) if others else host
     if other is host or injector.random.random() < 0.5:
         text = injector.crash(host)

@@ -5,7 +5,8 @@ also adds reads to the histories of the register workloads, whose checkers then 
 
 - Each value that it receives from a strong bucket was the key's value at some earlier time.
 - Once it has caught up, its view is as recent as a scan. Otherwise a key's next write would hide
-  that the reader has missed a change.
+  that the reader has missed a change. With several regions, this does not apply to strong keys,
+  because a scan goes to their home region, whereas the feed shows the local copies.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from dynamo_py.errors import CursorExpired, DynamoError, WrongState
 from dynamo_py.testing.checkers.feeds import FeedView, values_at
 from dynamo_py.testing.final_state import replicas_of
 from dynamo_py.testing.history import RecordedRead
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.workloads import Workload
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload, write_of
@@ -43,10 +45,14 @@ WAIT_S = 0.5
 class CheckedReader:
     """A consumer that keeps its cursor, and resumes with a new `FeedReader` at each visit."""
 
-    def __init__(self, sim: Simulation, name: str, workloads: Sequence[Workload]) -> None:
+    def __init__(
+        self, sim: Simulation, name: str, workloads: Sequence[Workload], region: str | None = None
+    ) -> None:
         """The reader adds its reads to the histories of ``workloads``."""
         self._sim = sim
         self._name = name
+        self.region = region or sim.hosts[0].region
+        """The region whose feed is read. A cursor is valid only there."""
         self._random = sim.streams.named(name)
         self._registers = {
             routing_key(each.name, key): (each, key)
@@ -54,7 +60,10 @@ class CheckedReader:
             if isinstance(each, HistoryWorkload)
             for key in each.keys
         }
-        self._initial_logs = min(len(sim.nodes), sim.hosts[0].config.replicas)
+        running = sum(sim.host(k).region == self.region for k in sim.nodes)
+        self._logs_min = min(running, sim.hosts[0].config.replicas)
+        """The smallest number of replicas that the region has had since the reader's start."""
+        sim.on_disk_change.append(self._observe_replicas)
         self._older_boots = {host: host.older_boots for host in sim.hosts}
         self._cursor: str | None = None
         self._view = FeedView()
@@ -126,8 +135,7 @@ class CheckedReader:
             self._cursor = reader.cursor
             # With a single complete log, a change may have to wait for repair.
             if reader.is_caught_up and self._complete_logs_min() > 1:
-                for key in self._registers:
-                    self._record_read(key, began_s)
+                self._record_view(began_s)
             if (reader.is_caught_up or change is None) and self._random.random() > FOLLOW_SHARE:
                 return
 
@@ -138,18 +146,38 @@ class CheckedReader:
         if key in self._registers and self._registers[key][0].is_strong and values_at(record, 0):
             self._record_read(key, began_s=0.0)
 
+    def _record_view(self, began_s: float) -> None:
+        has_regions = any(host.region != self.region for host in self._sim.hosts)
+        for key, (workload, _) in self._registers.items():
+            if not (has_regions and workload.is_strong):
+                self._record_read(key, began_s)
+
     def _record_read(self, routed: bytes, began_s: float) -> None:
         workload, key = self._registers[routed]
         found = frozenset(map(write_of, values_at(self._view.records.get(routed, EMPTY), 0)))
         workload.history.reads.append(
-            RecordedRead(key, self._name, found, began_s, self._sim.now, False, is_listed=True)
+            RecordedRead(
+                key,
+                self._name,
+                found,
+                began_s,
+                self._sim.now,
+                False,
+                is_listed=True,
+                region=self.region,
+            )
         )
+
+    def _observe_replicas(self, host: Host) -> None:
+        if host.node is not None and host.region == self.region:
+            self._logs_min = min(self._logs_min, host.node.view.ring.replicas)
 
     def _complete_logs_min(self) -> int:
         """Return how many logs of each partition must have survived since the reader's start."""
-        return self._initial_logs - sum(
+        return self._logs_min - sum(
             host.has_lost or host.older_boots > self._older_boots.get(host, 0)
             for host in self._sim.hosts
+            if host.region == self.region
         )
 
     def _start_again(self, error: CursorExpired) -> None:

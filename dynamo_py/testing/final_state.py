@@ -62,25 +62,26 @@ def _held(node: Node, key: bytes) -> bytes | None:
 
 
 def replicas_of(sim: Simulation) -> list[Replicas]:
-    """Return the records on the running primaries of each partition."""
+    """Return the records on the running primaries of each partition, in all regions."""
     nodes = {node.view.me: node for node in sim.nodes.values()}
-    placement = next(iter(nodes.values())).view.placement
+    view = next(iter(nodes.values())).view
     return [
         Replicas(
             partition,
             {
                 nodes[primary].config.name: _rows(nodes[primary], partition)
+                for placement in (view.placement, *view.remote.values())
                 for primary in placement.preference_list(partition).primaries
                 if primary in nodes
             },
         )
-        for partition in range(placement.ring.partitions)
+        for partition in range(view.ring.partitions)
     ]
 
 
-def zones_of(sim: Simulation) -> dict[int, list[str]]:
-    """Return the zones of the running primaries of each partition."""
-    nodes = {node.view.me: node for node in sim.nodes.values()}
+def zones_of(sim: Simulation, region: str | None = None) -> dict[int, list[str]]:
+    """Return the zones of each partition's running primaries in a region, by default the first."""
+    nodes = {node.view.me: node for node in _nodes_in(sim, region)}
     placement = next(iter(nodes.values())).view.placement
     return {
         partition: [
@@ -102,10 +103,10 @@ def proposals_of(sim: Simulation) -> dict[str, int]:
     return {node.config.name: len(node.proposals.undecided()) for node in sim.nodes.values()}
 
 
-def ownership_of(sim: Simulation) -> dict[str, NodeOwnership]:
-    """Return each running node's view of token ownership."""
+def ownership_of(sim: Simulation, region: str | None = None) -> dict[str, NodeOwnership]:
+    """Return each running node's view of token ownership in a region, by default the first."""
     found = {}
-    for node in sim.nodes.values():
+    for node in _nodes_in(sim, region):
         view, background = node.view, node.background
         found[node.config.name] = NodeOwnership(
             [view.nodes[owner].name if owner in view.nodes else "" for owner in view.table.owners],
@@ -113,6 +114,11 @@ def ownership_of(sim: Simulation) -> dict[str, NodeOwnership]:
             background.cleanup.partitions_left,
         )
     return found
+
+
+def _nodes_in(sim: Simulation, region: str | None) -> list[Node]:
+    numbers = sim.numbers_in(region or sim.hosts[0].region)
+    return [node for k, node in sim.nodes.items() if k in numbers]
 
 
 def _rows(node: Node, partition: int) -> dict[bytes, bytes]:

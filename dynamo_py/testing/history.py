@@ -14,6 +14,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
+from dynamo_py.cluster.maps.regions import DEFAULT_NAME
+
 
 class Outcome(Enum):
     """The result of a write, as far as its client knows."""
@@ -52,6 +54,15 @@ class RecordedWrite:
     found: frozenset[str] | None = None
     """The key's actual value, if a strong bucket rejected the write because its context did not
     match that value."""
+    region: str = DEFAULT_NAME
+    """The region of the client."""
+    is_everywhere: bool = False
+    """Whether the write used ``w="everywhere"``."""
+
+    def is_promised_in(self, region: str) -> bool:
+        """Return whether later reads in ``region`` must see this write, unless degraded."""
+        is_complete = self.outcome is Outcome.ACKNOWLEDGED and not self.degraded
+        return is_complete and (self.is_everywhere or self.region == region)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +80,8 @@ class RecordedRead:
     """Whether the reply warned that it may be missing acknowledged writes."""
     is_listed: bool = False
     """Whether the key was read by a scan or a find instead of a get."""
+    region: str = DEFAULT_NAME
+    """The region of the client."""
 
 
 @dataclass(slots=True)

@@ -21,6 +21,8 @@ class StandardRun:
     - ``workloads`` is "standard" (a mix), "strong" (only strong buckets and locks), "listed"
       (ordered scans and secondary index queries), "bulk" (the requests of backups and imports), or
       "sessions" (`expire` against deletes).
+    - ``topology`` is "fixed" (one region with a constant N), "replicas" (N changes), "regions"
+      (several regions, whose N and home change), or "mixed" (the seed chooses).
     """
 
     seed: int
@@ -30,6 +32,7 @@ class StandardRun:
     clients: int = 8
     operations_per_s: float = 20.0
     workloads: Literal["standard", "strong", "listed", "bulk", "sessions"] = "standard"
+    topology: Literal["mixed", "fixed", "replicas", "regions"] = "mixed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +100,7 @@ class RunResult:
 def replay_command(run: StandardRun) -> str:
     """Return the command that reproduces ``run``, assuming the default clients and load."""
     others = "" if run.workloads == "standard" else f" WORKLOADS={run.workloads}"
+    others += "" if run.topology == "mixed" else f" TOPOLOGY={run.topology}"
     return (
         f"make sim SEED={run.seed} DURATION={run.duration_s:g} NODES={run.nodes}"
         f" FAULTS={run.faults}{others}"

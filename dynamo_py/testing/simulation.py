@@ -18,6 +18,7 @@ time does not wait for them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Literal, TypeVar
@@ -28,14 +29,16 @@ import trio
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect_in
-from dynamo_py.cluster.maps.members import JOINING
 from dynamo_py.cluster.maps.regions import DEFAULT_NAME
 from dynamo_py.config import NodeConfig, SecurityConfig
-from dynamo_py.maintenance.ownership_transfer.zone_switch import is_switch_due
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.testing.convergence import have_settled, region_lag_s
 from dynamo_py.testing.machines.clocks import SimulatedClock
+from dynamo_py.testing.machines.geography import Geography
 from dynamo_py.testing.machines.hosts import Host, World
 from dynamo_py.testing.machines.network import Network
 from dynamo_py.testing.machines.randomness import Streams
@@ -66,10 +69,11 @@ class Simulation:
 
     ``regions`` maps the names of regions to their numbers of nodes, and replaces ``nodes``. The
     nodes are numbered in that order, and `store` is in the first region. ``far_s`` is the delay
-    between two regions, in each direction.
+    between two regions, in each direction. Each region has its own machines and zones. A later
+    region with fewer nodes than ``replicas`` has one replica per node.
 
-    By default, node 1 founds the cluster. If you set ``expect``, all nodes start with the same seed
-    list and that ``expect`` setting, and elect the founder.
+    By default, node 1 founds the cluster. If you set ``expect``, all nodes of the first region
+    start with the same seed list and that ``expect`` setting, and elect the founder.
 
     The main attributes and methods are:
 
@@ -112,22 +116,20 @@ class Simulation:
         self._settings = {"replicas": replicas, "partitions": partitions, **settings}
         self._processes = processes
         self._zones = tuple(zones)
-        self._far_s, self._regions = far_s, dict(regions or {"": nodes})
-        self._client_regions: dict[str, str] = {}
-        names = [region for region, count in self._regions.items() for _ in range(count)]
-        self._configs = [self._config_of(k, region) for k, region in enumerate(names, 1)]
-        if expect:
-            seeds = tuple(seed_of(config) for config in self._configs)
-            self._configs = [
-                msgspec.structs.replace(config, seeds=seeds, expect=expect).checked()
-                for config in self._configs
-            ]
+        self._far_s = far_s
+        if regions is not None:
+            _check_regions(regions, expect, settings)
+        self._regions = dict(regions or {settings.get("region", ""): nodes})
+        if not 0 <= far_s < math.inf:
+            raise InvalidRequest(f"far_s: a number of seconds, 0 or more, not {far_s!r}")
+        self._configs = self._initial_configs(expect)
         # `run` sets the attributes that have no value yet.
         self.store: Store
         """A client of the cluster, on a separate host. `split` and `slow` do not affect it."""
         self.trace: TraceHash
         self.network: Network
         """The simulated network. Use it for faults that `split` and `slow` cannot express."""
+        self.geography: Geography
         self.streams: Streams
         self.hosts: list[Host]
         """The hosts of all nodes. Node ``k`` runs on ``hosts[k - 1]``."""
@@ -174,19 +176,24 @@ class Simulation:
         )
 
     def cut(self, region: str) -> None:
-        """Cut the links between a region and all other regions, until you call `heal`."""
-        inside = self.numbers_in(region)
-        self.split(inside, [k for k in range(1, len(self.hosts) + 1) if k not in inside])
+        """Cut the links between a region and all other regions, until you call `heal`.
+
+        Clients still reach their own region. The cut also applies to nodes that you add later.
+        Raises `ValueError` if there is no such region.
+        """
+        self.numbers_in(region)
+        self.geography.cut(region)
 
     def numbers_in(self, region: str) -> list[int]:
         """Return the numbers of a region's nodes. Raise `ValueError` if it has none."""
-        names = [_region_of(host.config) for host in self.hosts]
+        names = [host.region for host in self.hosts]
         if region not in names:
             raise ValueError(f"there is no region {region!r}, only {', '.join(sorted(set(names)))}")
         return [k for k, name in enumerate(names, 1) if name == region]
 
     def heal(self) -> None:
-        """End all network splits, delays and packet loss."""
+        """End all network splits, cuts, delays and packet loss."""
+        self.geography.heal()
         self.network.end_all()
 
     def slow(self, link: int | tuple[int, int], *, delay_s: float = 0.2) -> None:
@@ -245,10 +252,14 @@ class Simulation:
         region waits for ``store.admin.add_region``.
         """
         k = len(self.hosts) + 1
-        config = self._config_of(k, self._configs[0].region if region is None else region)
+        if region is None:
+            has_several = len({host.region for host in self.hosts}) > 1
+            region = self.hosts[0].region if has_several else self._configs[0].region
+        config = self._next_config([host.config for host in self.hosts], region)
         seeds = tuple(seed_of(host.config) for host in self.hosts if not host.is_retired)
         config = msgspec.structs.replace(config, seeds=seeds, stage=is_staged)
         host = Host(config, self._world)
+        self.geography.place(host.machine, host.region)
         self.hosts.append(host)
         self._nursery.start_soon(host.run)
         host.start()
@@ -266,6 +277,7 @@ class Simulation:
         copy.move(machine, CLIENT_PORT)
         copy.disk.roll_back(host.disk.snapshot())
         host.disk.has_lost = True  # Each of the two will miss the writes that the other stores.
+        self.geography.place(machine, host.region)
         self.copies.append(copy)
         self._nursery.start_soon(copy.run)
         copy.start()
@@ -321,9 +333,13 @@ class Simulation:
         """Open another client of the cluster, on a new host called ``name``.
 
         Use it as ``async with sim.client("phone") as store``. The client is in ``region``, which
-        defaults to the first region.
+        defaults to the first region. Raises `ValueError` if there is no such region, or if a client
+        in another region has used this name, and `InvalidRequest` if it is not a valid host name.
         """
-        region = self._client_regions[name] = region or _region_of(self._configs[0])
+        split_address(f"{name}:{CLIENT_PORT}")
+        region = region or self.hosts[0].region
+        numbers = self.numbers_in(region)
+        self.geography.place(name, region)
         transport = self.network.transport(name)
         environment = Environment(
             SimulatedClock(trio.current_time),
@@ -333,7 +349,7 @@ class Simulation:
             phases=transport.phases,
             process_name=lambda: name,
         )
-        addresses = tuple(self.host(k).config.listen or "" for k in self.numbers_in(region))
+        addresses = tuple(self.host(k).config.listen or "" for k in numbers)
         try:
             async with connect_in(environment, addresses, access=self.access) as store:
                 yield store
@@ -343,29 +359,28 @@ class Simulation:
     async def wait_converged(self, *, timeout_s: float = CONVERGE_TIMEOUT_S) -> None:
         """Wait until the running nodes agree on the ring, the membership, and which nodes are up.
 
-        Each running node must also have all its replicas in sync and, if all members are up, no
-        tokens left to hand over. A node that is waiting to be admitted is exempt from this.
+        Each running node must also have all its replicas in sync. If all members are up, token
+        transfers, changes of N and handovers of the home must have finished, and each region must
+        have the writes that were made before this call. A node that is waiting to be admitted, or
+        for its region to be added, is exempt.
 
         Raises `trio.TooSlowError` after ``timeout_s`` virtual seconds.
         """
+        settled_s = math.inf
+        # A write that was made at this very moment has no lag yet.
+        margin_s = POLL_S / 2 if len({host.region for host in self.hosts}) > 1 else 0.0
         with trio.fail_after(timeout_s):
             # The condition spans all nodes, so no single event marks it.
-            while not self.is_converged():  # noqa: ASYNC110
+            while True:
+                settled_s = min(settled_s, self.now) if have_settled(self.hosts) else math.inf
+                # Later writes do not count, because the lag is never 0 under a steady load.
+                if region_lag_s(self.nodes.values()) + margin_s <= self.now - settled_s:
+                    return
                 await trio.sleep(POLL_S)
 
     def is_converged(self) -> bool:
         """Return whether the cluster has converged, as defined by `wait_converged`."""
-        running = [host for host in self.hosts if host.is_running]
-        nodes = [host.node for host in running if host.node is not None]
-        if len(nodes) < len(running):
-            return False
-        views = [node.view for node in nodes]
-        up = frozenset(view.me for view in views)
-        return (
-            len({node.membership.state.digest()[:2] for node in nodes}) == 1
-            and all(view.up == up for view in views)
-            and all(_is_settled(node) and node.membership.is_converged for node in nodes)
-        )
+        return have_settled(self.hosts) and not region_lag_s(self.nodes.values())
 
     # --- running ------------------------------------------------------------------------------
 
@@ -377,7 +392,8 @@ class Simulation:
         trace = self.trace if self.access is OPEN else WithoutContents(self.trace)
         self.network = Network(self.streams.named("network"), trace)
         self.network.addresses_of = self._addresses_of
-        self.network.distance_s = self._distance_s
+        self.geography = Geography(self.network, self._far_s)
+        self.network.distance_s = self.geography.distance_s
         self.network.on_loop_error = self._raise_from_run
         self._has_loop_failed = False
         self._world = World(
@@ -391,6 +407,7 @@ class Simulation:
         self.copies = []
         async with background() as self._nursery:
             for host in self.hosts:
+                self.geography.place(host.machine, host.region)
                 self._nursery.start_soon(host.run)
             await self.start_hosts(self)
             with trio.fail_after(CONVERGE_TIMEOUT_S):
@@ -408,26 +425,10 @@ class Simulation:
     async def _add_regions(self) -> None:
         """Add all regions but the first, as an operator would."""
         for region, count in list(self._regions.items())[1:]:
-            while not self._can_add(region):  # noqa: ASYNC110
-                await trio.sleep(POLL_S)
-            async with self.client("operator") as store:
+            await self.wait_converged()
+            async with self.client("region-founder") as store:
                 replicas = min(count, self._configs[0].replicas)
                 await store.admin.add_region(region, replicas=replicas)
-
-    def _can_add(self, region: str) -> bool:
-        """Return whether the region's nodes are waiting, and all earlier nodes have settled."""
-        numbers, nodes = self.numbers_in(region), self.nodes.values()
-        waiting = {join.name for node in nodes for join in node.regions.waiting_nodes.requests()}
-        return (
-            waiting >= {self.host(k).config.name for k in numbers}
-            and all(len(node.view.up) == numbers[0] - 1 for node in nodes)
-            and all(_is_settled(node) and node.membership.is_converged for node in nodes)
-        )
-
-    def _distance_s(self, source: str, target: str) -> float:
-        regions = {host.machine: _region_of(host.config) for host in (*self.hosts, *self.copies)}
-        found = {(regions | self._client_regions).get(name) for name in (source, target)}
-        return self._far_s if len(found - {None}) > 1 else 0.0
 
     def _raise_from_run(self, error: Exception) -> None:
         """Make `run` raise ``error``, unless an event loop has already failed."""
@@ -440,12 +441,38 @@ class Simulation:
             self._has_loop_failed = True
             self._nursery.start_soon(fail)
 
-    def _config_of(self, k: int, region: str) -> NodeConfig:
-        settings = {"region": region, **self._settings}
+    def _initial_configs(self, expect: int) -> list[NodeConfig]:
+        configs: list[NodeConfig] = []
+        for region, count in self._regions.items():
+            for _ in range(count):
+                configs.append(self._next_config(configs, region))
+        if not expect:
+            return configs
+        founders = [config for config in configs if config.region == configs[0].region]
+        seeds = tuple(map(seed_of, founders))
+        return [
+            msgspec.structs.replace(
+                config, seeds=seeds, expect=expect if config in founders else 0
+            ).checked()
+            for config in configs
+        ]
+
+    def _next_config(self, earlier: Sequence[NodeConfig], region: str) -> NodeConfig:
+        """Return the configuration of the node after ``earlier``. Node 1 founds the cluster."""
+        name, settings = f"n{len(earlier) + 1}", {**self._settings, "region": region}
+        local = [e for e in earlier if (e.region or DEFAULT_NAME) == (region or DEFAULT_NAME)]
+        machine, process = divmod(len(local), self._processes)
         if self._zones:
-            machine = (k - 1) // self._processes
-            settings = {**settings, "zone": self._zones[machine % len(self._zones)]}
-        return _config(k, settings, self._processes)
+            settings["zone"] = self._zones[machine % len(self._zones)]
+        return NodeConfig(
+            name=name,
+            data_dir=f"/{name}",
+            listen=f"{name}:{CLIENT_PORT}",
+            peer_listen=f"{name}:{PEER_PORT}",
+            seeds=(f"n1:{PEER_PORT}",) if earlier else (),
+            machine=local[-process].name if process else "",
+            **settings,
+        ).checked()
 
     def has_tokens_in_place(self) -> bool:
         """Return whether all nodes have finished handing over tokens.
@@ -470,40 +497,20 @@ class Simulation:
         return (address,)
 
 
-def _region_of(config: NodeConfig) -> str:
-    return config.region or DEFAULT_NAME
+def _check_regions(regions: Mapping[str, int], expect: int, settings: Mapping[str, Any]) -> None:
+    if not (regions and isinstance(regions, Mapping)) or "region" in settings:
+        raise InvalidRequest('regions: give at least one, as in {"eu": 3}, and omit `region`')
+    for name, count in regions.items():
+        if not name or type(count) is not int or count < 1:
+            raise InvalidRequest(f"regions: a name and 1 or more nodes, not {name!r}: {count!r}")
+    first, count = next(iter(regions.items()))
+    if expect > count:
+        raise InvalidRequest(f"expect: at most the {count} nodes of the first region, {first}")
 
 
 def seed_of(config: NodeConfig) -> str:
     """Return a seed address that resolves to the node's peer port, even after the node moves."""
     return f"{config.name}.name:{PEER_PORT}"
-
-
-def _is_settled(node: Node) -> bool:
-    """Return whether a node's replicas are in sync and it has no tokens to hand over, or whether it
-    is waiting to be admitted.
-
-    While a member is down, tokens may be unable to move, so pending handovers are ignored.
-    """
-    view = node.view
-    member = view.members.get(view.me)
-    moves_nothing = node.background.sender.is_settled or len(view.up) < len(view.nodes)
-    moves_nothing &= not is_switch_due(view)
-    return (node.is_ready and moves_nothing) or (member is not None and member.state == JOINING)
-
-
-def _config(k: int, settings: dict[str, Any], processes: int) -> NodeConfig:
-    """Return the configuration of node ``k``. Node 1 founds the cluster."""
-    first = k - (k - 1) % processes
-    return NodeConfig(
-        name=f"n{k}",
-        data_dir=f"/n{k}",
-        listen=f"n{k}:{CLIENT_PORT}",
-        peer_listen=f"n{k}:{PEER_PORT}",
-        seeds=() if k == 1 else (f"n1:{PEER_PORT}",),
-        machine="" if k == first else f"n{first}",
-        **settings,
-    ).checked()
 
 
 async def _start_all(sim: Simulation) -> None:

@@ -1,8 +1,9 @@
 """The standard run: built-in clients use a cluster under random faults, and the store's guarantees
 are checked.
 
-1. The seed selects the conditions: latencies, zones, and perhaps a scenario, which plays first.
-2. Clients run a mix of workloads and read the change feed, while faults start and end.
+1. The seed selects the conditions: latencies, zones, and perhaps regions or a scenario.
+2. Clients run a mix of workloads and read the change feed, while faults start and end. In some
+   runs, an operator changes the topology meanwhile.
 3. All faults end, and the cluster has 30 s to converge and repair itself.
 4. The workloads and the feed's readers check their results against the final data on the nodes.
 
@@ -13,8 +14,8 @@ invariants. The `StandardRun` determines everything, so the same parameters give
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, nullcontext
-from dataclasses import dataclass, field
+from contextlib import AsyncExitStack, nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeAlias
 
@@ -33,7 +34,7 @@ from dynamo_py.testing.checkers.cluster import (
 )
 from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
-from dynamo_py.testing.faults import KINDS, FaultInjector
+from dynamo_py.testing.faults import CUT, KINDS, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
 from dynamo_py.testing.final_state import (
     FinalState,
@@ -53,6 +54,16 @@ from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.small_bounds import small_bounds
+from dynamo_py.testing.topology import (
+    FIXED,
+    MIXED,
+    MIXED_S_MIN,
+    REGIONS,
+    THIRD,
+    Operator,
+    Topology,
+    draw_topology,
+)
 from dynamo_py.testing.workloads import (
     MIXES,
     Client,
@@ -86,7 +97,11 @@ detected (docs/design/recovery.md)."""
 
 REPLICAS = 3
 PARTITIONS = 32
-QUORUM = majority(REPLICAS)
+REGION_PARTITIONS = 8
+"""The number of partitions in a run with regions. It is lower to make up for the extra nodes."""
+CUTS_SHARE = 0.25
+"""The number of cuts for each other fault, if a run with regions uses a preset."""
+EVERYWHERE_SHARE = 0.15
 ELECTED_SHARE = 0.3
 """The probability that a run starts with the `FOUNDING` fault, if it is one of several kinds."""
 
@@ -121,29 +136,54 @@ def run_standard(run: StandardRun) -> Report:
     # Once a CRDT value exists, the cluster rejects nodes of release 0.1.
     has_data_types = OLDER not in kinds or Streams(run.seed).named("data types").random() < HALF
     uses_strong = run.workloads == "strong" or (run.workloads == "standard" and has_data_types)
+    is_mix = run.faults in (BOUNDED, UNBOUNDED)
+    may_play = run.faults == BOUNDED and run.topology in (MIXED, FIXED)
     conditions = draw_conditions(
         run,
         kinds,
-        is_mix=run.faults in (BOUNDED, UNBOUNDED),
-        allows_scenario=uses_strong and run.faults == BOUNDED and run.nodes >= REPLICAS,
+        is_mix=is_mix,
+        allows_scenario=uses_strong and may_play and run.nodes >= REPLICAS,
     )
+    topology = _topology(run, kinds, conditions, is_mix=is_mix)
+    has_data_types |= topology.is_changing  # Earlier releases know neither regions nor a new N.
+    if topology.regions:
+        conditions = replace(conditions, nodes=next(iter(topology.regions.values())), distance=None)
+        kinds = [*kinds, *[CUT] * round(CUTS_SHARE * len(KINDS) * is_mix)]
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
-    sim = _simulation(run.seed, kinds, conditions)
+    sim = _simulation(run.seed, kinds, conditions, topology)
     chosen = MIXES.get(run.workloads)
     mix = chosen() if chosen else standard_mix(data_types=has_data_types)
     with small_bounds() if SMALL in kinds else nullcontext():
-        return sim.run(lambda _: _Execution(sim, run, kinds, mix, conditions).run_all())
+        return sim.run(lambda _: _Execution(sim, run, kinds, mix, conditions, topology).run_all())
 
 
-def _simulation(seed: int, kinds: Sequence[str], conditions: Conditions) -> Simulation:
+def _topology(
+    run: StandardRun, kinds: Sequence[str], conditions: Conditions, *, is_mix: bool
+) -> Topology:
+    name: str = run.topology
+    is_eligible = is_mix and run.duration_s >= MIXED_S_MIN and run.nodes >= REPLICAS
+    if name == MIXED and CUT in kinds:
+        name = REGIONS
+    elif name == MIXED and (conditions.scenario or not is_eligible):
+        name = FIXED
+    if name == REGIONS and conditions.scenario:
+        raise InvalidRequest("a scenario needs a cluster without regions: choose another topology")
+    return draw_topology(run.seed, name)
+
+
+def _simulation(
+    seed: int, kinds: Sequence[str], conditions: Conditions, topology: Topology
+) -> Simulation:
     founding = Streams(seed).named(FOUNDING)
     is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < ELECTED_SHARE)
     sim = Simulation(
         seed=seed,
         nodes=conditions.nodes,
         replicas=REPLICAS,
-        partitions=PARTITIONS,
+        partitions=REGION_PARTITIONS if topology.regions else PARTITIONS,
+        regions=topology.regions or None,
+        far_s=topology.far_s,
         expect=majority(conditions.nodes) if is_elected else 0,
         processes=2 if MACHINE in kinds else 1,
         is_encrypted=TLS in kinds,
@@ -169,7 +209,7 @@ def kinds_in(faults: str) -> Sequence[str]:
     if faults == NONE:
         return ()
     if faults in (BOUNDED, UNBOUNDED):
-        return [kind for kind in FAULT_KINDS if kind not in NAMED_ONLY]
+        return [kind for kind in FAULT_KINDS if kind not in (*NAMED_ONLY, CUT)]
     kinds = [kind.strip() for kind in faults.split(",")]
     unknown = [kind for kind in kinds if kind not in FAULT_KINDS]
     if unknown:
@@ -187,6 +227,7 @@ class _Execution:
     kinds: Sequence[str]
     mix: list[Weighted]
     conditions: Conditions
+    topology: Topology
     workloads: list[Workload] = field(default_factory=list)
     """The workloads of the scenario and of the mix."""
     timeline: list[tuple[float, str]] = field(default_factory=list)
@@ -206,20 +247,29 @@ class _Execution:
             self._record_event(str(self.conditions.distance))
         if self.conditions.zones:
             self._record_event(f"zones: {' '.join(self.conditions.zones)}")
+        if self.topology.regions:
+            self._record_event(str(self.topology))
         absent = CheckedReader(self.sim, "absent feed reader", ())
         await absent.start_now(self.sim.store)
         if not await self._play_scenario():
             return self._report()
         self.workloads += [workload for _, workload in self.mix]
         self._start_monitors()
-        follower = CheckedReader(self.sim, "feed reader", self.workloads if self.is_bounded else ())
+        # The first client reads the feed in the second region, and the absent reader in the first.
+        regions = list(self.topology.regions) or [self.sim.hosts[0].region]
+        placed = {f"c{k}": regions[k % len(regions)] for k in range(1, self.run.clients + 1)}
+        checked = self.workloads if self.is_bounded else ()
+        follower = CheckedReader(self.sim, "feed reader", checked, placed.get("c1"))
+        duration_s = self.conditions.duration_s
         async with AsyncExitStack() as stack:
-            clients = [await self._client(f"c{k}", stack) for k in range(1, self.run.clients + 1)]
-            tasks = [partial(self._run_client, client) for client in clients]
+            clients = [await self._client(name, region, stack) for name, region in placed.items()]
+            end_s = self.sim.now + duration_s
+            tasks = [partial(self._run_client, client, end_s) for client in clients]
             store = clients[0].store if clients else self.sim.store
-            tasks.append(partial(follower.follow, store, self.conditions.duration_s))
-            if any(kind in KINDS for kind in self.kinds):
-                tasks.append(partial(self._schedule().run, self.conditions.duration_s))
+            tasks.append(partial(follower.follow, store, duration_s))
+            tasks += [partial(each.run, duration_s) for each in self._disturbances(clients)]
+            if self.topology.adds_third and clients:
+                tasks.append(partial(self._run_late_client, end_s))
             left = iter(tasks)
             await in_parallel(lambda: next(left)(), len(tasks))
             await self._heal()
@@ -252,19 +302,34 @@ class _Execution:
                 for _, each in self.mix
                 if isinstance(each, HistoryWorkload) and not each.is_strong
             ]
-            disks = DurabilityMonitor(self.sim, workloads, partitions=PARTITIONS, quorum=QUORUM)
-            self.monitors += [disks, ReadMonitor(self.sim, workloads, disks, quorum=QUORUM)]
+            partitions = self.sim.hosts[0].config.partitions
+            disks = DurabilityMonitor(self.sim, workloads, partitions=partitions)
+            self.monitors += [disks, ReadMonitor(self.sim, workloads, disks)]
 
     # --- clients --------------------------------------------------------------------------------
 
-    async def _client(self, name: str, stack: AsyncExitStack) -> Client:
-        store = await stack.enter_async_context(self.sim.client(name))
+    async def _client(self, name: str, region: str, stack: AsyncExitStack) -> Client:
+        store = await stack.enter_async_context(self.sim.client(name, region=region))
         generator = self.sim.streams.named(f"workload {name}")
-        return Client(name, store, generator, trio.current_time)
+        share = EVERYWHERE_SHARE if self.topology.regions else 0.0
+        return Client(
+            name, store, generator, trio.current_time, region=region, everywhere_share=share
+        )
 
-    async def _run_client(self, client: Client) -> None:
+    async def _run_late_client(self, end_s: float) -> None:
+        """Run a client in the region that is being added, as soon as it can connect."""
+        async with AsyncExitStack() as stack:
+            client = None
+            while client is None and self.sim.now < end_s:
+                await trio.sleep(POLL_S)
+                if any(self.sim.host(k).region == THIRD for k in self.sim.nodes):
+                    with suppress(DynamoError):
+                        client = await self._client("late", THIRD, stack)
+            if client is not None:
+                await self._run_client(client, end_s)
+
+    async def _run_client(self, client: Client, end_s: float) -> None:
         """Take steps one at a time, at random times, to produce this client's share of load."""
-        end_s = trio.current_time() + self.conditions.duration_s
         rate = self.run.operations_per_s / self.run.clients
         next_s = trio.current_time()
         while True:
@@ -276,7 +341,16 @@ class _Execution:
 
     # --- faults -----------------------------------------------------------------------------------
 
-    def _schedule(self) -> FaultSchedule:
+    def _disturbances(self, clients: Sequence[Client]) -> list[FaultSchedule | Operator]:
+        injector = self._injector(clients)
+        found: list[FaultSchedule | Operator] = []
+        if kinds := [kind for kind in self.kinds if kind in KINDS]:
+            found.append(FaultSchedule(injector, kinds, note=self._record_event))
+        if self.topology.is_changing:
+            found.append(Operator(self.topology, injector, self._record_event))
+        return found
+
+    def _injector(self, clients: Sequence[Client]) -> FaultInjector:
         generator = self.sim.streams.named("faults")
         hosts = [host for host in self.sim.hosts if not host.is_retired]
         if not self.is_bounded:
@@ -285,15 +359,14 @@ class _Execution:
             # An acknowledged write is on two disks, so one disk may be destroyed, unless the
             # cluster has only one node.
             victims = [generator.choice(hosts)] if len(hosts) > 1 else []
-        injector = FaultInjector(
+        return FaultInjector(
             self.sim,
             generator,
             tuple(f"c{k}" for k in range(1, self.run.clients + 1)),
             tuple(victims),
             outdated_s_min=OUTDATED_S_MIN if self.is_bounded else 0.0,
+            admins={c.region: c.store.admin for c in clients if c.region != hosts[0].region},
         )
-        kinds = [kind for kind in self.kinds if kind in KINDS]
-        return FaultSchedule(injector, kinds, note=self._record_event)
 
     def _record_event(self, text: str) -> None:
         self.timeline.append((self.sim.now, text))
@@ -329,10 +402,12 @@ class _Execution:
         if not self.sim.is_converged():
             ended = [host for host in self.sim.hosts if host.is_running and host.exit_error]
             return [f"{h.name} does not start: {h.exit_error}" for h in ended] or ["not converged"]
-        members = (host.name for host in self.sim.hosts if host.is_running)
-        wrong = check_ownership(ownership_of(self.sim), members)
-        if self.conditions.zones:
-            wrong += check_zones(zones_of(self.sim))
+        wrong = []
+        for region in sorted({self.sim.host(k).region for k in self.sim.nodes}):
+            members = (h.name for h in self.sim.hosts if h.is_running and h.region == region)
+            wrong += check_ownership(ownership_of(self.sim, region), members)
+            if self.conditions.zones:
+                wrong += check_zones(zones_of(self.sim, region))
         if wrong:
             return wrong
         if not self.is_bounded:
@@ -360,9 +435,11 @@ class _Execution:
         if not self.is_bounded:
             return  # If a majority loses a state, the feed goes back to an older one.
         if self.sim.is_converged():  # Otherwise `_heal` has reported a violation.
-            async with self.sim.client("feed") as store:
-                for reader in readers:
-                    await reader.finish(store)
+            for region in sorted({reader.region for reader in readers}):
+                name = f"feed-{region}" if self.topology.regions else "feed"
+                async with self.sim.client(name, region=region) as store:
+                    for reader in (each for each in readers if each.region == region):
+                        await reader.finish(store)
         for reader in readers:
             self.violations += reader.violations[:SHOWN_MAX]
 

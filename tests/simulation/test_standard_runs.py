@@ -31,6 +31,7 @@ FEW_KINDS = [
     (1, "small,split,crash,join,leave,wipe"),
     (2, "far,zones,stall,replies"),
     (2, "older,jump"),
+    (1, "cut,crash"),
     (26, "jump"),
     (23, "founding,wipe,rollback,isolation,rescue"),
 ]

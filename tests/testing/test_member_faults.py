@@ -32,7 +32,7 @@ class Machine:
     """Stands in for a host."""
 
     def __init__(self, name):
-        self.name = name
+        self.name, self.region = name, "main"
         self.is_running, self.is_retired, self.is_declared_dead = True, False, False
 
     def crash(self, *, lose, silently):
@@ -83,7 +83,7 @@ class Cluster:
             self, random.Random(seed), (), chosen, start_soon=self.tasks.append
         )
 
-    def add(self, *, is_staged=False):
+    def add(self, *, is_staged=False, region=None):
         self.staged = is_staged
         self.hosts.append(Machine(f"n{len(self.hosts) + 1}"))
         return len(self.hosts)

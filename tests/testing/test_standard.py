@@ -113,7 +113,7 @@ def test_a_cluster_without_a_running_node_is_a_violation(monkeypatch):
 
 
 def test_unfinished_transfers_of_tokens_are_a_violation(monkeypatch):
-    def unsettled(sim):
+    def unsettled(sim, region):
         return {name: each._replace(is_settled=False) for name, each in ownership_of(sim).items()}
 
     monkeypatch.setattr(standard, "ownership_of", unsettled)

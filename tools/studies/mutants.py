@@ -5,6 +5,7 @@ Each bug (mutant) is a TOML file in `tests/simulation/mutants`, with these field
     why          a description of the bug and why it matters
     faults       the simulated faults that expose the bug; "bounded" by default
     workloads    the clients' workloads; a mix of all workloads by default
+    topology     "regions" or "replicas" if the bug needs them; "fixed" by default
     test         a deterministic test that exposes the bug, if random seeds rarely do
     [[change]]   replaces the text ``before``, which must occur once in ``file``, with ``after``
     [[given]]    a harmless change that creates the conditions for the bug to appear;
@@ -38,6 +39,7 @@ PACKAGES = ("dynamo_py", "ring", "gossip")
 """The packages that a simulation imports."""
 FAULTS = "bounded"
 WORKLOADS = "standard"
+TOPOLOGY = "fixed"
 
 INTERRUPTED = 130
 RUN_WALL_S_MAX = 120
@@ -68,6 +70,7 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     change: tuple[Edit, ...]
     faults: str = FAULTS
     workloads: str = WORKLOADS
+    topology: str = TOPOLOGY
     test: str = ""
     given: tuple[Edit, ...] = ()
     name: str = ""
@@ -130,6 +133,7 @@ def load_all(folder: Path = MUTANTS) -> list[Mutant]:
 def unchanged(mutant: Mutant) -> Mutant:
     """Return a mutant's control: the same faults, workloads and ``given`` edits, but no bug."""
     conditions = "" if mutant.workloads == WORKLOADS else f", {mutant.workloads}"
+    conditions += "" if mutant.topology == TOPOLOGY else f", {mutant.topology}"
     conditions += ", otherwise set" if mutant.given else ""
     name = f"(unchanged: {'its test' if mutant.test else mutant.faults}{conditions})"
     return replace(mutant, name=name, why="to compare with", change=())
@@ -221,7 +225,7 @@ def look_for(
     """
     nothing = MutantFinding(mutant.name, bool(mutant.change))
     arguments = ["dynamo_py.testing", "many", "--json", *options, "--faults", mutant.faults]
-    arguments += ["--workloads", mutant.workloads]
+    arguments += ["--workloads", mutant.workloads, "--topology", mutant.topology]
     with copy_of(root) as folder:
         try:
             mutant.plant(folder)

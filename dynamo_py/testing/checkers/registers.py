@@ -10,7 +10,8 @@ with `promise`.
 
 Some guarantees hold under any faults (`ALWAYS`). The others require that at least one disk that
 stored each write survives, and that the cluster has healed and repaired itself. The guarantees
-about reads apply only if neither the write nor the read was degraded.
+about reads apply only if neither the write nor the read was degraded, and only in the write's
+own region unless it used ``w="everywhere"``.
 
 The checkers require a bucket that keeps siblings, and values that do not expire. Last-write-wins
 and expiry hide values from clients, and therefore from the checkers.
@@ -29,7 +30,7 @@ from dynamo_py.testing.checkers.key_history import (
     described_end,
     why_impossible,
 )
-from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
+from dynamo_py.testing.history import History, RecordedRead, RecordedWrite
 
 Checker = Callable[[History], list[str]]
 
@@ -164,13 +165,14 @@ def check_reads_see_acknowledged_writes(history: KeyHistory) -> Iterator[str]:
 
     The cost is O(the key's writes + their ``saw`` sets) for each read.
     """
-    puts = [put for put in history.acknowledged(are_deletes=False) if not put.degraded]
+    puts = history.acknowledged(are_deletes=False)
     deleted_s = _possibly_deleted_s(history)
     for read in history.reads:
         if not read.degraded:
             seen = read.found | history.superseded_by(read.found).keys()
             for put in puts:
                 is_missed = put.ended_s <= read.began_s and put.write not in seen
+                is_missed = is_missed and put.is_promised_in(read.region)
                 if is_missed and deleted_s.get(put.write, math.inf) > read.ended_s:
                     yield f"{history.key}: {described(read)} misses {_described_put(put, read)}"
 
@@ -194,17 +196,18 @@ def check_reads_show_nothing_superseded(history: KeyHistory) -> Iterator[str]:
     This also detects reads that missed a delete. The cost is O(writes + their ``saw`` sets + values
     found), plus sorting.
     """
-    acknowledged = [
-        write
-        for write in history.writes.values()
-        if write.outcome is Outcome.ACKNOWLEDGED and not write.degraded
-    ]
+    for region in sorted({read.region for read in history.reads}):
+        yield from _superseded_reads(history, region)
+
+
+def _superseded_reads(history: KeyHistory, region: str) -> Iterator[str]:
+    acknowledged = [write for write in history.writes.values() if write.is_promised_in(region)]
     # Sort by end time, so that `superseded_by` names the first acknowledged write that superseded
     # each value.
     acknowledged.sort(key=lambda write: (write.ended_s, write.write))
     superseded = history.superseded_by(write.write for write in acknowledged)
     for read in history.reads:
-        if not read.degraded:
+        if read.region == region and not read.degraded:
             for name in read.found & superseded.keys():
                 newer = history.writes[superseded[name]]
                 if newer.ended_s <= read.began_s:

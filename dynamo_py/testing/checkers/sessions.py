@@ -20,6 +20,8 @@ class SessionHistory:
     is_deleted: bool = False
     """Whether a delete was acknowledged whose read cannot have missed the write."""
     exists_finally: bool = False
+    region: str = ""
+    """The region in which the key was written."""
 
 
 def check_sessions(name: str, sessions: Iterable[SessionHistory]) -> list[str]:

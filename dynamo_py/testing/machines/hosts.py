@@ -22,6 +22,7 @@ from typing import Literal, TypeVar
 import msgspec
 import trio
 
+from dynamo_py.cluster.maps.regions import DEFAULT_NAME
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError, NodeRemoved
 from dynamo_py.node.node import Node
@@ -116,7 +117,7 @@ class Host:
         self.older_boots = 0
         """The number of these processes that ran an earlier release."""
         self.booted_s = 0.0
-        """The virtual time at which the latest process started."""
+        """The virtual time at which the latest process started or, with regions, joined."""
         self.is_retired = False
         """Whether the node has left the cluster or was removed.
 
@@ -160,6 +161,11 @@ class Host:
     def resume(self) -> None:
         """Let a paused process continue, as SIGCONT does."""
         self._world.scheduler.resume(self.name)
+
+    @property
+    def region(self) -> str:
+        """The name of the node's region."""
+        return self.config.region or DEFAULT_NAME
 
     @property
     def has_lost(self) -> bool:
@@ -349,6 +355,9 @@ class Host:
                     # The host may have crashed during the last step of the node's startup.
                     await trio.lowlevel.checkpoint_if_cancelled()
                     self.node, self.exit_error = node, None
+                    if node.view.remote:
+                        # During a cut, being readmitted can take seconds without any reports.
+                        self.booted_s = trio.current_time()
                     await node.removal.left.wait()
             if not self._process.cancel_called:
                 self._retire()

@@ -11,6 +11,9 @@ for every acknowledged value that no client has started to replace
   that R in-sync primaries answer returns it.
 - A primary whose disk has lost the value does not count towards read quorums until it has the value
   again.
+
+The rules apply within the put's region, and within every active region after ``w="everywhere"``. If
+N changes, the promised number is the smallest majority since the put started.
 """
 
 from __future__ import annotations
@@ -18,12 +21,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from dynamo_py.causality import decode_record
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.node.node import Node
 from dynamo_py.replica.hints import decode_hint
 from dynamo_py.ring import partition_of, position_of
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing.machines.disk import Corrupt
 from dynamo_py.testing.machines.hosts import Host
+from dynamo_py.testing.monitors.quorums import QuorumHistory, replicas_in
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload, write_of
 from dynamo_py.wire.keys import routing_key
@@ -100,11 +105,10 @@ class DurabilityMonitor:
         workloads: Iterable[HistoryWorkload],
         *,
         partitions: int,
-        quorum: int,
     ) -> None:
-        """``quorum`` is the default R and DW, which every request is assumed to use."""
+        """Every request is assumed to use the default R and DW, which is a majority."""
         self._sim = sim
-        self._quorum = quorum
+        self.quorums = QuorumHistory()
         self._cluster_id = next(iter(sim.nodes.values())).view.cluster_id
         self._keys = [_Key(w, key, partitions) for w in workloads for key in w.keys]
         self._numbers = {(each.workload.name, each.key): n for n, each in enumerate(self._keys)}
@@ -118,6 +122,7 @@ class DurabilityMonitor:
         self._reported: set[tuple[str, str]] = set()
         for host in sim.hosts:
             self._read_disk(host)
+        self.quorums.observe(self._members(), sim.now)
         sim.on_disk_change.append(self._on_disk_change)
 
     def check(self) -> list[str]:
@@ -151,35 +156,49 @@ class DurabilityMonitor:
                 self._had[host_and_key] = self._had.get(host_and_key, NOTHING) | (held or NOTHING)
 
     def _check_all(self) -> None:
-        hosts, members = self._sim.hosts, self._members()
-        required = self._quorum - sum(host.has_lost for host in hosts)
+        members = self._members()
+        self.quorums.observe(members, self._sim.now)
+        for region in self.quorums.active:
+            self._check_region(region, members.get(region, []))
+
+    def _check_region(self, region: str, members: list[Node]) -> None:
+        hosts = [host for host in self._sim.hosts if host.region == region]
+        lost = sum(host.has_lost for host in hosts)
+        names = [host.name for host in hosts if not host.is_retired]
         for number, key in enumerate(self._keys):
             expected = key.workload.expected.of(key.key)
-            if expected:
-                disks = {
-                    host.name: self._held.get((host.name, number)) or NOTHING
-                    for host in hosts
-                    if not host.is_retired
-                }
-                self._report(key, check_on_enough_disks(expected, disks, required=required))
-                not_degraded = [write for write, degraded in expected.items() if not degraded]
-                if not_degraded:
-                    self._check_quorums(number, key, not_degraded, members)
+            if not expected:
+                continue
+            disks = {name: self._held.get((name, number)) or NOTHING for name in names}
+            readable = []
+            for write in expected:
+                put = key.workload.writes[write]
+                if put.is_promised_in(region):
+                    readable.append(write)
+                elif put.region != region:
+                    continue
+                required = self.quorums.least(region, put.began_s) - lost
+                self._report(key, check_on_enough_disks([write], disks, required=required))
+            if readable:
+                self._check_quorums(number, key, readable, members)
 
-    def _members(self) -> list[Node]:
-        """Return the running nodes that belong to the simulation's original cluster.
+    def _members(self) -> dict[str, list[Node]]:
+        """Return the running nodes that belong to the simulation's original cluster, by region.
 
         A node that lost its disk may have founded a second cluster, in which it forms a quorum
         alone.
         """
-        nodes = self._sim.nodes.values()
-        return [node for node in nodes if node.view.cluster_id == self._cluster_id]
+        members: dict[str, list[Node]] = {}
+        for host in self._sim.hosts:
+            if host.node is not None and host.node.view.cluster_id == self._cluster_id:
+                members.setdefault(host.region, []).append(host.node)
+        return members
 
     def _check_quorums(
         self, number: int, key: _Key, expected: Iterable[str], members: Iterable[Node]
     ) -> None:
-        for voters in self._voters(number, key, members):
-            self._report(key, check_every_quorum_finds(expected, voters, answers=self._quorum))
+        for (_, quorum), voters in self._voters(number, key, members).items():
+            self._report(key, check_every_quorum_finds(expected, voters, answers=quorum))
             had = {
                 host.name: self._had.get((host.name, number), NOTHING)
                 for host in self._sim.hosts
@@ -187,13 +206,15 @@ class DurabilityMonitor:
             }
             self._report(key, check_voters_have_lost_nothing(expected, voters, had))
 
-    def _voters(self, number: int, key: _Key, members: Iterable[Node]) -> Iterable[dict[str, Held]]:
+    def _voters(
+        self, number: int, key: _Key, members: Iterable[Node]
+    ) -> dict[tuple[int, int], dict[str, Held]]:
         """Return the key's in-sync primaries among ``members``, with the writes that each holds.
 
         There is one group for each placement of the partition that these nodes believe to be
-        current.
+        current, under the placement's digest and the size of its majority.
         """
-        by_placement: dict[int, dict[str, Held]] = {}
+        by_placement: dict[tuple[int, int], dict[str, Held]] = {}
         for node in members:
             view = node.view
             if not view.is_primary(key.partition, view.me):
@@ -201,9 +222,9 @@ class DurabilityMonitor:
             held = self._held.get((node.config.name, number), NOTHING)
             # A node that cannot read its row does not count towards the quorum.
             if held is not None and node.in_sync_replicas.is_voting(key.partition):
-                placement_digest = view.placement.digest(key.partition)
-                by_placement.setdefault(placement_digest, {})[node.config.name] = held
-        return by_placement.values()
+                placement = view.placement.digest(key.partition), majority(replicas_in(view))
+                by_placement.setdefault(placement, {})[node.config.name] = held
+        return by_placement
 
     def _report(self, key: _Key, violations: Iterable[tuple[str, str]]) -> None:
         for write, what in violations:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from dynamo_py.cluster.maps.regions import FIRST
 from dynamo_py.cluster.state import KEY, decode_row
 from dynamo_py.errors import StorageError
 from dynamo_py.storage.engine import Space
@@ -32,8 +33,8 @@ class OwnershipMonitor:
         self._rows: dict[str, bytes] = {}
         self._stored: set[TableEntry] = set()
         """All entries that have ever been on any disk."""
-        self._owners: dict[tuple[int, int, int], set[bytes]] = {}
-        """The owners in the stored entries, by token, term and version."""
+        self._owners: dict[tuple[str, int, int, int], set[bytes]] = {}
+        """The owners in the stored entries, by region, token, term and version."""
         self._found: list[str] = []
         for host in sim.hosts:
             self._read_disk(host)
@@ -48,7 +49,8 @@ class OwnershipMonitor:
             f"{node.config.name} knows that {node.view.name_of(entry.owner)} owns token"
             f" {entry.token} by version {entry.version}, which no disk has had"
             for node in self._sim.nodes.values()
-            for entry in node.view.table.entries
+            for placement in (node.view.placement, *node.view.remote.values())
+            for entry in placement.table.entries
             if entry not in self._stored and (entry.term or entry.version)
         ]
 
@@ -62,10 +64,11 @@ class OwnershipMonitor:
 
     def _add(self, host: str, table: Table) -> None:
         names = {member.node: member.name for member in table.members}
-        for entry in table.entries:
+        rings = {FIRST: table.entries, **table.rings}
+        for region, entry in ((at, each) for at, ring in rings.items() for each in ring):
             if entry in self._stored:
                 continue
-            before = self._owners.get((entry.token, entry.term, entry.version - 1), set())
+            before = self._owners.get((region, entry.token, entry.term, entry.version - 1), set())
             authors = [names.get(owner, "") for owner in sorted(before)]
             if authors and host not in authors:
                 self._found.append(
@@ -73,5 +76,5 @@ class OwnershipMonitor:
                     f" by version {entry.version}, before {' or '.join(authors)} has"
                 )
             self._stored.add(entry)
-            token_version = (entry.token, entry.term, entry.version)
+            token_version = (region, entry.token, entry.term, entry.version)
             self._owners.setdefault(token_version, set()).add(entry.owner)

@@ -88,14 +88,11 @@ class ReadMonitor:
         sim: Simulation,
         workloads: Iterable[HistoryWorkload],
         disks: DurabilityMonitor,
-        *,
-        quorum: int,
     ) -> None:
-        """``disks`` provides the values that each node holds. ``quorum`` is the default R, which
-        every read is assumed to use."""
+        """``disks`` provides the values that each node holds. Every read is assumed to use the
+        default R, which is a majority."""
         self._sim = sim
         self._disks = disks
-        self._quorum = quorum
         self._found: list[str] = []
         for workload in workloads:
             workload.on_get = partial(self._on_get, workload)
@@ -133,5 +130,6 @@ class ReadMonitor:
             if held is not None and name in now and now[name] == before.get(name):
                 replied[name] = Replied(held, now[name].is_in_sync)
         lines = check_read_shows_what_is_held(read, workload.expected.of(read.key), replied)
-        lines += check_degraded_is_reported(read, names, replied, answers=self._quorum)
+        quorum = self._disks.quorums.least(read.region, read.began_s)
+        lines += check_degraded_is_reported(read, names, replied, answers=quorum)
         self._found += [f"{workload.name}: {line}" for line in lines]

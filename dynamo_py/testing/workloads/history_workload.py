@@ -13,7 +13,7 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from dynamo_py.client.results import Context, Fetched
 from dynamo_py.errors import ConditionFailed, DynamoError
@@ -70,6 +70,8 @@ class HistoryWorkload(Workload):
         self.keys = keys
         self.history = History()
         self.expected = ExpectedValues()
+        self.writes: dict[str, RecordedWrite] = {}
+        """The finished puts and deletes, by name."""
         self.on_get: Callable[[str], OnAnswer] = lambda key: _ignore
         """Called with the key when a get starts. Returns a callback that receives the result."""
         self._numbers = count()
@@ -97,6 +99,7 @@ class HistoryWorkload(Workload):
             began_s=began_s,
             ended_s=ended_s,
             degraded=found.degraded,
+            region=client.region,
         )
         self.history.reads.append(read)
         on_answer(read, found.replied)
@@ -125,6 +128,7 @@ class HistoryWorkload(Workload):
         With ``is_forced``, the write has no context and replaces any current value.
         """
         bucket = client.store.bucket(self.name, codec=self.codec)
+        w = self._draw_w(client)
         covered = None if context is None else context.context
         saw = frozenset() if context is None else context.writes
         write = self._new_id(client) if value is None else write_of(value)
@@ -134,14 +138,14 @@ class HistoryWorkload(Workload):
         found: frozenset[str] | None = None
         try:
             if value is None:
-                stored = await bucket.delete(key, context=covered, timeout=client.timeout_s)
+                stored = await bucket.delete(key, context=covered, w=w, timeout=client.timeout_s)
             else:
                 ttl = TTL_S if client.random.random() < TTL_SHARE else None
                 if is_forced:
                     stored = await bucket.overwrite(key, value, ttl=ttl, timeout=client.timeout_s)
                 else:
                     stored = await bucket.put(
-                        key, value, context=covered, ttl=ttl, timeout=client.timeout_s
+                        key, value, context=covered, ttl=ttl, w=w, timeout=client.timeout_s
                     )
             # If no node acknowledged a delete, there was nothing to delete.
             outcome = Outcome.ACKNOWLEDGED if stored.acked else Outcome.NOT_APPLIED
@@ -150,26 +154,24 @@ class HistoryWorkload(Workload):
             outcome, found = outcome_of(error), found_instead(error)
         finally:
             self.statistics.count(outcome, degraded=degraded)
-            self.history.writes.append(
-                RecordedWrite(
-                    key=key,
-                    write=write,
-                    is_delete=value is None,
-                    saw=saw,
-                    client=client.name,
-                    began_s=began_s,
-                    ended_s=client.now(),
-                    outcome=outcome,
-                    degraded=degraded,
-                    is_forced=is_forced,
-                    found=found,
-                )
+            times = began_s, client.now()
+            self.writes[write] = RecordedWrite(
+                *(key, write, value is None, saw, client.name, *times, outcome, degraded),
+                is_forced=is_forced,
+                found=found,
+                region=client.region,
+                is_everywhere=w is not None,
             )
+            self.history.writes.append(self.writes[write])
         if outcome is not Outcome.ACKNOWLEDGED:
             return None
         if value is not None:
             self.expected.put_acknowledged(key, write, degraded=degraded)
         return Seen(stored.context, frozenset([write]), stored.siblings_count)
+
+    def _draw_w(self, client: Client) -> Literal["everywhere"] | None:
+        share = 0.0 if self.is_strong else client.everywhere_share
+        return "everywhere" if share and client.random.random() < share else None
 
     def _new_id(self, client: Client) -> str:
         return f"{client.name}-{next(self._numbers)}"

@@ -59,7 +59,16 @@ class Listed(Registers):
             writes[key] = writes_shown(each)
             self._remember(client, key, Seen(each.context, writes[key], len(each.siblings)))
         self.history.reads += [
-            RecordedRead(key, client.name, shown, began_s, client.now(), degraded, is_listed=True)
+            RecordedRead(
+                key,
+                client.name,
+                shown,
+                began_s,
+                client.now(),
+                degraded,
+                is_listed=True,
+                region=client.region,
+            )
             for key, shown in writes.items()
         ]
 

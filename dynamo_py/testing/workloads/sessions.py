@@ -37,7 +37,7 @@ class Sessions(Workload):
         bucket = client.store.bucket(self.name, codec="raw")
         action = client.random.choice(("open", "extend", "delete", "race"))
         if action == "open" or not self.sessions:
-            await self.settle(self._open(bucket), _ignore)
+            await self.settle(self._open(bucket, client.region), _ignore)
             return
         session = client.random.choice(self.sessions[-RECENT_SESSIONS:])
         async with trio.open_nursery() as nursery:
@@ -46,21 +46,23 @@ class Sessions(Workload):
                 nursery.start_soon(self.settle, extension, _ignore)
             if action != "extend" and not session.has_delete:
                 session.has_delete = True
-                await self.settle(self._delete(bucket, session), _ignore)
+                await self.settle(self._delete(bucket, session, client.region), _ignore)
 
-    async def _open(self, bucket: Bucket) -> Stored:
+    async def _open(self, bucket: Bucket, region: str) -> Stored:
         key = f"session-{next(self._numbers)}"
         done = await bucket.put(key, key.encode(), ttl=FIRST_TTL_S)
-        self.sessions.append(SessionHistory(key, done.degraded))
+        self.sessions.append(SessionHistory(key, done.degraded, region=region))
         return done
 
     async def _extend(self, bucket: Bucket, session: SessionHistory, ttl_s: float | None) -> None:
         if await bucket.expire(session.key, ttl_s):
             session.is_extended = True
 
-    async def _delete(self, bucket: Bucket, session: SessionHistory) -> Stored:
+    async def _delete(self, bucket: Bucket, session: SessionHistory, region: str) -> Stored:
         done = await bucket.delete(session.key)
-        session.is_deleted = bool(done.acked) or not (done.degraded or session.is_degraded)
+        is_remote = region != session.region and not self.is_strong
+        may_have_missed = done.degraded or session.is_degraded or is_remote
+        session.is_deleted = bool(done.acked) or not may_have_missed
         return done
 
     async def read_final(self, read: FinalReader) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.results import Fetched
+from dynamo_py.cluster.maps.regions import DEFAULT_NAME
 from dynamo_py.errors import DynamoError
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.history import Outcome
@@ -38,6 +39,9 @@ class Client:
     now: Callable[[], float]
     timeout_s: float = TIMEOUT_S
     """The timeout of this client's calls on registers and strong counters."""
+    region: str = DEFAULT_NAME
+    everywhere_share: float = 0.0
+    """The share of this client's writes to ordinary registers that use ``w="everywhere"``."""
 
 
 @dataclass(slots=True)

@@ -52,7 +52,7 @@ class Scene:
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
         self.puts = HistoryWorkload("b", (KEY,))
-        self.held = DurabilityMonitor(sim, [self.puts], partitions=PARTITIONS, quorum=2)
+        self.held = DurabilityMonitor(sim, [self.puts], partitions=PARTITIONS)
         self.client = Client("c", sim.store, random.Random(1), trio.current_time)
         self.routed = routing_key("b", KEY)
         view = sim.nodes[1].view

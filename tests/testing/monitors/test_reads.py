@@ -64,8 +64,8 @@ class Scene:
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
         self.puts = HistoryWorkload("b", KEYS)
-        held = DurabilityMonitor(sim, [self.puts], partitions=PARTITIONS, quorum=2)
-        self.answers = ReadMonitor(sim, [self.puts], held, quorum=2)
+        held = DurabilityMonitor(sim, [self.puts], partitions=PARTITIONS)
+        self.answers = ReadMonitor(sim, [self.puts], held)
         self.client = Client("c", sim.store, random.Random(1), trio.current_time)
 
     async def put_all(self) -> None:

@@ -1,0 +1,62 @@
+"""Decides whether a simulated cluster has converged, by looking directly at its nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from dynamo_py.cluster.maps.members import JOINING
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.maintenance.ownership_transfer.zone_switch import is_switch_due
+from dynamo_py.node.node import Node
+from dynamo_py.testing.machines.hosts import Host
+
+
+def have_settled(hosts: Sequence[Host]) -> bool:
+    """Return whether the running nodes agree, and have finished all changes that they can."""
+    running = [host for host in hosts if host.is_running]
+    nodes = [host.node for host in running if host.node is not None]
+    if not all(host.node is not None or _waits_for_region(host, nodes) for host in running):
+        return False
+    up = frozenset(node.view.me for node in nodes)
+    return (
+        len({node.membership.state.digest()[:2] for node in nodes}) == 1
+        and all(node.view.up == up for node in nodes)
+        and all(_is_settled(node) and node.membership.is_converged for node in nodes)
+    )
+
+
+def region_lag_s(nodes: Iterable[Node]) -> float:
+    """Return the age of the oldest write that a region may be missing.
+
+    While a member is down, its region may be unable to catch up, so the result is 0.
+    """
+    complete = [node for node in nodes if _are_all_up(node.view)]
+    return max((node.regions.metrics()["region_lag_seconds"] for node in complete), default=0.0)
+
+
+def _waits_for_region(host: Host, nodes: Sequence[Node]) -> bool:
+    """Return whether the cluster lists the host as a node of a region that has yet to be added."""
+    waiting = {join.name for node in nodes for join in node.regions.waiting_nodes.requests()}
+    return host.name in waiting and not any(node.view.regions.named(host.region) for node in nodes)
+
+
+def _is_settled(node: Node) -> bool:
+    """Return whether a node's replicas are in sync and it has no change left to make, or whether it
+    is waiting to be admitted.
+
+    While a member is down, a change may be unable to finish, so pending changes are ignored.
+    """
+    view = node.view
+    member, region = view.members.get(view.me), view.regions[view.region]
+    if member is not None and member.state == JOINING:
+        return True
+    if _are_all_up(view) and view.regions.deciding != view.regions.next_home:
+        return False
+    is_placed = node.background.sender.is_settled
+    is_placed &= region.current.replicas == region.target.replicas
+    is_held_up = len(view.local_up) < len(view.local_nodes)
+    return node.is_ready and (is_placed or is_held_up) and not is_switch_due(view)
+
+
+def _are_all_up(view: ClusterView) -> bool:
+    return len(view.up) >= len(view.nodes)

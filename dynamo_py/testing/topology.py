@@ -1,0 +1,139 @@
+"""The regions of a standard run, and the operator who changes N, the home and the regions.
+
+All choices use their own random streams, so they do not affect runs with a fixed topology.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+import trio
+
+from dynamo_py.client.admin import Admin
+from dynamo_py.errors import DynamoError
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.testing.faults import COMMAND_RETRY_S, FaultInjector
+from dynamo_py.testing.machines.randomness import Streams
+
+MIXED, FIXED, REPLICAS, REGIONS = TOPOLOGIES = ("mixed", "fixed", "replicas", "regions")
+"""The values of `StandardRun.topology`."""
+SHARES = {FIXED: 0.6, REPLICAS: 0.1, REGIONS: 0.3}
+"""The probability of each topology in a `MIXED` run that is eligible for all of them."""
+MIXED_S_MIN = 20.0
+"""Minimum duration of a `MIXED` run that is eligible for regions and changes of N."""
+
+SIZES = ((3, 3), (3, 3), (4, 3), (3, 4), (5, 2), (2, 4))
+"""The possible numbers of nodes in the first two regions."""
+THIRD, THIRD_NODES = "ap", 2
+"""The name and size of the third region, which only some runs have."""
+FAR_S = (0.01, 0.04, 0.04, 0.075)
+REPLICAS_MAX = 5
+PAUSE_S_MAX = 10.0
+"""Maximum pause between two changes of N. The home moves half as often."""
+
+
+@dataclass(frozen=True, slots=True)
+class Topology:
+    """The initial regions of a run, and the kinds of changes that its operator makes."""
+
+    is_changing: bool = False
+    regions: Mapping[str, int] = field(default_factory=dict)
+    """The number of nodes in each region. It is empty for a cluster without regions."""
+    far_s: float = 0.0
+    adds_third: bool = False
+    removes_third: bool = False
+
+    def __str__(self) -> str:
+        sizes = ", ".join(f"{count} nodes in {name}" for name, count in self.regions.items())
+        return f"regions: {sizes}, {self.far_s * 1000:.0f} ms apart each way"
+
+
+def draw_topology(seed: int, name: str) -> Topology:
+    """Choose a topology of the kind ``name``, which is one of `TOPOLOGIES`."""
+    generator = Streams(seed).named("topology")
+    if name == MIXED:
+        (name,) = generator.choices(list(SHARES), list(SHARES.values()))
+    if name != REGIONS:
+        return Topology(is_changing=name == REPLICAS)
+    regions = dict(zip(("eu", "us"), generator.choice(SIZES), strict=True))
+    (third,) = generator.choices(("absent", "stays", "added", "removed"), (7, 1, 1, 1))
+    if third in ("stays", "removed"):
+        regions[THIRD] = THIRD_NODES
+    return Topology(True, regions, generator.choice(FAR_S), third == "added", third == "removed")
+
+
+class Operator:
+    """Changes the topology at random times, regardless of faults and of unfinished changes."""
+
+    def __init__(
+        self, topology: Topology, injector: FaultInjector, note: Callable[[str], None]
+    ) -> None:
+        """``note`` is called with a description of each command that the cluster accepts."""
+        self._topology = topology
+        self._injector = injector
+        self._sim = injector.sim
+        self._note = note
+        self._random = self._sim.streams.named("operator")
+        self._regions = list(topology.regions) or [self._sim.hosts[0].region]
+        if topology.removes_third:
+            self._regions.remove(THIRD)
+
+    async def run(self, duration_s: float) -> None:
+        """Send commands for ``duration_s``. The changes that they start may take longer."""
+        async with background() as nursery:
+            nursery.start_soon(self._change_replicas)
+            if self._topology.regions:
+                nursery.start_soon(self._move_home)
+                nursery.start_soon(self._change_regions, self._random.uniform(0, duration_s / 2))
+            await trio.sleep(duration_s)
+
+    async def _change_replicas(self) -> None:
+        targets: dict[str, int] = {}
+        await trio.sleep(self._random.uniform(0, PAUSE_S_MAX / 2))
+        while True:
+            region = self._random.choice(self._regions)
+            hosts = [host for host in self._injector.staying if host.region == region]
+            # A single replica would not survive the loss of a disk.
+            least = 2 if any(host.region == region for host in self._injector.victims) else 1
+            before = targets.get(region, min(len(hosts), self._sim.hosts[0].config.replicas))
+            counts = [n for n in range(least, min(len(hosts), REPLICAS_MAX) + 1) if n != before]
+            if counts:
+                count = self._random.choice(counts)
+                call = partial(Admin.set_replicas, replicas=count, region=region, force=count == 1)
+                if await self._send(f"replicas: {count} in {region}", call):
+                    targets[region] = count
+                    await trio.sleep(self._random.uniform(0, PAUSE_S_MAX - COMMAND_RETRY_S))
+            await trio.sleep(COMMAND_RETRY_S)
+
+    async def _move_home(self) -> None:
+        home = self._regions[0]
+        while True:
+            await trio.sleep(self._random.uniform(0, 2 * PAUSE_S_MAX))
+            region = self._random.choice([each for each in self._regions if each != home])
+            if await self._send(f"home: {region}", partial(Admin.set_home, name=region)):
+                home = region
+
+    async def _change_regions(self, delay_s: float) -> None:
+        await trio.sleep(delay_s)
+        if self._topology.adds_third:
+            for _ in range(THIRD_NODES):
+                self._sim.add(region=THIRD)
+            verb, call = "add", partial(Admin.add_region, name=THIRD, replicas=THIRD_NODES)
+        elif self._topology.removes_third:
+            verb, call = "remove", partial(Admin.remove_region, name=THIRD)
+        else:
+            return
+        while not await self._send(f"region {verb}: {THIRD}", call):  # noqa: ASYNC110
+            await trio.sleep(COMMAND_RETRY_S)
+
+    async def _send(self, text: str, call: Callable[[Admin], Awaitable[object]]) -> bool:
+        """Send a command to a random region, and return whether it was accepted."""
+        try:
+            await call(self._injector.admin_in(self._random.choice(self._regions)))
+        except DynamoError as error:
+            self._sim.trace.note("command refused", error.message)
+            return False
+        self._note(text)
+        return True
