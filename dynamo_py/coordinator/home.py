@@ -39,6 +39,8 @@ TIME_SHARE = 0.9
 """The share of its time for which a request waits, so that its error still reaches the client."""
 ATTEMPT_SHARE = 0.7
 """The share of the remaining time after which the next primary is asked."""
+BLAME_S_MIN = 0.4
+"""A timeout is blamed on the home only if the request has waited at least this long."""
 POLL_S = 0.05
 """Pause before a request looks for the home again."""
 
@@ -78,7 +80,7 @@ class HomeForwarding:
         reason = ""
         self._waiting += 1
         try:
-            while (left_s := deadline - self._monotonic()) > POLL_S:
+            while (left_s := deadline - self._monotonic()) > (POLL_S if reason else 0):
                 node = self._next_node(partition, tried, is_forwarded)
                 if node is None:
                     tried.clear()
@@ -95,6 +97,9 @@ class HomeForwarding:
                     self._peers.in_flight.record_reply(node, error)
                     silent += error.outcome == "unknown"
                     reason = f" ({error.message})"
+            if deadline - began_s < BLAME_S_MIN:
+                text = "too little time was left for a request to the home region of strong buckets"
+                raise DeadlineExceeded(text, outcome="not_applied")
             raise home_unavailable(self._view(), reason=reason)
         except DynamoError as error:
             raise with_final_outcome(

@@ -48,6 +48,7 @@ from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.log import get_logger, set_logging
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import UnexpectedErrors
+from dynamo_py.regions.home.service import FenceInheritingPeers, HomeService
 from dynamo_py.regions.service import RegionService
 from dynamo_py.replica.index.index_parts import COMPLETE, HEADER_PART
 from dynamo_py.replica.stored_copies import StoredCopies
@@ -91,6 +92,7 @@ class Node:
     in_sync_replicas: InSyncReplicas
     background: Background
     regions: RegionService
+    home: HomeService
     coordinators: Coordinators
     client_service: ClientService
     peer_service: PeerService
@@ -168,6 +170,7 @@ class Node:
                     nursery.start_soon(self.background.run, self.supervisor)
                     self.nursery = nursery
                     self.regions.start(nursery)
+                    self.home.start(nursery)
                     await nursery.start(self.requests.run)
                     self.peer_service.listen(nursery)
                     self.client_service.listen(nursery)
@@ -232,13 +235,14 @@ class Node:
         self._second_cluster = SecondCluster(config, self.committer, lambda: self.view)
         self.in_sync_replicas = InSyncReplicas(self.committer, state.partitions)
         self.proposals = self._open_proposals(state.partitions)
-        peers = Peers(recorder().links(self.links), state, self._answer_here)
+        links = recorder().links(self.links)
+        peers = Peers(links, state, self._answer_here)
         self.background = Background(
             config,
             self.copies,
             self.proposals,
             self.in_sync_replicas,
-            peers,
+            FenceInheritingPeers(links, state, self._answer_here, peers.in_flight),
             self.membership,
             self.links,
             progress=self.progress,
@@ -328,6 +332,20 @@ class Node:
             on_latency=throttle.record_latency,
         )
         self.requests = self.client_service.requests
+        self._construct_peer_service(peers, replicas, settings)
+
+    def _construct_peer_service(
+        self, peers: Peers, replicas: ReplicaRequests, settings: RunningConfig
+    ) -> None:
+        self.home = HomeService(
+            self.membership,
+            peers,
+            self.replica,
+            self.proposals,
+            self.coordinators.strong,
+            self.in_sync_replicas,
+            self.supervisor,
+        )
         self.peer_service = PeerService(
             replicas,
             self.membership,
@@ -335,13 +353,14 @@ class Node:
             self.background,
             self.clock,
             self.regions,
+            self.home,
             settings=settings,
-            stats=reports.stats,
+            stats=self._reports.stats,
             activity=self.client_service.activity,
             on_forwarded=self.requests.handle_forwarded,
             bootstrapping=self.in_sync_replicas.incomplete,
             is_serving=self._is_serving,
-            on_unexpected=on_unexpected,
+            on_unexpected=self.unexpected_errors.note,
             gate=self._gate,
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.cluster.cluster_clock import ClusterClock
 from dynamo_py.cluster.joining.joining import Admissions
@@ -24,6 +25,7 @@ from dynamo_py.net.links.trio_link import Link
 from dynamo_py.node.connections import Connections
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.regions.home.service import HomeService
 from dynamo_py.regions.service import RegionService
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.tombstones.watermarks import Watermarks
@@ -43,7 +45,7 @@ from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import GetNodeFacts, Join, NodeFacts
-from dynamo_py.wire.peer.regions import GetRegionReport
+from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
 
 
 def replica_requests(
@@ -107,6 +109,7 @@ class PeerService:
         background: Background,
         clock: ClusterClock,
         regions: RegionService,
+        home: HomeService,
         *,
         settings: RunningConfig,
         stats: Callable[[], NodeFacts],
@@ -131,7 +134,7 @@ class PeerService:
             on_admitted=_ignore if control is None else control.record_join,
             on_unexpected=on_unexpected,
         )
-        replicas.include(regions.handlers)
+        replicas.include(regions.handlers, home.handlers)
         self.requests = PeerRequests(
             recorder().replicas(replicas),
             membership,
@@ -140,7 +143,7 @@ class PeerService:
                 GetHints: lambda asked: background.hint_delivery.report(),
                 GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
                 GetActivity: lambda asked: activity(),
-                GetRegionReport: lambda asked: regions.report(),
+                GetRegionReport: lambda asked: _region_report(regions, home),
             },
             config=settings.answer,
             admit=self._admit,
@@ -166,6 +169,11 @@ class PeerService:
 
     def _admit(self, link: Link, frame: Frame, join: Join) -> None:
         self._nursery.start_soon(self._admissions.answer, link, frame, join)
+
+
+def _region_report(regions: RegionService, home: HomeService) -> RegionReport:
+    report = regions.report()
+    return replace(report, blocked=report.blocked | home.blocked)
 
 
 def _ignore(*event: object) -> None:

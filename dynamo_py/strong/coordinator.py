@@ -41,6 +41,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import KeyAddress, Replica
 from dynamo_py.replica.writes import Write
 from dynamo_py.runtime.process_limits import refusal_of
+from dynamo_py.strong.lock_embargo import LockEmbargo
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.proposer import PlannedStep, Proposer
 from dynamo_py.strong.receipts import Receipts
@@ -49,6 +50,7 @@ from dynamo_py.strong.rounds import AcceptRound, ReadRound, RoundContext, Voting
 from dynamo_py.strong.terms import BallotTerms
 from dynamo_py.wire.client.values import Fetched, Stored
 from dynamo_py.wire.levels import LEVEL_WITH_LANES
+from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.ballots import Chosen, ChosenRecord
 from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
@@ -100,6 +102,7 @@ class StrongCoordinator:
         """``is_voting`` returns whether this node's replica of a partition is in sync."""
         self.terms = terms
         self.config = config
+        self.lock_embargo = LockEmbargo(dependencies.clock.monotonic)
         self._proposals = proposals
         self._replica = replica
         self._dependencies = dependencies
@@ -118,6 +121,7 @@ class StrongCoordinator:
     def begin(self, view: ClusterView, requests: Iterable[StrongRequest], *, wait_s: float) -> None:
         """See `Consensus.begin`."""
         limits, operations = self._limits(view), []
+        was_home_lost = view.regions.home_state.loss.term.version
         for request in requests:
             proposer, write = self.terms.held(view, request.partition), request.write
             is_admitted = write is None or self._is_admitted(request, write, limits, wait_s)
@@ -125,6 +129,8 @@ class StrongCoordinator:
                 request.answer(limits.expired())
             elif proposer is None:
                 request.answer(BallotNeeded(outcome="not_applied"))
+            elif was_home_lost and (refusal := self._lock_refusal(request)):
+                request.answer(refusal)
             else:
                 operations.append(_Operation(request, proposer, is_admitted))
         self._advance(view, operations, self._monotonic() + wait_s, is_compared=False)
@@ -161,6 +167,13 @@ class StrongCoordinator:
         return Limits(
             self._dependencies.clock.wall_ms(), self._proposals.floor.value, has_older_members
         )
+
+    def _lock_refusal(self, request: StrongRequest) -> DynamoError | None:
+        partition, key, write, _ = request
+        if write is None or not key.startswith(LOCK_PREFIX):
+            return None
+        error = self.lock_embargo.refusal(write.value, self._proposals.newest(partition, key))
+        return error and with_final_outcome(error, has_earlier_attempt=write.retried)
 
     def _is_admitted(
         self, request: StrongRequest, write: Write, limits: Limits, wait_s: float

@@ -64,6 +64,7 @@ from dynamo_py.wire.peer import (
     anti_entropy,
     ballots,
     change_log,
+    home,
     index,
     membership,
     regions,
@@ -80,7 +81,7 @@ TOPICS = (
     *(values, finding, changes, cuts, buckets),
     *(cluster, members, region_requests, settings, activity, users, backups, fencing),
     *(replicas, index, change_log, snapshots, ballots),
-    *(membership, anti_entropy, tombstones, transfers, regions),
+    *(membership, anti_entropy, tombstones, transfers, regions, home),
 )
 """The modules that declare messages, in the order in which the manual lists them."""
 

@@ -39,6 +39,8 @@ class RegionMap:
         """The entries to store and to send. If there are any, all members need release 0.4."""
         self.present = [entry for entry in oldest_first if entry.state != REMOVED]
         """The regions that have not been removed, oldest first."""
+        self.filled = [entry.id for entry in self.present if entry.state != FILLING]
+        """The ids of the present regions that have been filled, and so can have been the home."""
         self.home_state = home = self._by_id[FIRST].home
         is_decided = not home.claims and self.is_present(home.opened.region)
         self.deciding = home.opened.region if is_decided else None
@@ -47,6 +49,10 @@ class RegionMap:
     def __getitem__(self, region: str) -> RegionEntry:
         """Return the entry of the region with this id."""
         return self._by_id[region]
+
+    def __len__(self) -> int:
+        """Return the number of regions, including the removed regions."""
+        return len(self._by_id)
 
     def __contains__(self, region: str) -> bool:
         """Return whether a region with this id exists, or has existed."""

@@ -68,8 +68,10 @@ def _region(
         for region in (entry.id, *unreachable)
     )
     reasons = list(undelivered)
+    blocked = max((report.blocked.get(entry.id, "") for report in reports.values()), default="")
+    if entry.id == view.regions.next_home != view.regions.deciding:
+        reasons.append(f"region {entry.name} is becoming the home{blocked and f': {blocked}'}")
     if not view.regions.is_open(entry.id):
-        blocked = max((report.blocked.get(entry.id, "") for report in reports.values()), default="")
         reasons.append(f"region {entry.name} is {entry.state}{blocked and f': {blocked}'}")
     return Region(
         entry.name,
@@ -78,7 +80,7 @@ def _region(
         [seen.name for seen in nodes if seen.node not in view.up],
         entry.current.replicas,
         entry.target.replicas,
-        entry.id == view.regions.home,
+        entry.id == view.regions.deciding,
         entry.id == view.region,
         max(lags_ms, default=0) / 1000,
         sorted(filter(None, reasons)),

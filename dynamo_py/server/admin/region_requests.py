@@ -12,24 +12,26 @@ from dynamo_py import ring
 from dynamo_py.cluster.changes.staging import claimants
 from dynamo_py.cluster.joining.joining import member_entry
 from dynamo_py.cluster.maps.members import MemberMap
-from dynamo_py.cluster.maps.regions import LEAVING, REMOVED
+from dynamo_py.cluster.maps.regions import ACTIVE, LEAVING, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import REPLICAS_MAX
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.observability.log import get_logger
+from dynamo_py.regions.home.takeover import why_no_majorities
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.admin.region_list import list_regions, waiting_nodes
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
+from dynamo_py.strong.lock_embargo import TTL_S_MIN
 from dynamo_py.wire.client.members import Changed
 from dynamo_py.wire.client.regions import AddRegion, GetRegions, RemoveRegion, SetHome
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from dynamo_py.wire.peer.membership import Join, TableEntry
 from dynamo_py.wire.peer.regions import GetRegionReport
-from dynamo_py.wire.region_entries import RegionEntry
+from dynamo_py.wire.region_entries import HomeState, RegionEntry
 
 log = get_logger(__name__)
 
@@ -52,18 +54,20 @@ class RegionRequests:
         self._lock = trio.Lock()
         self.handlers: ClientHandlers = {
             GetRegions: lambda asked: list_regions(peers, membership.view, asked),
-            **dict.fromkeys((AddRegion, RemoveRegion), self._change),
-            SetHome: self._set_home,
+            **dict.fromkeys((AddRegion, RemoveRegion, SetHome), self._change),
         }
 
-    async def _set_home(self, asked: SetHome) -> Changed:
-        raise WrongState("the home of strong buckets cannot be moved")
-
-    async def _change(self, asked: AddRegion | RemoveRegion) -> Changed:
+    async def _change(self, asked: AddRegion | RemoveRegion | SetHome) -> Changed:
         if not self._is_serving():
             raise not_serving_yet(self._membership.view)
         async with self._lock:
-            done = await (self._add(asked) if isinstance(asked, AddRegion) else self._remove(asked))
+            match asked:
+                case AddRegion():
+                    done = await self._add(asked)
+                case RemoveRegion():
+                    done = await self._remove(asked)
+                case SetHome():
+                    done = await self._set_home(asked)
         if done:
             log.info("regions changed", done="; ".join(done))
             view = self._membership.view
@@ -71,6 +75,26 @@ class RegionRequests:
             others = [seen.node for seen in view.others_up]
             await ask_members(self._peers, view, others, self._membership.state.message())
         return Changed(done, [])
+
+    async def _set_home(self, asked: SetHome) -> list[str]:
+        view = self._membership.view
+        regions, entry = view.regions, view.regions.require(asked.name)
+        if entry.id == regions.next_home:
+            return []
+        if entry.state != ACTIVE:
+            raise WrongState(
+                f"region {entry.name} is {entry.state}, and only an active region can be the home"
+            )
+        # Naming the current home cancels a pending move, which must be possible during an outage.
+        if entry.id != regions.deciding and (why := why_no_majorities(view)):
+            raise WrongState(
+                f"the home cannot move, because {why}: start them, or run `dyn-cli region remove"
+                " --force` if that region is lost"
+            )
+        wanted = HomeState(wanted=regions.home_state.next_term(entry.id))
+        await self._membership.state.decide(regions=regions.with_home(wanted))
+        verb = "stays" if entry.id == regions.deciding else "is becoming"
+        return [f"region {entry.name} {verb} the home of strong buckets"]
 
     async def _add(self, asked: AddRegion) -> list[str]:
         state, view = self._membership.state, self._membership.view
@@ -111,6 +135,11 @@ class RegionRequests:
                 f"{name} is the home region of strong buckets: move the home with `dyn-cli region"
                 " home` first, or use --force if the region is lost"
             )
+        if entry.id in (regions.next_home, *regions.possible_homes):
+            raise WrongState(
+                f"{name} takes part in a move of the home region: run `dyn-cli cluster wait --for"
+                " regions` first, or use --force if the region is lost"
+            )
         if entry.state == LEAVING:
             return []
         if down := sorted(
@@ -130,7 +159,16 @@ class RegionRequests:
                 " node of a region that stays"
             )
         await self._membership.state.decide(regions=[entry._replace(state=REMOVED)])
-        return [f"region {entry.name} is removed; writes that reached no other region are lost"]
+        done = [f"region {entry.name} is removed; writes that reached no other region are lost"]
+        if entry.id in view.regions.possible_homes:
+            regions = self._membership.view.regions
+            done.append(
+                f"warning: {entry.name} was the home of strong buckets, and its last changes may be"
+                f" gone; {regions[regions.next_home].name} takes over, and grants each lock only"
+                f" after its ttl, or at least {TTL_S_MIN:.0f} s; keep the nodes of {entry.name}"
+                " stopped"
+            )
+        return done
 
 
 def _check_repeated(entry: RegionEntry, asked: AddRegion) -> None:

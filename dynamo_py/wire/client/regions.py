@@ -26,7 +26,7 @@ class Region(NamedTuple):
     target_replicas: Counter = 0
     """The N that it is changing to, or `replicas` if it is not changing."""
     is_home: bool = False
-    """Whether it decides the requests of strong buckets."""
+    """Whether it decides the requests of strong buckets. During a move, no region does briefly."""
     is_local: bool = False
     """Whether the replying node belongs to it."""
     lag_seconds: float = 0.0

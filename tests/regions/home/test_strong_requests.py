@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 import trio
+from msgspec.structs import replace
 
-from dynamo_py import Locked, QuorumNotMet
-from dynamo_py.wire.client.values import EVERYWHERE, Put, Quorum
+from dynamo_py import Locked, Overloaded, QuorumNotMet
+from dynamo_py.wire.client.values import EVERYWHERE, Get, Put, Quorum, Scan
 from simulated_regions import contents, in_regions
 
 
@@ -61,3 +62,17 @@ async def test_only_local_copies_can_be_read_while_the_home_is_away(sim, eu, us)
         await put_everywhere(sim, b"k")
     assert caught.value.outcome == "unknown"
     assert (await near.get("k")).one() == b"v"
+
+
+@in_regions({"eu": 1, "us": 1}, replicas=1)
+async def test_requests_that_wait_for_the_home_leave_room_for_local_requests(sim, eu, us):
+    node, replies = sim.nodes[2], []
+    node.configure(replace(node.config, server=replace(node.config.server, client_requests_max=8)))
+    sim.cut("us")
+    node.requests.start_gets([(Get(b"strong/b\0k", Quorum(), 0), replies.append)] * 8, timeout_s=5)
+    await trio.sleep(0.01)
+    assert [type(each) for each in replies] == [Overloaded] * 6
+    with trio.fail_after(0.05):
+        await us.bucket("b").put("k", b"v")
+        scan = Scan(0, b"strong/b\0", b"", 9, Quorum(), 0, is_local=True)
+        assert not (await node.requests.ask(scan, timeout_s=1)).degraded

@@ -15,9 +15,10 @@ from dynamo_py.server.dispatch import OF_NODES
 from dynamo_py.server.peers.peer_requests import PeerRequests
 from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync, HintFigures, PairSync, Sync
+from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
-from dynamo_py.wire.client.values import Get, Put, Quorum
+from dynamo_py.wire.client.values import Get, Put, Quorum, Scan
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import Done, Failure
@@ -87,7 +88,7 @@ class Room:
             state=SimpleNamespace(message=lambda: TABLE),
         )
         elsewhere = {*REPORTS, GetTable, AskProgress, Gossip, Table, Audited, Flush, Join}
-        elsewhere |= {ElectFounder, GetConfig, SetConfig, Get, Put, DrainNode}
+        elsewhere |= {ElectFounder, GetConfig, SetConfig, Get, Put, Scan, Find, DrainNode}
         elsewhere |= {ReplicaGet, ReplicaPut}
         replicas = SimpleNamespace(
             answer=self._answer, handlers=dict.fromkeys(OF_NODES - elsewhere, self._answer)

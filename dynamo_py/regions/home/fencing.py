@@ -1,0 +1,147 @@
+"""Answers the node that is taking over the home, in the old home as well as in the new one."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+import trio
+
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.regions.home.recent_changes import RecentChanges
+from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.replica import Replica
+from dynamo_py.storage.engine import KeyRange
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.wire.messages import Done
+from dynamo_py.wire.peer.home import AdoptReplica, FencedReplica, FenceReplica
+from dynamo_py.wire.peer.regions import GetDelivered
+from dynamo_py.wire.peer.replicas import ReplicaPut
+from dynamo_py.wire.region_entries import HomeState
+
+PAGE_BYTES_MAX = 128 * 1024
+"""A page ends once its records have this size. Hundreds of pages can be in flight."""
+REUSE_S = 0.1
+"""How long the list of delivered partitions is reused, because it takes a pass over all of them."""
+
+
+class _Delivered(NamedTuple):
+    """The partitions whose records up to ``until_s`` have reached ``region``."""
+
+    region: str
+    until_s: float
+    partitions: Collection[int]
+    expires_s: float
+
+
+class ReplicaFencing:
+    """Hands this node's Paxos state over to a new home, or adopts the state of an old home."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        peers: PeerAsking,
+        replica: Replica,
+        proposals: Proposals,
+        is_voting: Callable[[int], bool],
+    ) -> None:
+        self._membership = membership
+        self._peers = peers
+        self._replica = replica
+        self._proposals = proposals
+        self._is_voting = is_voting
+        self._recent = RecentChanges(trio.current_time())
+        self._delivered = _Delivered("", -math.inf, (), -math.inf)
+        self._stored = HomeState()
+        """A state that is known to be on disk."""
+        self._storing = trio.Lock()
+        replica.on_strong.subscribe(self._on_change)
+
+    def _on_change(
+        self, partition: int, key: bytes, before: bytes | None, after: bytes | None
+    ) -> None:
+        if after is not None:
+            self._recent.add(partition, key, trio.current_time())
+
+    async def fence(self, asked: FenceReplica) -> FencedReplica:
+        """Store the claim, and return a page of the state that its region may be missing."""
+        since_s = math.inf if asked.age_ms is None else trio.current_time() - asked.age_ms / 1000
+        await self._store(asked.home)
+        view, target = self._membership.view, asked.home.term.region
+        if view.regions.home_state.claims[-1:] != (asked.home.term,):
+            return FencedReplica(view.regions.home_state)
+        if view.regions.filled != asked.regions:
+            raise NodeUnavailable("knows different regions")
+        if asked.age_ms is not None and target != view.region:
+            since_s = await self._delivered_until_s(target, asked.partition, since_s)
+        self._check_vote(asked)
+        return self._page(asked, since_s)
+
+    async def _store(self, home: HomeState) -> None:
+        """Wait until ``home`` is on disk, so that a restart cannot lift the fence."""
+        if self._stored.merged(home) == self._stored:
+            return
+        async with self._storing:
+            if (merged := self._stored.merged(home)) != self._stored:
+                state = self._membership.state
+                state.merge((), (), regions=state.members.regions.with_home(home))
+                await state.decide()
+                self._stored = merged
+
+    async def _delivered_until_s(self, target: str, partition: int, since_s: float) -> float:
+        """Return a time before which all records are delivered, and after which all are known."""
+        view, now_s, known = self._membership.view, trio.current_time(), self._delivered
+        if known.region != target or known.expires_s < now_s:
+            until_s = max(since_s, self._recent.complete_since_s)
+            asked = GetDelivered(target, int((now_s - until_s) * 1000))
+            partitions = set((await ask(self._peers, view, view.me, asked)).partitions)
+            known = self._delivered = _Delivered(target, until_s, partitions, now_s + REUSE_S)
+        if partition not in known.partitions or known.until_s < self._recent.complete_since_s:
+            raise NodeUnavailable("is still delivering its records")
+        return known.until_s
+
+    def _page(self, asked: FenceReplica, since_s: float) -> FencedReplica:
+        partition, proposals = asked.partition, self._proposals
+        pending = dict(proposals.among(KeyRange(), partition))
+        changed = self._recent.since(partition, since_s)
+        records, proposed, size_bytes, next_start = [], [], 0, None
+        for key in sorted(key for key in changed.union(pending) if key > asked.start):
+            if key in changed and (record := self._replica.read(partition, key)[0]):
+                records.append((key, record))
+                size_bytes += len(record)
+            if key in pending:
+                proposed.append((key, pending[key].record))
+                size_bytes += len(pending[key].record)
+            if size_bytes >= PAGE_BYTES_MAX:
+                next_start = key
+                break
+        ballot, floor = proposals.promised(partition).ballot, proposals.floor.value
+        return FencedReplica(proposals.home, ballot, floor, records, proposed, next_start)
+
+    async def adopt(self, asked: AdoptReplica) -> Done:
+        """Store a page from a fenced replica. Proposals stay proposals, for Paxos to settle."""
+        page, partition, commits = asked.page, asked.partition, Commits()
+        await self._store(page.home)
+        if self._proposals.home.claims[-1:] != (page.home.term,):
+            raise NodeUnavailable("knows that this takeover has ended")
+        self._check_vote(asked)
+        puts = [ReplicaPut(partition, key, 0, record) for key, record in page.records]
+        self._replica.merge(puts, commits.add(), durable=True)
+        self._proposals.floor.raise_to(page.retry_floor, commits.add())
+        self._proposals.inherit(partition, page.ballot, page.proposals, commits.add())
+        await commits.wait()
+        self._check_vote(asked)
+        return Done()
+
+    def _check_vote(self, asked: FenceReplica | AdoptReplica) -> None:
+        """Raise unless this replica counts towards a majority, by the rules for a promise."""
+        partition = asked.partition
+        is_placed = self._membership.view.placement.digest(partition) == asked.placement_digest
+        if not is_placed or self._proposals.is_given_away(partition):
+            raise NodeUnavailable("is handing its replica over")
+        if not self._is_voting(partition):
+            raise NodeUnavailable("is not in sync")

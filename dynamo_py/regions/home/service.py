@@ -1,0 +1,169 @@
+"""Keeps one node in line with the home of strong buckets, as the cluster state records it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import trio
+
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.state import ClusterState
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.coordinator.replicas.peers import PeerAsking, Peers
+from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
+from dynamo_py.maintenance.supervise import Supervisor
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.links import Links
+from dynamo_py.regions.home.fencing import ReplicaFencing
+from dynamo_py.regions.home.takeover import Takeover
+from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.strong.coordinator import StrongCoordinator
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.ballots import Ballots, Promised
+from dynamo_py.wire.peer.home import AdoptReplica, FenceReplica
+from dynamo_py.wire.region_entries import HomeState
+
+RETRY_S = 0.2
+"""Pause before a step of a takeover is repeated."""
+CHECK_S = 1.0
+"""Interval at which a node checks for ballots to announce, and for proposals to drop."""
+UNANNOUNCED_BALLOTS_MAX = 32
+"""Maximum lead of the home's ballots over the ballot in the cluster state."""
+LOSS_AGE_S_MIN = 32
+"""The first age of a takeover that is announced. It is announced again whenever it has doubled."""
+
+
+class HomeService:
+    """Fences this node unless its region is the home, and takes the home over when that is due."""
+
+    _nursery: trio.Nursery
+
+    def __init__(
+        self,
+        membership: Membership,
+        peers: PeerAsking,
+        replica: Replica,
+        proposals: Proposals,
+        strong: StrongCoordinator,
+        in_sync_replicas: InSyncReplicas,
+        supervisor: Supervisor,
+    ) -> None:
+        self._membership = membership
+        self._peers = peers
+        self._replica = replica
+        self._proposals = proposals
+        self._strong = strong
+        self._in_sync_replicas = in_sync_replicas
+        self._supervise = supervisor.supervise
+        self._fencing: ReplicaFencing | None = None
+        self.blocked: dict[str, str] = {}
+        """The reason that this node's takeover has not finished, by the id of its region."""
+        self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = dict.fromkeys(
+            (FenceReplica, AdoptReplica),
+            lambda asked, reply: self._nursery.start_soon(self._answer, asked, reply),
+        )
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Run in ``nursery``. A cluster that never had a second region needs no tasks."""
+        self._nursery = nursery
+        self._membership.observe(self._on_view)
+
+    def _on_view(self, view: ClusterView) -> None:
+        proposals, home = self._proposals, view.regions.home_state
+        proposals.is_fenced = view.regions.deciding != view.region
+        if proposals.is_fenced or home.term != proposals.home.term:
+            self._strong.terms.end_all()
+        proposals.home = home
+        self._strong.lock_embargo.observe(home.loss)
+        if self._fencing is None and len(view.regions) > 1:
+            is_voting = self._in_sync_replicas.is_voting
+            self._fencing = ReplicaFencing(
+                self._membership, self._peers, self._replica, proposals, is_voting
+            )
+            self._nursery.start_soon(self._supervise, "home region", self._run)
+
+    async def _answer(self, asked: FenceReplica | AdoptReplica, reply: OnReply) -> None:
+        answer: Message | DynamoError
+        try:
+            if self._fencing is None:
+                answer = NodeUnavailable("knows no other region")
+            elif isinstance(asked, FenceReplica):
+                answer = await self._fencing.fence(asked)
+            else:
+                answer = await self._fencing.adopt(asked)
+        except DynamoError as error:
+            answer = without_frames(error)
+        reply(answer)
+
+    async def _run(self) -> None:
+        while True:
+            takeover = Takeover(self._membership, self._peers)
+            while self._has_to_take_over(view := self._membership.view):
+                if why := await takeover.advance():
+                    self.blocked = {view.region: why}
+                    await trio.sleep(RETRY_S)
+            self.blocked = {}
+            if view.regions.deciding == view.region:
+                await self._announce(view)
+            elif view.regions.deciding is not None:
+                # The home has adopted every proposal that may have been chosen.
+                for partition, _ in self._proposals.undecided():
+                    self._proposals.drop(partition)
+            with trio.move_on_after(CHECK_S):
+                await self._membership.changed.wait()
+
+    def _has_to_take_over(self, view: ClusterView) -> bool:
+        regions = view.regions
+        return (
+            regions.next_home == view.region != regions.deciding
+            and all(region in regions for region in regions.possible_homes)
+            and min(view.local_up, default=None) == view.me
+            and not self._in_sync_replicas.is_suspended
+        )
+
+    async def _announce(self, view: ClusterView) -> None:
+        """Record the ballot for a possible heir, and the age of a loss for restarting nodes."""
+        home, news = view.regions.home_state, HomeState()
+        ballot = max(self._proposals.promised(at).ballot for at in range(view.ring.partitions))
+        if view.remote and ballot > home.ballot + UNANNOUNCED_BALLOTS_MAX:
+            news = news._replace(ballot=ballot)
+        age_s = self._strong.lock_embargo.age_s
+        if home.loss.term.version and age_s >= max(LOSS_AGE_S_MIN, 2 * home.loss.age_s):
+            news = news._replace(loss=home.loss._replace(age_s=int(age_s)))
+        if news != HomeState():
+            await self._membership.state.decide(regions=view.regions.with_home(news))
+
+
+class FenceInheritingPeers(Peers):
+    """The `Peers` of background work, which learn of a move from every reply with promises.
+
+    A replica that inherits a vote has to inherit its fence. Otherwise it could form a majority with
+    a node that has missed the move. The state is stored before the promises that follow it.
+    """
+
+    def __init__(
+        self,
+        links: Links,
+        state: ClusterState,
+        local: Callable[[Message, OnReply], None],
+        in_flight: InFlight,
+    ) -> None:
+        super().__init__(links, state, local, in_flight=in_flight)
+        self._state = state
+
+    def ask(
+        self, view: ClusterView, node: bytes, message: Message, *, wait_s: float, on_reply: OnReply
+    ) -> None:
+        """See `Peers.ask`."""
+
+        def inherit(reply: Message | DynamoError) -> None:
+            regions = self._state.members.regions
+            if isinstance(reply, Ballots | Promised) and reply.home != regions.home_state:
+                self._state.merge((), (), regions=regions.with_home(reply.home))
+            on_reply(reply)
+
+        super().ask(view, node, message, wait_s=wait_s, on_reply=inherit)

@@ -1,0 +1,210 @@
+"""Makes this node's region the home of strong buckets.
+
+    prepare   wait until the home has delivered its records, while it keeps deciding
+    claim     add a term to the cluster state; a node that knows it takes no part in Paxos
+    fence     have a majority of every partition in every region store the claim
+    adopt     store their ballots, proposals and recent records on a majority in this region
+    open      mark the term as open, so that this region starts to decide
+
+Only the claim and the opening are stored, so any node of the region can start again at any time,
+and several nodes may run the steps concurrently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from dynamo_py.cluster.maps.regions import RegionMap
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.maintenance.peer_calls import ask, wait_reply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.observability.log import get_logger
+from dynamo_py.regions.delivery import why_undelivered
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.peer.home import AdoptReplica, FenceReplica
+from dynamo_py.wire.region_entries import HomeLoss, HomeState, HomeTerm
+
+LOST_BALLOTS = 256
+"""The margin above the last announced ballot with which the heir of a lost home starts."""
+PARTITIONS_IN_FLIGHT_MAX = 256
+"""Maximum number of partitions that are fenced concurrently."""
+REPLY_S = 10.0
+"""Timeout for each request."""
+TRANSIT_S = 1.0
+"""Added to the age of the comparison, because the receiver counts it from the request's arrival."""
+ANY_AGE_MS = 1 << 50
+"""An age that covers all changes which a node remembers."""
+
+log = get_logger(__name__)
+
+
+class _Plan(NamedTuple):
+    """The facts on which the work for a claim depends. If they change, it starts again."""
+
+    claims: tuple[HomeTerm, ...]
+    fenced: list[str]
+    sources: set[str]
+    """The regions whose records are needed."""
+    ballot_min: int
+    """The lowest ballot to adopt if a home was lost, and otherwise 0."""
+
+
+def _plan_of(regions: RegionMap) -> _Plan:
+    home = regions.home_state
+    if all(map(regions.is_present, regions.possible_homes)):
+        return _Plan(home.claims, regions.filled, regions.possible_homes, 0)
+    return _Plan(home.claims, regions.filled, set(regions.filled), home.ballot + LOST_BALLOTS)
+
+
+def why_no_majorities(view: ClusterView) -> str:
+    """Return the reason that some region cannot be fenced now, or "" if all regions can."""
+    for region in view.regions.filled:
+        for each in view.placement_in(region).preference_lists:
+            if len(view.up.intersection(each.primaries)) < majority(len(each.primaries)):
+                down = ", ".join(sorted(map(view.name_of, view.nodes_in(region).keys() - view.up)))
+                return f"region {view.regions[region].name} has no majority without {down}"
+    return ""
+
+
+class Takeover:
+    """One node's attempt to make its region the home."""
+
+    def __init__(self, membership: Membership, peers: PeerAsking) -> None:
+        self._membership = membership
+        self._peers = peers
+        self._compared_s = trio.current_time()
+        """Older records arrive through a comparison, and newer records in the fenced pages."""
+        self._plan = _plan_of(membership.view.regions)
+        self._adopted: set[tuple[str, int]] = set()
+        """The region and the number of each partition that is finished under this plan."""
+
+    async def advance(self) -> str:
+        """Take the next step. Return the reason that it has to be repeated, or ""."""
+        view = self._membership.view
+        home, why = view.regions.home_state, why_no_majorities(view)
+        if why:
+            if view.regions.deciding is not None:
+                self._compared_s = trio.current_time()
+            return why
+        if home.term.region == view.region:
+            return await self._take_over(view)
+        if (old := view.regions.deciding) is not None:
+            until_s = self._compared_s
+            why = await why_undelivered(self._peers, view, old, view.region, until_s=until_s)
+        if not why and self._membership.view.regions is view.regions:
+            is_wanted = home.wanted > home.term and home.wanted.region == view.region
+            term = home.wanted if is_wanted else home.next_term(view.region)
+            await self._decide(HomeState(claims=(term,)))
+        return why
+
+    async def _decide(self, news: HomeState) -> None:
+        await self._membership.state.decide(regions=self._membership.view.regions.with_home(news))
+
+    async def _take_over(self, view: ClusterView) -> str:
+        plan, reasons = _plan_of(view.regions), []
+        if plan != self._plan:
+            self._plan, self._adopted = plan, set()
+
+        async def fence(item: tuple[str, int]) -> None:
+            if self._is_outdated():
+                return
+            if why := await _on_majority(view, *item, partial(self._carry_over, view, *item)):
+                reasons.append(why)
+            else:
+                self._adopted.add(item)
+
+        items = [(region, at) for region in plan.fenced for at in range(view.ring.partitions)]
+        left = [item for item in items if item not in self._adopted]
+        await for_each(left, fence, at_once=PARTITIONS_IN_FLIGHT_MAX)
+        if self._is_outdated():
+            return "the regions have changed"
+        if reasons:
+            return min(reasons)
+        term = view.regions.home_state.term
+        loss = HomeLoss(term) if plan.ballot_min else HomeLoss()
+        await self._decide(HomeState(term, ballot=plan.ballot_min, loss=loss))
+        log.info("home moved", region=view.regions[view.region].name)
+        return ""
+
+    def _is_outdated(self) -> bool:
+        return _plan_of(self._membership.view.regions) != self._plan
+
+    def _age_ms(self, view: ClusterView, region: str) -> int | None:
+        if region == view.region:
+            # The last records of a lost home may have reached only a minority of this region.
+            return ANY_AGE_MS if self._plan.ballot_min else None
+        age_s = trio.current_time() - self._compared_s + TRANSIT_S
+        return int(age_s * 1000) if region in self._plan.sources else None
+
+    async def _carry_over(
+        self, view: ClusterView, region: str, partition: int, node: bytes
+    ) -> None:
+        """Fence one replica, and store its state on a majority in this region."""
+        plan, home = self._plan, view.regions.home_state
+        digest = view.placement_in(region).digest(partition)
+        start: bytes | None = b""
+        # The pages may hold old records, so the tombstone collector has to wait for them.
+        ticket = self._peers.in_flight.register(partition)
+        try:
+            while start is not None:
+                age_ms = self._age_ms(view, region)
+                asked = FenceReplica(partition, digest, home, plan.fenced, age_ms, start)
+                page = await ask(self._peers, view, node, asked, wait_s=REPLY_S)
+                if page.home != home:
+                    self._membership.state.merge((), (), regions=view.regions.with_home(page.home))
+                if self._is_outdated():
+                    raise NodeUnavailable("knows of another move")
+                page = replace(page, ballot=max(page.ballot, plan.ballot_min))
+                adopt = AdoptReplica(partition, view.placement.digest(partition), page)
+                store = partial(self._send_page, view, adopt)
+                if why := await _on_majority(view, view.region, partition, store):
+                    raise NodeUnavailable(f"waits for {why}")
+                start = page.next_start
+        finally:
+            self._peers.in_flight.end(ticket)
+
+    async def _send_page(self, view: ClusterView, asked: AdoptReplica, node: bytes) -> None:
+        in_flight, reply = self._peers.in_flight, AwaitedReply()
+        ticket = in_flight.register(asked.partition)  # It outlasts a cancellation of this task.
+
+        def on_reply(answer: Message | DynamoError) -> None:
+            if node != view.me:
+                in_flight.record_reply(node, answer)
+            in_flight.end(ticket)
+            reply(answer)
+
+        self._peers.ask(view, node, asked, wait_s=REPLY_S, on_reply=on_reply)
+        await wait_reply(reply, Done)
+
+
+async def _on_majority(
+    view: ClusterView, region: str, partition: int, action: Callable[[bytes], Awaitable[None]]
+) -> str:
+    """Run ``action`` for the live primaries until a majority succeeds. Otherwise return why not."""
+    primaries = view.placement_in(region).preference_list(partition).primaries
+    needed, reasons = majority(len(primaries)), []
+
+    async def run(node: bytes) -> None:
+        nonlocal needed
+        try:
+            await action(node)
+            needed -= 1
+        except DynamoError as error:
+            reasons.append(f"{view.name_of(node)}: {error.message}")
+        if needed <= 0:
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for node in filter(view.is_up, primaries):
+            nursery.start_soon(run, node)
+    return "" if needed <= 0 else min(reasons, default="too many nodes are down")

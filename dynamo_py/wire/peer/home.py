@@ -1,0 +1,64 @@
+"""Moving the home region of strong buckets."""
+
+from __future__ import annotations
+
+from dynamo_py.wire.messages import (
+    Counter,
+    Done,
+    Message,
+    Request,
+    RoutingKey,
+    Span,
+    message,
+    node_request,
+)
+from dynamo_py.wire.region_entries import HomeState
+
+
+@message(201, since=3)
+class FencedReplica(Message, frozen=True):
+    """The reply to `FenceReplica`, with one page of the state that the new home has to adopt."""
+
+    home: HomeState
+    """The node's state of the home. If it has a later term, the other fields are not set."""
+    ballot: Counter = 0
+    """The highest ballot that the node has promised in the partition."""
+    retry_floor: Counter = 0
+    """The highest retry floor that the node knows."""
+    records: list[tuple[RoutingKey, bytes]] = []
+    """The routing keys and the records that may not have reached the new home."""
+    proposals: list[tuple[RoutingKey, bytes]] = []
+    """The routing keys and the records of the pending proposals."""
+    next_start: bytes | None = None
+    """The ``start`` to send for the next page, or None if this is the last page."""
+
+
+@node_request(203, since=3)
+class FenceReplica(Request[FencedReplica], frozen=True):
+    """Make a primary store a claim to the home, which stops its part in Paxos."""
+
+    partition: Counter
+    """The partition number."""
+    placement_digest: int
+    """The digest of the partition's placement in the receiver's region."""
+    home: HomeState
+    """The sender's state, whose latest term is the claim."""
+    regions: list[str]
+    """The ids of the regions that are being fenced. The receiver must know the same regions."""
+    age_ms: Span | None
+    """The age of the oldest change to return, or None if the sender needs no records. A node in
+    another region rejects the request until it has delivered all older records."""
+    start: bytes
+    """The routing key after which the page starts. Empty for the first page."""
+
+
+@node_request(202, since=3)
+class AdoptReplica(Request[Done], frozen=True):
+    """Make a primary in the new home store the state of a fenced replica."""
+
+    partition: Counter
+    """The partition number."""
+    placement_digest: int
+    """The sender's placement digest for the partition."""
+    page: FencedReplica
+    """The state to store. It is rejected if its term has opened, or is no longer the latest."""

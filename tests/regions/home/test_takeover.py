@@ -1,0 +1,278 @@
+"""Moving the home of strong buckets, and replacing a lost home."""
+
+from __future__ import annotations
+
+import random
+from contextlib import asynccontextmanager, suppress
+from itertools import pairwise
+
+import pytest
+import trio
+
+from dynamo_py import DynamoError, Overloaded, QuorumNotMet, WrongState
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.regions.home import fencing, recent_changes
+from dynamo_py.regions.service import RegionService
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.wire.client.values import Quorum, Scan
+from dynamo_py.wire.peer.ballots import GetBallots
+from dynamo_py.wire.region_entries import HomeState, HomeTerm
+from simulated_regions import contents, eventually, in_regions
+
+THREE = {"eu": 1, "us": 1, "ap": 1}
+
+
+@pytest.fixture
+def without_stream(monkeypatch):
+    """Leave it to the takeover to carry the latest records over."""
+    monkeypatch.setattr(RegionService, "send", lambda self, puts: None)
+
+
+async def home_is(store, name):
+    async def has_moved():
+        return [each.name for each in await store.admin.regions() if each.is_home] == [name]
+
+    await eventually(has_moved)
+
+
+async def claimed(sim):
+    with trio.move_on_after(5):
+        while not any(node.view.regions.home_state.claims for node in sim.nodes.values()):  # noqa: ASYNC110
+            await trio.sleep(0.005)
+
+
+class Load:
+    """Clients that draw numbers from one counter, and compete for one lock."""
+
+    def __init__(self, sim):
+        self.sim, self.is_running = sim, True
+        self.numbers, self.leases, self.errors = [], [], []
+
+    async def count(self, store):
+        counter = store.bucket("strong/b").counter("n")
+        while self.is_running:
+            began_s = self.sim.now
+            try:
+                self.numbers.append((await counter.add(1), began_s, self.sim.now))
+            except DynamoError as error:
+                self.errors.append(error)
+            await trio.sleep(0.1)
+
+    async def lock(self, store):
+        while self.is_running:
+            with suppress(DynamoError):
+                async with store.lock("job", ttl=3, wait=0) as lease:
+                    now_s = self.sim.now
+                    self.leases.append((now_s, now_s + min(0.4, lease.left), lease.token))
+                    await trio.sleep(0.4)
+            await trio.sleep(0.3)
+
+    def check(self):
+        """The numbers must be unique and ordered like their calls, and leases must not overlap."""
+        assert self.leases
+        numbers, latest_start_s = sorted(self.numbers), 0
+        for (number, began_s, _), (later, _, ended_s) in pairwise(numbers):
+            latest_start_s = max(latest_start_s, began_s)
+            assert number < later
+            assert latest_start_s < ended_s
+        assert numbers[-1][0] - len(numbers) <= sum(e.outcome == "unknown" for e in self.errors)
+        for (_, ended_s, token), (began_s, _, later) in pairwise(self.leases):
+            assert ended_s <= began_s
+            assert token < later
+
+
+@asynccontextmanager
+async def checked_load(sim, *stores):
+    load = Load(sim)
+    async with trio.open_nursery() as nursery:
+        for store in stores:
+            nursery.start_soon(load.count, store)
+            nursery.start_soon(load.lock, store)
+        await trio.sleep(0.5)
+        yield load
+        count = len(load.numbers)
+        await eventually(lambda: len(load.numbers) > count + 5)
+        load.is_running = False
+    load.check()
+
+
+@in_regions()
+async def test_moving_there_and_back_only_pauses_the_clients(sim, eu, us, without_stream):
+    async with checked_load(sim, eu, us) as load:
+        for name in ("us", "eu"):
+            assert (await eu.admin.set_home(name)).done
+            await home_is(eu, name)
+    assert not load.errors
+    assert max(ended_s - began_s for _, began_s, ended_s in load.numbers) < 0.5
+    assert not (await eu.admin.set_home("eu")).done
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_moves_under_faults_keep_counters_linearizable_and_locks_exclusive(seed, without_stream):
+    @in_regions(seed=seed, partitions=8)
+    async def run(sim, eu, us):
+        rng = random.Random(seed)
+        async with checked_load(sim, eu, us):
+            for name in ("us", "eu", "us"):
+                k = rng.randint(1, 6)
+                others = [other for other in range(1, 7) if other != k]
+                (fault, *arguments), (undo, *undo_arguments) = rng.choice(
+                    [
+                        ((sim.crash, k), (sim.restart, k)),
+                        ((sim.pause, k), (sim.resume, k)),
+                        ((sim.split, [k], others), (sim.heal,)),
+                        ((sim.cut, "us"), (sim.heal,)),
+                    ]
+                )
+                with suppress(DynamoError):
+                    await rng.choice([eu, us]).admin.set_home(name)
+                await claimed(sim)
+                await trio.sleep(rng.uniform(0, 0.12))
+                fault(*arguments)
+                await trio.sleep(rng.uniform(0.1, 4))
+                undo(*undo_arguments)
+                await trio.sleep(2)
+        await eventually(lambda: not any(n.proposals.undecided() for n in sim.nodes.values()))
+
+    run()
+
+
+@in_regions(THREE, replicas=1)
+async def test_concurrent_moves_end_with_one_home(sim, eu, us, ap, without_stream):
+    async with checked_load(sim, eu, us, ap):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(us.admin.set_home, "us")
+            nursery.start_soon(ap.admin.set_home, "ap")
+        await claimed(sim)
+        await trio.sleep(0.05)
+        await ap.admin.set_home("ap")
+        for store in (eu, us, ap):
+            await home_is(store, "ap")
+        await us.admin.remove_region("eu")
+        await eventually(lambda: sorted(sim.nodes) == [2, 3])
+
+
+@pytest.mark.parametrize("keys_max", [1, 1000])
+@in_regions({"eu": 1, "us": 1}, replicas=1)
+async def test_changes_during_the_comparison_arrive(
+    sim, eu, us, keys_max, monkeypatch, without_stream
+):
+    monkeypatch.setattr(recent_changes, "KEYS_MAX", keys_max)
+    monkeypatch.setattr(fencing, "PAGE_BYTES_MAX", 200)
+    await eu.admin.set_home("us")
+    written = {}
+    while sim.nodes[1].view.regions.deciding != "us#1":
+        written[key := f"k{len(written)}"] = [b"v"]
+        await eu.bucket("strong/b").put(key, b"v")
+        await trio.sleep(0.01)
+    sim.cut("eu")
+    assert await contents(us.bucket("strong/b")) == written
+
+
+@in_regions()
+async def test_a_node_that_missed_the_move_neither_decides_nor_blocks_it(sim, eu, us):
+    await eu.bucket("strong/b").put("k", b"old")
+    sim.split([1], [2, 3, 4, 5, 6])
+    await us.admin.set_home("us")
+    await home_is(us, "us")
+    await us.bucket("strong/b").overwrite("k", b"new")
+    for k in (2, 3):
+        sim.crash(k, lose="all")
+    sim.heal()
+    sim.cut("us")
+    for k in (2, 3):
+        sim.restart(k)
+    with pytest.raises(DynamoError):
+        await eu.bucket("strong/b").get("k")
+    sim.heal()
+    await sim.wait_converged()
+    assert (await eu.bucket("strong/b").get("k")).one() == b"new"
+
+
+@in_regions(THREE, replicas=1)
+async def test_the_heir_of_a_lost_home_outwaits_and_outbids_a_lock_it_never_saw(sim, eu, us, ap):
+    await eu.admin.raise_fencing_tokens(1 << 50)
+    await trio.sleep(2)
+    sim.cut("us")
+    await eu.bucket("strong/b").put("only in ap", b"v")
+    await trio.sleep(0.2)
+    sim.cut("eu")
+    unseen = await eu.lock("job", ttl=45).__aenter__()
+    sim.crash(1)
+    sim.heal()
+    assert (
+        "last changes may be gone; us takes over"
+        in (await ap.admin.remove_region("eu", force=True)).done[1]
+    )
+    await home_is(ap, "us")
+    assert (await us.bucket("strong/b").get("only in ap")).one() == b"v"
+    with pytest.raises(Overloaded, match="was lost"):
+        await ap.lock("job", ttl=45, wait=0).__aenter__()
+    async with ap.lock("job", ttl=45, wait=60) as lease:
+        assert not unseen.left
+        assert lease.token > unseen.token
+    sim.crash(2)
+    sim.restart(2)
+    async with us.lock("job", wait=5):
+        pass
+
+
+@pytest.mark.parametrize("lost", ["eu", "us"])
+@in_regions({"eu": 1, "us": 1}, replicas=1)
+async def test_either_region_can_be_removed_halfway(sim, eu, us, lost):
+    store, name = (us, "us") if lost == "eu" else (eu, "eu")
+    await eu.bucket("strong/b").put("k", b"v")
+    await eu.admin.set_home("us")
+    with pytest.raises(WrongState, match="us takes part in a move"):
+        await eu.admin.remove_region("us")
+    await claimed(sim)
+    await trio.sleep(0.05)
+    sim.crash(*sim.numbers_in(lost))
+    if lost == "us":
+        with pytest.raises(QuorumNotMet, match="is moving to us"):
+            await store.bucket("strong/b").get("k")
+        assert "us is becoming the home" in (await store.admin.regions())[1].waiting_for[0]
+    await store.admin.remove_region(lost, force=True)
+    await home_is(store, name)
+    assert (await store.bucket("strong/b").get("k")).one() == b"v"
+
+
+@in_regions({"eu": 1, "us": 1}, replicas=1)
+async def test_a_move_to_an_unreachable_region_leaves_the_home_working(sim, eu, us):
+    sim.cut("us")
+    await eu.admin.set_home("us")
+    await trio.sleep(20)
+    await eu.bucket("strong/b").put("k", b"v")
+    assert "stays the home" in (await eu.admin.set_home("eu")).done[0]
+    with pytest.raises(WrongState, match="us has no majority without n2"):
+        await eu.admin.set_home("us")
+    sim.heal()
+    await trio.sleep(20)
+    await home_is(us, "eu")
+
+
+@in_regions()
+async def test_a_stale_node_serves_no_page_and_inherits_the_fence_with_the_promises(sim, eu, us):
+    stale, claim = sim.nodes[1], HomeState(claims=(HomeTerm(1, "us#1"),))
+    for k in (2, 3):
+        sim.nodes[k].proposals.home = claim  # Unlike the cluster state, this is not gossiped.
+    with pytest.raises(DynamoError, match="is moving"):
+        await stale.requests.ask(Scan(0, b"strong/b\0", b"", 9, Quorum(), 0), timeout_s=1)
+    assert not stale.proposals.is_fenced
+    await ask(stale.background.anti_entropy.peers, stale.view, sim.nodes[2].view.me, GetBallots([]))
+    assert stale.proposals.is_fenced
+
+
+@in_regions({"eu": 1, "us": 1}, replicas=1)
+async def test_proposals_ballots_and_the_retry_floor_are_carried_over(sim, eu, us, monkeypatch):
+    await eu.admin.raise_fencing_tokens(20 << 40)
+    sim.nodes[1].proposals.floor.raise_to(7, lambda error: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(Proposals, "choose", lambda self, chosen: None)
+        await eu.bucket("strong/b").put("k", b"v")
+        await eu.admin.set_home("us")
+        await home_is(us, "us")
+    assert (await us.bucket("strong/b").get("k")).one() == b"v"
+    assert sim.nodes[2].proposals.floor.value == 7
+    async with us.lock("new") as lease:
+        assert lease.token > 20 << 40
