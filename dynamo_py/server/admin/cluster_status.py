@@ -39,14 +39,13 @@ class ClusterStatus:
         view = self._membership.view
         stats = await stats_of_all(self._peers, view)
         known = [found for found in stats.values() if found is not None]
-        is_agreed = len({(found.table_digest, found.members_digest) for found in known}) == 1
         answered = all(stats[seen.node] is not None for seen in view.others_up)
         ahead_ms = self._membership.clocks_ahead_ms
         return Status(
             view.cluster,
             view.table.version,
             f"{view.table.digest:016x}",
-            is_agreed and answered and self._membership.is_converged,
+            _is_agreed(view, stats) and answered and self._membership.is_converged,
             [
                 self._node_status(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
                 for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
@@ -84,7 +83,7 @@ class ClusterStatus:
             seen.weight,
             seen.membership,
             DRAINED if found and found.drained else seen.state,
-            len(view.ring.tokens_of(seen.node)),
+            len(view.placement_of(seen.node).ring.tokens_of(seen.node)),
             found.bytes if found else UNKNOWN,
             found.keys if found else UNKNOWN,
             found.hints if found else UNKNOWN,
@@ -96,7 +95,17 @@ class ClusterStatus:
             self._state_ms(seen.node),
             found is not None and found.disk_full,
             ahead_ms,
+            view.regions[seen.region].name,
         )
+
+
+def _is_agreed(view: ClusterView, stats: Stats) -> bool:
+    """Return whether all replies show the same members, and one ownership table per region."""
+    tables = {
+        (view.nodes[node].region, found.table_digest) for node, found in stats.items() if found
+    }
+    members = {found.members_digest for found in stats.values() if found}
+    return len(members) == 1 and len(tables) == len(dict(tables))
 
 
 def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) -> list[str]:
@@ -127,7 +136,7 @@ def _node_waits(
     elif found is None:
         yield "does not answer"
     else:
-        if found.table_digest != f"{view.table.digest:016x}":
+        if found.table_digest != f"{view.placement_of(seen.node).table.digest:016x}":
             yield "has another ownership table"
         if found.starting:
             yield "is starting: it checks whether its data is up to date"
@@ -142,7 +151,7 @@ def _node_waits(
             yield f"keeps {found.hints} hints for others"
         for count, why in found.giving:
             yield f"cannot give {counted(count, 'token', 'tokens')} away: {why}"
-    tokens = len(view.ring.tokens_of(seen.node))
+    tokens = len(view.placement_of(seen.node).ring.tokens_of(seen.node))
     if seen.membership == LEAVING:
         left = counted(tokens, "token", "tokens") if tokens else "copies or hints"
         yield f"is leaving: it has {left} to give away"

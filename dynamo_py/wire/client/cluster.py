@@ -74,7 +74,7 @@ class GetRing(Request[Ring], frozen=True):
 UNKNOWN_AGE = -1
 
 
-@part(fields_before=(14,))
+@part(fields_before=(14, 19, 19))
 class NodeStatus(Message, frozen=True):
     """The status of one member, as seen by the replying node.
 
@@ -126,6 +126,8 @@ class NodeStatus(Message, frozen=True):
     ahead_ms: int = 0
     """The amount by which the node's clock is ahead of most other clocks, or a negative number if
     it is behind. It is 0 if the difference is small enough to be tolerated."""
+    region: str = "main"
+    """The name of the node's region. Its tokens belong to that region's ring."""
 
 
 @message(19, fields_before=(8,))
