@@ -54,6 +54,8 @@ if TYPE_CHECKING:
     from dynamo_py.client.values.codecs import ValueCodec
     from dynamo_py.config import NodeConfig
     from dynamo_py.embedded import EmbeddedNode, open_node
+    from dynamo_py.wire.client.members import ReplicasPlan
+    from dynamo_py.wire.client.regions import Region
 
 __version__ = "0.4.0"
 
@@ -73,6 +75,8 @@ _MODULES = {
     "Sibling": "client.results",
     "Stored": "client.results",
     "Updated": "client.results",
+    "Region": "wire.client.regions",
+    "ReplicasPlan": "wire.client.members",
     "NodeConfig": "config",
     "EmbeddedNode": "embedded",
     "open_node": "embedded",
@@ -118,6 +122,8 @@ __all__ = [
     "PermissionDenied",
     "ProtocolError",
     "QuorumNotMet",
+    "Region",
+    "ReplicasPlan",
     "Sibling",
     "SiblingsFound",
     "SomeFailed",

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self, TypeVa
 
 from dynamo_py.client import bucket
 from dynamo_py.client.admin import Admin
-from dynamo_py.client.arguments import checked_access
+from dynamo_py.client.arguments import checked_access, required_region
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.changes.changes import Change, Changes
@@ -202,6 +202,7 @@ def _check_loop() -> None:
 def connect(
     *addresses: str,
     cluster: str | None = None,
+    region: str | None = None,
     codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
@@ -212,6 +213,9 @@ def connect(
     track of them as nodes join and leave.
 
     - ``cluster``: the name that the cluster must have, to guard against using the wrong cluster.
+    - ``region``: the region that the nodes must be in. The default is ``DYN_REGION``, and ``""``
+      accepts any region. Nodes of another region, or of two regions, raise `WrongState`. The store
+      never switches to another region.
     - ``codec``: the default codec for buckets that do not have their own.
     - ``tls``: encrypts the connections. Pass True to trust the system's certificate authorities,
       the path of a PEM file to trust the authorities in that file, or your own `ssl.SSLContext`.
@@ -227,9 +231,11 @@ def connect(
     `PermissionDenied` if a node rejects the credential.
     """
     addresses, access = checked_access(addresses, credential, tls)
+    required = required_region(region)
 
     async def open_store() -> Store:
         requests = AsyncioRequests(clock_and_random(), addresses, cluster=cluster, access=access)
+        requests.require_region(required)
         return await connected(requests, codec)
 
     return Opening(open_store)

@@ -45,10 +45,11 @@ class DynamoPyCache(BaseCache):
         ignore_delete_many_errors: bool = True,
         tls: Any = None,
         credential: str | None = None,
+        region: str | None = None,
     ) -> None:
         """Give each cache its own ``bucket``, because `clear` deletes all keys in it.
 
-        ``tls`` and ``credential`` are passed to `dynamo_py.sync.connect`.
+        ``region``, ``tls`` and ``credential`` are passed to `dynamo_py.sync.connect`.
         """
         if of_flask_caching:
             # Flask-Caching before 2.5 passes its app, its config, CACHE_ARGS and CACHE_OPTIONS.
@@ -62,7 +63,7 @@ class DynamoPyCache(BaseCache):
             bucket,
             dumps=lambda value: self.serializer.dumps(value),
             loads=lambda data: self.serializer.loads(data),
-            access={"tls": tls, "credential": credential},
+            access={"tls": tls, "credential": credential, "region": region},
         )
 
     def get(self, key: str) -> Any:

@@ -35,8 +35,8 @@ class DynamoPyCache(BaseCache):
     """A Django cache that is stored in one bucket.
 
     ``LOCATION`` is one or more addresses, or an open `dynamo_py.sync.Store`. ``OPTIONS`` may set
-    the ``bucket``, which defaults to ``"cache"``, and the ``tls`` and ``credential`` arguments of
-    `dynamo_py.sync.connect`.
+    the ``bucket``, which defaults to ``"cache"``, and the ``region``, ``tls`` and ``credential``
+    arguments of `dynamo_py.sync.connect`.
 
     `clear` deletes all keys in the bucket, regardless of ``KEY_PREFIX`` and ``VERSION``.
     """

@@ -28,7 +28,7 @@ class DynamoPyBackend(BytesBackend):
     - ``bucket``: the name of the bucket, by default ``"cache"``.
     - ``ttl``: the seconds after which the store deletes a value, by default never. The region's
       ``expiration_time``, which readers check, should be shorter.
-    - ``tls`` and ``credential``: passed to `dynamo_py.sync.connect`.
+    - ``region``, ``tls`` and ``credential``: passed to `dynamo_py.sync.connect`.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:

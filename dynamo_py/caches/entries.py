@@ -57,7 +57,7 @@ RETRYING_S_MAX = 60.0
 
 T = TypeVar("T")
 
-ACCESS = ("tls", "credential")
+ACCESS = ("tls", "credential", "region")
 """The arguments of `connect` for TLS and authentication. Every backend accepts these options."""
 _stores: dict[tuple[Any, ...], Store] = {}
 

@@ -21,7 +21,7 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_keys
 from dynamo_py.client.users import User, scope_of, user_from
-from dynamo_py.config import NAME_CHARACTERS_MAX
+from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
 from dynamo_py.config.values import written
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.loop.real_clock import new_token
@@ -64,6 +64,20 @@ from dynamo_py.wire.rights import ROLE
 
 PLAN_S = 20.0
 """Default timeout of calls for which the node must first query all other nodes."""
+COMPARE_AGE_S_MAX = 86400
+"""A greater ``compare_age`` is lowered to this, which only makes the comparison stricter."""
+
+
+def _region_name(name: object) -> str:
+    if isinstance(name, str) and name.isprintable() and 0 < len(name) <= NAME_CHARACTERS_MAX:
+        return name
+    raise InvalidRequest(f"region: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}")
+
+
+def _replica_count(count: object) -> int:
+    if type(count) is int and 0 < count <= REPLICAS_MAX:
+        return count
+    raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {count!r}")
 
 
 class Admin:
@@ -191,15 +205,31 @@ class Admin:
     ) -> Changed:
         return await ask_for(self._requests, message, timeout_s=timeout_s)
 
-    async def regions(self, *, timeout: float = PLAN_S) -> list[Region]:
-        """Return the regions, oldest first, with their nodes and how far behind each region is."""
-        return (await ask_for(self._requests, GetRegions(), timeout_s=timeout)).regions
+    async def regions(
+        self, *, compare_age: float | None = None, timeout: float = PLAN_S
+    ) -> list[Region]:
+        """Return the regions, oldest first, with their nodes and how far behind each region is.
+
+        With ``compare_age``, the regions compare their data. A region's ``waiting_for`` is then
+        empty only if it has all writes that were acknowledged at least that many seconds ago.
+        """
+        asked = GetRegions()
+        if compare_age is not None:
+            if type(compare_age) not in (int, float) or not compare_age >= 0:
+                raise InvalidRequest(f"compare_age: 0 or more seconds, not {compare_age!r}")
+            asked = GetRegions(int(min(compare_age, COMPARE_AGE_S_MAX) * 1000))
+        return (await ask_for(self._requests, asked, timeout_s=timeout)).regions
 
     async def add_region(
         self, name: str, *, replicas: int | None = None, timeout: float = PLAN_S
     ) -> Changed:
-        """Create a region from the nodes that are waiting for it. It fills in the background."""
-        return await ask_for(self._requests, AddRegion(name, replicas or 0), timeout_s=timeout)
+        """Create a region from the nodes that are waiting for it. It fills in the background.
+
+        ``replicas`` defaults to the N of this store's region. The call is safe to repeat. Raises
+        `WrongState` if fewer nodes than replicas are waiting, or a member runs an older release.
+        """
+        asked = AddRegion(_region_name(name), 0 if replicas is None else _replica_count(replicas))
+        return await ask_for(self._requests, asked, timeout_s=timeout)
 
     async def remove_region(
         self, name: str, *, force: bool = False, timeout: float = PLAN_S
@@ -207,12 +237,17 @@ class Admin:
         """Close a region to clients. Its nodes exit once the other regions have all its data.
 
         ``force`` removes a lost region immediately, with the writes that no other region has.
+        Raises `WrongState` for the last region, and for the home region without ``force``.
         """
-        return await ask_for(self._requests, RemoveRegion(name, force), timeout_s=timeout)
+        asked = RemoveRegion(_region_name(name), bool(force))
+        return await ask_for(self._requests, asked, timeout_s=timeout)
 
     async def set_home(self, name: str, *, timeout: float = PLAN_S) -> Changed:
-        """Start handing the strong buckets over to another region, without losing any write."""
-        return await ask_for(self._requests, SetHome(name), timeout_s=timeout)
+        """Start handing the strong buckets over to another region, without losing any write.
+
+        The handover is complete when `regions` shows ``is_home`` for that region.
+        """
+        return await ask_for(self._requests, SetHome(_region_name(name)), timeout_s=timeout)
 
     async def set_replicas(
         self,
@@ -223,8 +258,16 @@ class Admin:
         dry_run: bool = False,
         timeout: float = PLAN_S,
     ) -> ReplicasPlan:
-        """Start changing the number of replicas (N), and return the disk space that this needs."""
-        asked = SetReplicas(replicas, region or "", force, dry_run)
+        """Start changing the number of replicas (N), and return the disk space that this needs.
+
+        The nodes move to the new N in the background, in steps of one. ``region`` is required if
+        the cluster has several, and a single replica needs ``force``. ``dry_run`` changes nothing.
+
+        Raises `InvalidRequest` or `WrongState`, and changes nothing, if the region has too few
+        nodes or a bucket's quorum needs more replicas.
+        """
+        name = "" if region is None else _region_name(region)
+        asked = SetReplicas(_replica_count(replicas), name, bool(force), bool(dry_run))
         return await ask_for(self._requests, asked, timeout_s=timeout)
 
     async def plan(self, *, sized: bool = True, timeout: float = PLAN_S) -> Plan:

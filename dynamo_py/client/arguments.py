@@ -72,6 +72,7 @@ class ClusterContact(NamedTuple):
     addresses: tuple[str, ...]
     cluster_id: str
     options: ConnectOptions
+    region: str = ""
 
     def __repr__(self) -> str:
         """Omit the options, because they may contain a secret."""
@@ -129,6 +130,15 @@ def checked_access(
     if tls is None and (defaults["tls"] or not credential):
         tls = defaults["tls"]
     return addresses, access_of(credential, tls)
+
+
+def required_region(region: object) -> str:
+    """Validate the ``region`` argument of `connect`, which defaults to ``DYN_REGION``."""
+    if region is None:
+        return os.environ.get("DYN_REGION", "").strip()
+    if not isinstance(region, str):
+        raise InvalidRequest(f'region: a name such as "eu", not {region!r}')
+    return region
 
 
 def credential_in(file: str) -> str:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from dynamo_py.client.arguments import OPEN, ClientSecurity, checked_access
+from dynamo_py.client.arguments import OPEN, ClientSecurity, checked_access, required_region
 from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OPENING, suggests_keywords
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 async def connect(
     *addresses: str,
     cluster: str | None = None,
+    region: str | None = None,
     codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
@@ -36,6 +37,9 @@ async def connect(
     track of them as nodes join and leave.
 
     - ``cluster``: the name that the cluster must have, to guard against using the wrong cluster.
+    - ``region``: the region that the nodes must be in. The default is ``DYN_REGION``, and ``""``
+      accepts any region. Nodes of another region, or of two regions, raise `WrongState`. The store
+      never switches to another region.
     - ``codec``: the default codec for buckets that do not have their own.
     - ``tls``: encrypts the connections. Pass True to trust the system's certificate authorities,
       the path of a PEM file to trust the authorities in that file, or your own `ssl.SSLContext`.
@@ -57,6 +61,7 @@ async def connect(
         environment,
         addresses,
         cluster=cluster,
+        region=required_region(region),
         codec=codec,
         access=access,
         stats=of_this_event_loop(environment.random),
@@ -70,12 +75,14 @@ async def connect_in(
     addresses: tuple[str, ...],
     *,
     cluster: str | None = None,
+    region: str = "",
     codec: str | ValueCodec | None = None,
     access: ClientSecurity = OPEN,
     stats: NodeStats | None = None,
 ) -> AsyncIterator[Store]:
     """Connect like `connect`, but use the clock and network of ``environment``."""
     requests = TrioRequests(environment, addresses, cluster=cluster, access=access, stats=stats)
+    requests.require_region(region)
     store = Store(requests, codec=codec, process_name=environment.process_name)
     try:
         async with background() as nursery:

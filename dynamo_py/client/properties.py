@@ -20,7 +20,8 @@ from dynamo_py.wire.keys import bucket_prefix
 
 QuorumLike = int | Literal["quorum", "all", "everywhere"] | None
 """A number of replicas: an integer, ``"quorum"`` for a majority, or ``"all"``. None selects the
-bucket's default."""
+bucket's default. All count within one region. Only ``w`` can also be ``"everywhere"``, which waits
+for a majority in every region."""
 TtlLike = float | timedelta | None
 """A time to live (TTL), in seconds or as a `datetime.timedelta`."""
 TTL_S_MAX = 10**10
@@ -106,6 +107,8 @@ def quorum_number(name: str, quorum: QuorumLike) -> int:
             return wire.ALL
         case "everywhere" if name == "w":
             return wire.EVERYWHERE
+        case "everywhere":
+            raise InvalidRequest(f'{name}: only w can be "everywhere"')
         case "quorum":
             return wire.MAJORITY
         case int() if 0 < quorum <= REPLICAS_MAX and not isinstance(quorum, bool):

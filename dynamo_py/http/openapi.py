@@ -128,7 +128,8 @@ def _parameter(where: str, name: str, described: dict[str, Any]) -> dict[str, An
 
 def _quorum(replicas: int) -> dict[str, Any]:
     return {
-        "description": "A number of replicas. `quorum` means a majority.",
+        "description": "A number of replicas. `quorum` means a majority. `w` also accepts"
+        " `everywhere`, which means a majority in every region.",
         "anyOf": [
             {"type": "integer", "minimum": 0, "maximum": replicas},
             {"type": "string", "enum": ["one", "quorum", "all", "default"]},

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Self
 
-from dynamo_py.client.arguments import checked_access
+from dynamo_py.client.arguments import checked_access, required_region
 from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.changes.changes import Change
@@ -135,6 +135,7 @@ class Store(calls.Store):
 def connect(
     *addresses: str,
     cluster: str | None = None,
+    region: str | None = None,
     codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
@@ -145,6 +146,9 @@ def connect(
     track of them as nodes join and leave.
 
     - ``cluster``: the name that the cluster must have, to guard against using the wrong cluster.
+    - ``region``: the region that the nodes must be in. The default is ``DYN_REGION``, and ``""``
+      accepts any region. Nodes of another region, or of two regions, raise `WrongState`. The store
+      never switches to another region.
     - ``codec``: the default codec for buckets that do not have their own.
     - ``tls``: encrypts the connections. Pass True to trust the system's certificate authorities,
       the path of a PEM file to trust the authorities in that file, or your own `ssl.SSLContext`.
@@ -160,7 +164,9 @@ def connect(
     `PermissionDenied` if a node rejects the credential.
     """
     addresses, access = checked_access(addresses, credential, tls)
+    required = required_region(region)
     requests = ThreadedRequests(clock_and_random, addresses, cluster=cluster, access=access)
+    requests.require_region(required)
     calls = AsyncStore(requests, codec=codec)
     return Store(calls, connected(requests))
 

@@ -182,25 +182,37 @@ class Admin:
         """Discard all staged membership changes. Any node that is waiting to join is removed."""
         return self._runner.run(self._calls.clear(timeout=timeout))
 
-    def regions(self, *, timeout: float = PLAN_S) -> list[Region]:
-        """Return the regions, oldest first, with their nodes and how far behind each region is."""
-        return self._runner.run(self._calls.regions(timeout=timeout))
+    def regions(self, *, compare_age: float | None = None, timeout: float = PLAN_S) -> list[Region]:
+        """Return the regions, oldest first, with their nodes and how far behind each region is.
+
+        With ``compare_age``, the regions compare their data. A region's ``waiting_for`` is then
+        empty only if it has all writes that were acknowledged at least that many seconds ago.
+        """
+        return self._runner.run(self._calls.regions(compare_age=compare_age, timeout=timeout))
 
     def add_region(
         self, name: str, *, replicas: int | None = None, timeout: float = PLAN_S
     ) -> Changed:
-        """Create a region from the nodes that are waiting for it. It fills in the background."""
+        """Create a region from the nodes that are waiting for it. It fills in the background.
+
+        ``replicas`` defaults to the N of this store's region. The call is safe to repeat. Raises
+        `WrongState` if fewer nodes than replicas are waiting, or a member runs an older release.
+        """
         return self._runner.run(self._calls.add_region(name, replicas=replicas, timeout=timeout))
 
     def remove_region(self, name: str, *, force: bool = False, timeout: float = PLAN_S) -> Changed:
         """Close a region to clients. Its nodes exit once the other regions have all its data.
 
         ``force`` removes a lost region immediately, with the writes that no other region has.
+        Raises `WrongState` for the last region, and for the home region without ``force``.
         """
         return self._runner.run(self._calls.remove_region(name, force=force, timeout=timeout))
 
     def set_home(self, name: str, *, timeout: float = PLAN_S) -> Changed:
-        """Start handing the strong buckets over to another region, without losing any write."""
+        """Start handing the strong buckets over to another region, without losing any write.
+
+        The handover is complete when `regions` shows ``is_home`` for that region.
+        """
         return self._runner.run(self._calls.set_home(name, timeout=timeout))
 
     def set_replicas(
@@ -212,7 +224,14 @@ class Admin:
         dry_run: bool = False,
         timeout: float = PLAN_S,
     ) -> ReplicasPlan:
-        """Start changing the number of replicas (N), and return the disk space that this needs."""
+        """Start changing the number of replicas (N), and return the disk space that this needs.
+
+        The nodes move to the new N in the background, in steps of one. ``region`` is required if
+        the cluster has several, and a single replica needs ``force``. ``dry_run`` changes nothing.
+
+        Raises `InvalidRequest` or `WrongState`, and changes nothing, if the region has too few
+        nodes or a bucket's quorum needs more replicas.
+        """
         return self._runner.run(
             self._calls.set_replicas(
                 replicas, region, force=force, dry_run=dry_run, timeout=timeout

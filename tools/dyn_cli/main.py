@@ -62,6 +62,7 @@ COMMANDS = LazyCommands(
         "repair": "dyn_cli.cluster.repair:repair",
         "check": "dyn_cli.cluster.repair:check",
         "cluster": "dyn_cli.cluster.commands:cluster_commands",
+        "region": "dyn_cli.cluster.regions:region_commands",
         "config": "dyn_cli.cluster.config:config_commands",
         "security": CommandGroup(
             "security",

@@ -24,6 +24,7 @@ class WorkerRequests(ThreadedRequests):
         access = access_of(**contact.options)
         super().__init__(clock_and_random, contact.addresses, cluster=None, access=access)
         self._cluster_id = bytes.fromhex(contact.cluster_id)
+        self.require_region(contact.region)
         # The stats are not shared, because probes are not comparable with other clients' gets.
         self._stats = NodeStats(self.write_id(), LockedDistances)
         self._router = Router(contact.addresses, self._stats)

@@ -35,6 +35,7 @@ from dynamo_py.client.routing.many_gets import (
     WantedKey,
 )
 from dynamo_py.client.routing.node_stats import NodeStats
+from dynamo_py.client.routing.region_guard import RegionGuard
 from dynamo_py.client.routing.router import Router
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -59,7 +60,10 @@ from dynamo_py.wire.client.changes import AwaitChanges, ExpireCursors, ReadChang
 from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.members import SetReplicas
+from dynamo_py.wire.client.regions import AddRegion, GetRegions, RemoveRegion, SetHome
 from dynamo_py.wire.client.values import (
+    EVERYWHERE,
     AskRoom,
     Fetched,
     Get,
@@ -99,6 +103,10 @@ PROBE_S = 1.0
 """Timeout of a get that is sent only to measure a node's latency."""
 GRACE_S = 1.0
 """Maximum time by which `Requests.run_to_end` delays a cancellation."""
+REGION_CHECK_S = 0.4
+"""How long connecting waits for given addresses that the ring lacks to tell their region."""
+DIAL_POLL_S = 0.005
+"""Interval at which that check retries an address that is still being dialled."""
 RING_S = 5.0
 """Timeout for fetching the ring."""
 CONTACT_NODES_MAX = 5
@@ -369,6 +377,11 @@ class RemoteRequests:
         """The name of that cluster."""
         self._denials: dict[str, str] = {}
         """The reason why each node rejected the credential, by address."""
+        self._region = RegionGuard()
+
+    def require_region(self, name: str) -> None:
+        """Make connecting fail unless the nodes are in this region. An empty name allows any."""
+        self._region.required = name
 
     async def _sleep(self, seconds: float) -> None:
         raise NotImplementedError
@@ -420,7 +433,9 @@ class RemoteRequests:
         addresses = dict.fromkeys(str(address) for address in known if ":" in address)
         if not addresses:  # A pytest fixture that may not use the network.
             raise WrongState("other processes cannot connect, because the store's node has no port")
-        return ClusterContact(tuple(addresses), self.cluster_id, self._access.as_options())
+        return ClusterContact(
+            tuple(addresses), self.cluster_id, self._access.as_options(), self._region.name
+        )
 
     def properties_of(self, bucket: str) -> BucketProperties:
         """Return a bucket's properties, which are fetched together with the ring."""
@@ -451,6 +466,41 @@ class RemoteRequests:
         ring = await ask_for(self, GetRing(), timeout_s=RING_S)
         self.writes.lanes.observe_time(ring.now_ms)
         self._learn(ring)
+        if not self._region.name:
+            self._region.settle(ring, await self._regions_of_given(ring))
+
+    async def _regions_of_given(self, ring: Ring) -> dict[str, str]:
+        """Return the region of each given address, except for those that do not answer in time."""
+        if len(self._given) == 1:
+            return {self._given[0]: ring.region}
+        addresses = {each.client_address for each in ring.nodes}
+        nodes = {each.node for each in ring.nodes}
+        deadline, found = self.monotonic() + REGION_CHECK_S, {}
+        for address in self._given:
+            node = self._region.node_at(address)
+            is_local = node in nodes if node else address in addresses
+            if region := ring.region if is_local else await self._region_at(address, deadline):
+                found[address] = region
+        return found
+
+    async def _region_at(self, address: str, deadline: float) -> str:
+        """Ask a node for its region. Return an empty string if it does not connect in time."""
+        while True:
+            is_connected = self._region.node_at(address) is not None
+            wait_s = RING_S if is_connected else deadline - self.monotonic()
+            if wait_s <= 0:
+                return ""
+            answer = self._answer()
+            self._links.request(address, GetRing(), wait_s=wait_s, on_reply=answer)
+            try:
+                reply = await answer.wait()
+            except DynamoError:
+                may_answer = self._links.is_new(address) or self._region.node_at(address)
+                if is_connected or not may_answer:
+                    return ""
+            else:
+                return reply.region if isinstance(reply, Ring) else ""
+            await self._sleep(DIAL_POLL_S)
 
     def _learn(self, ring: Ring) -> None:
         self._router.learn(ring)
@@ -481,6 +531,7 @@ class RemoteRequests:
             self._cluster_id, self.cluster = welcome.cluster_id, welcome.cluster
         elif welcome.cluster_id != self._cluster_id:
             raise WrongState(f"node {welcome.name} belongs to another cluster")
+        self._region.on_welcome(address, welcome.node)
 
     def _on_lost(self, address: str) -> None:
         self._router.failed(address, self.monotonic())
@@ -590,6 +641,9 @@ class RemoteRequests:
 
     def _concluded(self, error: DynamoError, message: Message, attempts: int) -> DynamoError:
         """Return the error that a request raises. See `attempts.concluded`."""
+        if isinstance(error, InvalidRequest) and error.message.startswith(f"w={EVERYWHERE}:"):
+            # An older node takes the code of "everywhere" for a number of replicas.
+            error = InvalidRequest('w="everywhere" needs release 0.4: upgrade all nodes first')
         return concluded(error, message, attempts)
 
     def _attempt(
@@ -658,7 +712,10 @@ class RemoteRequests:
         for address, group in self._by_first_address(gets, now).items():
             # The sync client may have blocked to connect to the previous address.
             wait_s = _attempt_s(timeout_s, deadline - self.monotonic())
-            if wait_s > 0:
+            if address in self._region.unverified:
+                for key, get in group:
+                    window.split_off(key, partial(self.ask, get, timeout_s=timeout_s))
+            elif wait_s > 0:
                 sent = SentGets(window, group, address, self._router, self.monotonic, retry)
                 messages = [get for _, get in group]
                 self._links.request_all(address, messages, wait_s=wait_s, on_reply=sent.on_reply)
@@ -762,6 +819,12 @@ class RemoteRequests:
         on_reply: OnReply,
     ) -> None:
         """Send a request to one node, and record its latency in ``measured``, if that is given."""
+        if type(message) is GetRing and self._region.name:
+            self._region.on_ring_request(address)
+            on_reply = partial(self._on_ring, address, on_reply)
+        elif address in self._region.unverified:
+            on_reply(self._region.refusal(address))
+            return
         if measured is None:
             self._links.request(address, message, wait_s=wait_s, on_reply=on_reply)
             return
@@ -773,6 +836,9 @@ class RemoteRequests:
 
         measured.sent(address, now)
         self._links.request(address, message, wait_s=wait_s, on_reply=measure)
+
+    def _on_ring(self, address: str, on_reply: OnReply, reply: Message | DynamoError) -> None:
+        on_reply(self._region.checked(address, reply) if isinstance(reply, Ring) else reply)
 
     def _order(
         self,
@@ -877,6 +943,7 @@ def _is_too_old(error: DynamoError, message: Message) -> bool:
     """Return whether ``error`` means that the node's release is too old to know ``message``."""
     is_new = isinstance(message, Find | GetTokenBound | RaiseTokens | RestoreUsers)
     is_new |= isinstance(message, ReadChanges | AwaitChanges | ExpireCursors)
+    is_new |= isinstance(message, GetRegions | AddRegion | RemoveRegion | SetHome | SetReplicas)
     return is_new and isinstance(error, ProtocolError)
 
 

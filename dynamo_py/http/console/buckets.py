@@ -67,6 +67,7 @@ class BucketPage(Resource):
                     "codec": BUCKET_CODECS,
                     "resolver": BUCKET_RESOLVERS,
                     **dict.fromkeys(QUORUMS, quorums),
+                    "w": [*quorums, "everywhere"],
                 },
                 "read_only": why_refused(SetBucket(bucket), self.node, request),
             }

@@ -38,6 +38,7 @@ from dynamo_py.wire.client.cluster import (
     Transfers,
 )
 from dynamo_py.wire.client.members import GetLoss, Loss
+from dynamo_py.wire.client.regions import GetRegions, Regions
 
 STATUS_AGE_S = 1.0
 REST_AGE_S = 8.0
@@ -73,6 +74,7 @@ class ClusterPage(ConsolePage):
             "copies": found.copies,
             "ring": f"{self.node.view.client_digest:x}",
             "nodes": [_node(node) for node in status.nodes],
+            "regions": await self._regions(request),
             "staged": list(found.staged),
             "waiting": status.waiting_for,
             "warnings": status.warnings,
@@ -88,6 +90,13 @@ class ClusterPage(ConsolePage):
                 - {node.name for node in found.down}
             ),
         }
+
+    async def _regions(self, request: HttpRequest) -> list[dict[str, Any]]:
+        """Return the regions if there are several. A single region has no lag to ask about."""
+        if len(self.node.view.regions.present) < 2:
+            return []
+        found = await self.ask_cached(request, GetRegions(), Regions, age_s=STATUS_AGE_S)
+        return [each._asdict() for each in found.regions]
 
     @route("GET", "/console/data/ring", {200: DOCUMENT})
     async def console_ring(self, request: HttpRequest) -> HttpResponse:

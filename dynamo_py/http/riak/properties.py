@@ -22,7 +22,7 @@ from dynamo_py.http.serving.descriptions import DONE, PROPERTIES, SET_PROPERTIES
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_as
 from dynamo_py.wire.client.buckets import INDEX, TYPE_END, BucketProperties, SetBucket, type_of
-from dynamo_py.wire.client.values import ALL, MAJORITY
+from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY
 from dynamo_py.wire.messages import Message
 
 _WORDS: dict[object, int] = {
@@ -30,8 +30,9 @@ _WORDS: dict[object, int] = {
     "one": 1,
     "quorum": MAJORITY,
     "all": ALL,
+    "everywhere": EVERYWHERE,
 }
-_TEXTS = {MAJORITY: "quorum", ALL: "all"}
+_TEXTS = {MAJORITY: "quorum", ALL: "all", EVERYWHERE: "everywhere"}
 _QUORUMS = {"r": "quorum", "w": "quorum", "dw": "quorum", "pr": 0, "pw": 0}
 """The quorum properties that this store supports, with their default values."""
 _IGNORED_DEFAULTS: dict[str, Any] = {

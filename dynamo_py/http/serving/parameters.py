@@ -7,7 +7,7 @@ import binascii
 from collections.abc import Mapping
 
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.wire.client.values import ALL, MAJORITY, Quorum
+from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY, Quorum
 
 TIMEOUT_S = 5.0
 """Default timeout of a request for a single object."""
@@ -49,6 +49,8 @@ def _count(query: Mapping[str, str], name: str) -> int:
     text = query.get(name)
     if text is None:
         return 0
+    if (name, text) == ("w", "everywhere"):
+        return EVERYWHERE
     count = _WORDS.get(text)
     if count is None:
         count = whole_number(text)

@@ -44,6 +44,9 @@ class NoConnection:
     def __init__(self, *_: object, **__: object) -> None:
         self.monotonic = time.monotonic
 
+    def require_region(self, name: str) -> None:
+        """Accept any region."""
+
     def connect(self, timeout_s: float) -> None:
         """Nothing to connect to."""
 

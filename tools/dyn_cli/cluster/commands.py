@@ -26,6 +26,7 @@ _LAZY_COMMANDS = LazyCommands(
         "commit": "dyn_cli.cluster.membership:commit",
         "clear": "dyn_cli.cluster.membership:clear",
         "transfers": "dyn_cli.cluster.transfers:transfers",
+        "replicas": "dyn_cli.cluster.replicas:replicas",
         "ring": "dyn_cli.cluster.ring:ring",
         "drain": "dyn_cli.cluster.drain:drain",
         "fencing": "dyn_cli.cluster.fencing:fencing",
@@ -65,7 +66,10 @@ def _document(found: Status) -> dict[str, object]:
         "table_version": found.table_version,
         "converged": found.converged,
         "nodes": [
-            {name: getattr(node, name) for name in ("name", "id", *NODE_COLUMNS, "release")}
+            {
+                name: getattr(node, name)
+                for name in ("name", "id", *NODE_COLUMNS, "release", "region")
+            }
             | {name: known(getattr(node, name)) for name in STAT_COLUMNS}
             for node in found.nodes
         ],
@@ -80,6 +84,8 @@ def _text(found: Status) -> Iterator[str | TextTable]:
     yield f"cluster {found.cluster}, table version {found.table_version}, {agreement}"
     has_machines = any(node.machine for node in found.nodes)
     columns = [name for name in (*NODE_COLUMNS, *STAT_COLUMNS) if name != "machine" or has_machines]
+    if any(node.region != "main" for node in found.nodes):
+        columns.insert(columns.index("zone"), "region")
     rows = [[getattr(node, name) for name in columns] for node in found.nodes]
     yield TextTable(columns, [["?" if cell == -1 else cell for cell in row] for row in rows])
     if len({node.release for node in found.nodes if node.release}) > 1:

@@ -40,6 +40,7 @@ async def ring(store: Store, timeout_s: float) -> Answer:
     ]
     document = {
         "cluster": found.cluster,
+        "region": found.region,
         "partitions": len(found.owners),
         "replicas": found.replicas,
         "nodes": nodes,
@@ -50,7 +51,8 @@ async def ring(store: Store, timeout_s: float) -> Answer:
 
 def _text(found: Ring) -> Iterator[str | TextTable]:
     total = len(found.owners)
-    yield f"cluster {found.cluster}: {total} tokens, each key on {found.replicas} nodes"
+    region = "" if found.region == "main" else f", region {found.region}"
+    yield f"cluster {found.cluster}{region}: {total} tokens, each key on {found.replicas} nodes"
     by_name = sorted(enumerate(found.nodes), key=lambda pair: pair[1].name)
     symbols = {index: symbol for (index, _), symbol in zip(by_name, SYMBOLS, strict=False)}
     rows = []

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from dyn_cli.cluster.hints import pending_hints
 from dyn_cli.cluster.in_sync import InSync
+from dyn_cli.cluster.region_changes import CaughtUp
 from dyn_cli.cluster.transfers import pending_changes
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import TimedOut
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 POLL_S = 0.2
 CONVERGED = "converged"
 HINTS = "hints"
+REGIONS = "regions"
 SYNC = "sync"
 TRANSFERS = "transfers"
 
@@ -53,6 +55,11 @@ CONDITIONS = {
         "no node holds hints for another", lambda: pending_hints, "no node holds hints"
     ),
     SYNC: _Condition("all replicas are equal", lambda: InSync().pending, "all replicas are equal"),
+    REGIONS: _Condition(
+        "every region has all writes from before the wait",
+        lambda: CaughtUp().pending,
+        "all regions have caught up",
+    ),
 }
 
 

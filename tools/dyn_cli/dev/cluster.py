@@ -6,6 +6,7 @@ the wait fails early with an error that names the node and quotes its log.
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import sys
@@ -93,8 +94,17 @@ class DevCluster:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The members' client addresses."""
-        return tuple(node.client for node in self._members)
+        """The client addresses of the members in the default region."""
+        return self._entry.addresses_in(self._default_region)
+
+    @property
+    def _default_region(self) -> str:
+        """``DYN_REGION`` if the cluster has that region, and otherwise its first region."""
+        wanted, regions = os.environ.get("DYN_REGION", ""), self._entry.regions
+        return wanted if wanted in regions or not regions else regions[0]
+
+    def _members_in(self, region: str) -> list[NodeEntry]:
+        return [node for node in self._members if node.region == region]
 
     @property
     def variables(self) -> dict[str, str]:
@@ -131,8 +141,6 @@ class DevCluster:
         After a failure, the nodes that this call started are stopped again. If the cluster was new,
         everything except its logs is deleted.
         """
-        from dyn_cli.dev.readiness import why_not_ready
-
         is_new = not self._entry.is_founded and not any(n.process for n in self.nodes)
         if self._entry.is_secure:
             files = SecurityFiles(self.directory.security)
@@ -148,12 +156,10 @@ class DevCluster:
             for number in stopped:
                 if self.state(number) is ProcessState.STOPPED:
                     self.launch(number)
-
-            def why_not(status: Status | None, node_id: str | None) -> str | None:
-                ids = {each.name: self.directory.id_of(each) for each in self._members}
-                return why_not_ready(status, ids)
-
-            await self._wait([node.number for node in self._members], why_not)
+            for region in self._entry.regions:
+                if not self._entry.is_founded and region != self.node(1).region:
+                    await self._add_region(region)
+                await self._wait_ready(region)
             self._save(msgspec.structs.replace(self._entry, is_founded=True))
         except BaseException:
             with trio.CancelScope(shield=True):
@@ -162,11 +168,41 @@ class DevCluster:
                 self.purge(keeps_logs=True)
             raise
 
+    async def _wait_ready(self, region: str) -> None:
+        from dyn_cli.dev.readiness import why_not_ready
+
+        def why_not(status: Status | None, node_id: str | None) -> str | None:
+            ids = {each.name: self.directory.id_of(each) for each in self._members_in(region)}
+            return why_not_ready(status, ids)
+
+        await self._wait([node.number for node in self._members_in(region)], why_not)
+
+    async def _add_region(self, region: str) -> None:
+        """Add a region whose nodes have been launched, and wait until it is active."""
+        from dyn_cli.cluster.region_changes import add_region
+        from dynamo_py.client.connecting import connect
+
+        numbers = tuple(node.number for node in self._members_in(region))
+        pending = "its nodes have not started"
+
+        def on_wait(reason: str) -> None:
+            nonlocal pending
+            pending = reason
+            self._check_alive(numbers)
+
+        with trio.move_on_after(2 * READY_S):
+            async with connect(self.node(1).client, region="", **self.access) as store:
+                await add_region(store, region, min(self._entry.replicas, len(numbers)), on_wait)
+                return
+        raise TimedOut(f"region {region} is not ready after {2 * READY_S:g} s: {pending}")
+
     async def down(self) -> None:
         """Stop all nodes. Their data is kept."""
         await self._stop_all([node.number for node in self.nodes])
 
-    async def add(self, *, is_staged: bool, zone: str = "", weight: int = 1) -> NodeEntry:
+    async def add(
+        self, *, is_staged: bool, zone: str = "", weight: int = 1, region: str = ""
+    ) -> NodeEntry:
         """Start a new node and wait until it is a member or, with ``is_staged``, is waiting to
         join.
 
@@ -177,7 +213,11 @@ class DevCluster:
         from dyn_cli.dev.readiness import why_not_joined
 
         before = self._entry
-        self._save(before.with_new_node(zone=zone, weight=weight))
+        regions = {each or "main": each for each in before.regions}
+        if region and region not in regions:
+            raise Refused(f"the cluster has no region {region!r}, only {', '.join(regions)}")
+        region = regions.get(region, self._default_region)
+        self._save(before.with_new_node(zone=zone, weight=weight, region=region))
         added = self.nodes[-1]
         try:
             if self.directory.data_of(added).exists():
@@ -240,7 +280,7 @@ class DevCluster:
         checks = [CONDITIONS[each].new_check() for each in conditions]
         waiting = Waiting(checks, poll_s=poll_s)
         with trio.move_on_after(within_s):
-            async with connect(*self.addresses, **self.access) as store:
+            async with connect(*self.addresses, region="", **self.access) as store:
                 await waiting.until_met(store)
                 return
         raise TimedOut(f"not done within {within_s:g} s: {waiting.pending}")
@@ -267,7 +307,7 @@ class DevCluster:
         self._process_in(ProcessState.STOPPED, number=number, action="start")
         try:
             self.launch(number)
-            states = [self.state(node.number) for node in self._members]
+            states = [self.state(n.number) for n in self._members_in(self.node(number).region)]
             are_enough = states.count(ProcessState.RUNNING) > len(states) // 2
             await self._wait([number], why_not_serving if are_enough else why_not_answering)
         except BaseException:
@@ -328,6 +368,8 @@ class DevCluster:
         arguments += ["--listen", node.client, "--peer-listen", node.peer, "--http", node.http]
         arguments += ["--cluster", CLUSTER_NAME, "--partitions", str(self._entry.partitions)]
         arguments += ["--replicas", str(self._entry.replicas), "--weight", str(node.weight)]
+        if node.region:
+            arguments += ["--region", node.region]
         if node.zone:
             arguments += ["--zone", node.zone]
         if self._entry.is_secure:

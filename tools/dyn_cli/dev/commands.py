@@ -49,6 +49,14 @@ def node_number(text: str) -> int:
     return int(digits)
 
 
+def region_names(text: str) -> tuple[str, ...]:
+    """Parse a comma-separated list of distinct region names."""
+    names = tuple(each.strip() for each in text.split(","))
+    if not all(names) or len(set(names)) < len(names):
+        raise ValueError(f"{text!r} is not a list of distinct names, such as eu,us")
+    return names
+
+
 def one_node(command: F) -> F:
     """Add ``--dir`` and the argument K, a node number, to a command."""
     number = click.argument("number", metavar="K", type=Type("number", node_number))
@@ -73,6 +81,11 @@ def dev_commands() -> None:
 
 @dev_commands.command("up")
 @click.option("--nodes", type=Number(1, NODES_MAX), help=f"Number of nodes.  [default: {NODES}]")
+@click.option(
+    "--regions",
+    type=Type("names", region_names),
+    help="Create these regions, such as eu,us, each with --nodes nodes.",
+)
 @_directory_option
 @click.option(
     "--base-port",
@@ -178,7 +191,12 @@ def status(settings: Settings, directory: Path) -> Answer:
     default=1,
     help="The node's share of the data, relative to the other nodes' weights.",
 )
-def add(settings: Settings, directory: Path, stage: bool, zone: str, weight: int) -> Answer:
+@click.option(
+    "--region", default="", help="The node's region.  [default: DYN_REGION, or the first region]"
+)
+def add(
+    settings: Settings, directory: Path, stage: bool, zone: str, weight: int, region: str
+) -> Answer:
     """Start a new node and add it to the cluster.
 
     The command returns when the node is a member. Its share of the data is copied in the
@@ -194,7 +212,9 @@ def add(settings: Settings, directory: Path, stage: bool, zone: str, weight: int
     cluster = _opened(directory)
     with cluster.directory.locked():
         cluster = _opened(directory)
-        added = trio.run(partial(cluster.add, is_staged=stage, zone=zone, weight=weight))
+        added = trio.run(
+            partial(cluster.add, is_staged=stage, zone=zone, weight=weight, region=region)
+        )
     done, then = "is a member", "transfers --follow"
     if stage:
         done, then = "is waiting to join", "plan, then dyn-cli cluster commit or clear"
@@ -300,6 +320,7 @@ def _document(cluster: DevCluster) -> dict[str, object]:
             {
                 "number": node.number,
                 "name": node.name,
+                "region": node.region or "main",
                 "pid": cluster.pid(node.number),
                 "client": node.client,
                 "peer": node.peer,
@@ -316,6 +337,8 @@ def _table(cluster: DevCluster) -> TextTable:
     for node in cluster.nodes:
         state, pid = cluster.state(node.number).value, cluster.pid(node.number)
         rows.append((node.name, state, pid, node.client, node.peer, node.http))
-    return TextTable(
-        ("node", "state", "pid", "client address", "peer address", "HTTP address"), rows
-    )
+    columns = ("node", "state", "pid", "client address", "peer address", "HTTP address")
+    if not cluster.nodes[0].region:
+        return TextTable(columns, rows)
+    with_regions = [(*row, node.region) for row, node in zip(rows, cluster.nodes, strict=True)]
+    return TextTable((*columns, "region"), with_regions)

@@ -27,7 +27,7 @@ async def ask_status(address: str, access: ConnectOptions | None = None) -> Stat
     options = access or options_from({})
     with trio.move_on_after(ASK_S):
         try:
-            async with connect(address, **options) as store:
+            async with connect(address, region="", **options) as store:
                 return await store.admin.status(timeout=ASK_S)
         except DynamoError:
             return None

@@ -46,6 +46,8 @@ class NodeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     client: str
     peer: str
     http: str
+    region: str = ""
+    """Empty if the cluster was created without ``--regions``."""
     zone: str = ""
     weight: int = 1
     process: ProcessEntry | None = None
@@ -70,6 +72,15 @@ class ClusterEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     """Whether the nodes use certificates."""
     nodes: tuple[NodeEntry, ...]
 
+    @property
+    def regions(self) -> tuple[str, ...]:
+        """The regions that have members, oldest first."""
+        return tuple(dict.fromkeys(node.region for node in self.nodes if not node.is_gone))
+
+    def addresses_in(self, region: str) -> tuple[str, ...]:
+        """Return the client addresses of a region's members."""
+        return tuple(n.client for n in self.nodes if n.region == region and not n.is_gone)
+
     def node(self, number: int) -> NodeEntry:
         """Return the node with this number, or raise `KeyError`."""
         if not 1 <= number <= len(self.nodes):
@@ -82,32 +93,42 @@ class ClusterEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         nodes = tuple(node if each.number == node.number else each for each in self.nodes)
         return msgspec.structs.replace(self, nodes=nodes)
 
-    def with_new_node(self, *, zone: str = "", weight: int = 1) -> ClusterEntry:
+    def with_new_node(self, *, zone: str = "", weight: int = 1, region: str = "") -> ClusterEntry:
         """Return a copy of the cluster with one more node, which gets the next ports."""
         base_port = int(self.nodes[0].client.rpartition(":")[2])
-        added = _new_node(len(self.nodes) + 1, base_port)
+        added = _new_node(len(self.nodes) + 1, base_port, region)
         added = msgspec.structs.replace(added, zone=zone, weight=weight)
         return msgspec.structs.replace(self, nodes=(*self.nodes, added))
 
 
 def new_cluster(
-    *, nodes: int, base_port: int, partitions: int, replicas: int, is_secure: bool = False
+    *,
+    nodes: int,
+    base_port: int,
+    partitions: int,
+    replicas: int,
+    is_secure: bool = False,
+    regions: tuple[str, ...] = (),
 ) -> ClusterEntry:
-    """Describe a new cluster. The ports of node K start at ``base_port + 10 * (K - 1)``."""
+    """Describe a new cluster with ``nodes`` nodes in each region.
+
+    The ports of node K start at ``base_port + 10 * (K - 1)``.
+    """
+    placed = [region for region in regions or ("",) for _ in range(nodes)]
     return ClusterEntry(
         format=FORMAT,
         partitions=partitions,
         replicas=replicas,
         is_founded=False,
         is_secure=is_secure,
-        nodes=tuple(_new_node(number, base_port) for number in range(1, nodes + 1)),
+        nodes=tuple(_new_node(number, base_port, each) for number, each in enumerate(placed, 1)),
     )
 
 
-def _new_node(number: int, base_port: int) -> NodeEntry:
+def _new_node(number: int, base_port: int, region: str) -> NodeEntry:
     port = base_port + PORT_STEP * (number - 1)
     client, peer, http = (f"127.0.0.1:{port + offset}" for offset in range(PORTS_PER_NODE))
-    return NodeEntry(number=number, client=client, peer=peer, http=http)
+    return NodeEntry(number=number, client=client, peer=peer, http=http, region=region)
 
 
 def last_port(nodes: int, base_port: int) -> int:

@@ -31,6 +31,7 @@ def open_or_create(
     partitions: int | None = None,
     replicas: int | None = None,
     is_secure: bool = False,
+    regions: tuple[str, ...] | None = None,
 ) -> DevCluster:
     """Open the cluster in a directory, or create one. Options that are None take their defaults.
 
@@ -43,13 +44,15 @@ def open_or_create(
         partitions=PARTITIONS if partitions is None else partitions,
         replicas=REPLICAS if replicas is None else replicas,
         is_secure=is_secure,
+        regions=regions or (),
     )
     directory = DevDirectory(path)
     found = directory.load()
     if found is None:
-        return _create(directory, wanted, last_port(nodes or NODES, base_port or BASE_PORT))
+        return _create(directory, wanted, last_port(len(wanted.nodes), base_port or BASE_PORT))
     options = {
-        "nodes": (nodes, len(found.nodes), len(wanted.nodes)),
+        "regions": (regions, ",".join(found.regions) or "main", ",".join(wanted.regions)),
+        "nodes": (nodes, sum(n.region == found.nodes[0].region for n in found.nodes), nodes),
         "base-port": (base_port, _port_of(found), _port_of(wanted)),
         "partitions": (partitions, found.partitions, wanted.partitions),
         "replicas": (replicas, found.replicas, wanted.replicas),
@@ -79,6 +82,8 @@ def _create(directory: DevDirectory, wanted: ClusterEntry, highest_port: int) ->
             f" {PORT_MAX}"
         )
     first = wanted.nodes[0]
+    for region in filter(None, wanted.regions):
+        config_of(None, {"name": first.name, "data_dir": str(directory.path), "region": region})
     config_of(
         None,
         {

@@ -50,7 +50,7 @@ def with_store(
     Raises `NodeUnavailable` if no node responds in time, and `DeadlineExceeded` if ``work`` does
     not finish in time.
     """
-    from dynamo_py.client.arguments import access_of, options_from
+    from dynamo_py.client.arguments import access_of, options_from, required_region
     from dynamo_py.client.backends.on_threads import CONNECTING_S, ThreadedRequests
     from dynamo_py.client.bucket import Store
     from dynamo_py.errors import DeadlineExceeded
@@ -64,6 +64,7 @@ def with_store(
             access = access_of(**options_from(os.environ))
             nodes = settings.nodes
             requests = ThreadedRequests(clock_and_random, nodes, cluster=None, access=access)
+            requests.require_region(required_region(None))
         else:
             from dynamo_py.sync.node import shared_requests
 

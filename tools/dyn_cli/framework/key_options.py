@@ -21,13 +21,13 @@ from dyn_cli.framework.output import is_terminal, note
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_BUCKET = "default"
 _IS_BASE64, _FILE = "dyn_cli.is_base64", "dyn_cli.file"
-Quorum = int | Literal["quorum", "all"]
+Quorum = int | Literal["quorum", "all", "everywhere"]
 
 
 def quorum(text: str) -> Quorum:
-    """Parse a positive number, ``quorum`` or ``all``. Capitals are accepted, as in Cassandra."""
+    """Parse a positive number, ``quorum``, ``all`` or ``everywhere``, also in capitals."""
     match text.lower():
-        case "quorum" | "all" as named:
+        case "quorum" | "all" | "everywhere" as named:
             return named
         case digits if digits.isascii() and digits.isdigit() and int(digits) > 0:
             return int(digits)

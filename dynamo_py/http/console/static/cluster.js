@@ -48,7 +48,7 @@ export function cluster(main, [chosen], { signal, latest }) {
     const nodes = [...found.nodes].sort((a, b) => (stateOf(a)[1] === "good") - (stateOf(b)[1] === "good"));
     const node = found.nodes.find((each) => each.name === (pointed ?? selected));
     // If the member list is longer than a screen, show the work in progress above it.
-    const tables = [h("div", null, membersTable(nodes, found, selected, point)), h("div", null, work(found))];
+    const tables = [h("div", null, regionsTable(found.regions), membersTable(nodes, found, selected, point)), h("div", null, work(found))];
     show(main, h("div", { class: "cluster" },
       h("h1", { class: "unseen" }, "Cluster"),
       overview(found),
@@ -118,6 +118,7 @@ function details(node) {
     [`${node.state[0].toUpperCase()}${node.state.slice(1)} for`]: span(node.state_ms / 1000),
     "Client address": name(node.address || "none"),
     "HTTP address": node.http ? consoleOf(node) : "none",
+    Region: node.region && name(node.region),
     Zone: name(node.zone || "none"),
     Machine: node.machine && name(node.machine),
     Weight: number(node.weight),
@@ -133,6 +134,16 @@ function details(node) {
     h("dl", { class: "facts" }, Object.entries(properties).filter(([, value]) => value).map(([title, value]) =>
       [h("dt", null, title), h("dd", null, value)])));
 }
+
+const regionsTable = (regions) => regions?.length > 0 &&
+  table("Regions", [["Region"], ["State"], ["Nodes up", "n"], ["Replicas", "n minor"], ["Lag", "n"]],
+    regions.map((region) => ({ cells: [
+      [name(region.name), region.is_local && " (local)", region.is_home && " (home)"],
+      region.state,
+      `${region.nodes.length - region.down.length} of ${region.nodes.length}`,
+      [...new Set([region.replicas, region.target_replicas])].join(" → "),
+      span(region.lag_seconds),
+    ] })));
 
 const membersTable = (nodes, found, selected, point) =>
   table("Members", [["Node"], ["State"], ["Duration", "n minor"], ["Ring share", "n minor"], ["Stored", "n"], ["Hints held", "n minor"]],
