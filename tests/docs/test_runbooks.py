@@ -105,6 +105,7 @@ ALERTS = {
     "DynamoLacksCpu": "no test: it would have to take the processor from all others",
     "DynamoCopiesIncomplete": PAGES,
     "DynamoReplicasDiffer": PAGES,
+    "DynamoRegionBehind": PAGES,
     "DynamoHintsRefused": f"{SIMULATED}hints_are_taken_again_once_the_node_that_they_are_for_is_",
     "DynamoDataDamaged": HINTS,
     "DynamoClockWrong": CLOCKS,

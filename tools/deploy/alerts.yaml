@@ -107,6 +107,14 @@ groups:
           summary: "Replicas on {{ $labels.instance }} have differed from those on other nodes for an hour"
           runbook_url: docs/OPERATIONS.md#background-work
 
+      - alert: DynamoRegionBehind
+        expr: dynamo_region_lag_seconds > 60
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "Writes on {{ $labels.instance }} are not reaching another region"
+          runbook_url: docs/REGIONS.md#a-region-is-behind
+
       - alert: DynamoHintsRefused
         expr: increase(dynamo_hints_refused_total[5m]) > 0
         labels: {severity: ticket}

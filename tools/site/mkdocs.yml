@@ -93,6 +93,7 @@ nav:
       - A first production cluster: docs/FIRST_CLUSTER.md
       - Deployment: docs/DEPLOYMENT.md
       - Running a cluster: docs/OPERATIONS.md
+      - Regions: docs/REGIONS.md
       - The web console: docs/CONSOLE.md
       - Troubleshooting: docs/SYMPTOMS.md
       - Backup and restore: docs/BACKUPS.md

@@ -1,0 +1,70 @@
+"""A client connects to one region, and never leaves it."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py import DynamoError, InvalidRequest, WrongState
+from dynamo_py.client.connecting import connect_in
+from dynamo_py.testing import simulation
+from simulated_regions import caught_up, in_regions
+
+
+def client_of(sim, monkeypatch, numbers, region=""):
+    """Open a client in eu that is given the addresses of these nodes."""
+    addresses = tuple(sim.host(number).config.listen for number in numbers)
+    monkeypatch.setattr(
+        simulation, "connect_in", lambda host, *_, **__: connect_in(host, addresses, region=region)
+    )
+    return sim.client("phone")
+
+
+@pytest.mark.parametrize(
+    ("numbers", "region", "text"),
+    [([1, 4], "", "is in eu, .* is in us"), ([1, 2], "us", "region us, but .* in eu, .* in eu")],
+)
+@in_regions()
+async def test_wrong_nodes_are_listed_by_region(sim, eu, us, monkeypatch, numbers, region, text):
+    with pytest.raises(WrongState, match=text):
+        async with client_of(sim, monkeypatch, numbers, region):
+            pass
+
+
+@in_regions()
+async def test_a_remote_node_that_was_down_at_first_is_never_used(sim, eu, us, monkeypatch):
+    sim.cut("us")
+    started_s = sim.now
+    async with client_of(sim, monkeypatch, [1, 4]) as store:
+        assert sim.now - started_s < 0.5
+        sim.heal()
+        await trio.sleep(30)
+        assert {(await store.admin.ring()).region for _ in range(8)} == {"eu"}
+        for number in sim.numbers_in("eu"):
+            await sim.stop(number)
+        await trio.sleep(10)
+        with pytest.raises(DynamoError):
+            await store.bucket("b").put("k", b"v")
+        with pytest.raises(DynamoError):
+            await store.bucket("b").get_many(["k", "l", "m"])
+    assert (await us.bucket("b").get("k")).one() is None
+
+
+@in_regions()
+async def test_a_bulk_write_can_wait_for_every_region(sim, eu, us):
+    await caught_up(sim)
+    await eu.bucket("b").put_many({"k": b"v", "l": b"v"}, w="everywhere")
+    assert (await us.bucket("b").get("l")).one() == b"v"
+
+
+@in_regions()
+async def test_invalid_arguments_are_rejected_by_name(sim, eu, us):
+    for count in (0, -1, True, "3", 2**70):
+        with pytest.raises(InvalidRequest, match="replicas: "):
+            await eu.admin.set_replicas(count, "eu")
+    for call in (eu.admin.add_region, eu.admin.remove_region, eu.admin.set_home):
+        for name in ("", None, "x" * 999):
+            with pytest.raises(InvalidRequest, match="region: "):
+                await call(name)
+    with pytest.raises(InvalidRequest, match="only w"):
+        await eu.bucket("b").get("k", r="everywhere")
