@@ -77,7 +77,7 @@ SECTIONS = {
         "ProtocolError",
         "PermissionDenied",
     ),
-    "Administration": ("client.admin.Admin", "BucketProperties"),
+    "Administration": ("client.admin.Admin", "BucketProperties", "Region", "ReplicasPlan"),
     "Types in signatures": (
         "client.bucket.Key",
         "client.data_types.Member",
@@ -148,6 +148,8 @@ class _Page:
         sections |= {f"dynamo_py.{name}": self._module(name) for name in MODULES}
         parts = {title: list(section) for title, section in sections.items()}
         body = "\n\n".join(f"## {title}\n\n" + "\n\n".join(parts[title]) for title in parts)
+        # A field has no heading to link to.
+        self._names &= set(re.findall(r"^#+ (\S+)$", body, re.M))
         page = f"{HEAD.strip()}\n\n{self._contents(parts)}\n\n{self._with_links(body)}\n"
         for signature in _formatted(self._signatures):
             page = page.replace(NEXT, f"\n```python\n{signature}\n```\n", 1)

@@ -58,8 +58,8 @@ def read_quorum(r: QuorumLike, pr: QuorumLike) -> Quorum:
 
 
 def write_quorum(w: QuorumLike, dw: QuorumLike, pw: QuorumLike) -> Quorum:
-    """Return the quorum for a write in a strong bucket. Only the default is allowed."""
-    refuse_quorums(w=w, dw=dw, pw=pw)
+    """Return the quorum for a write in a strong bucket. Only ``w="everywhere"`` may be given."""
+    refuse_quorums(w=None if w == "everywhere" else w, dw=dw, pw=pw)
     return properties.write_quorum(w, dw, pw)
 
 

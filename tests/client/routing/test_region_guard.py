@@ -41,20 +41,30 @@ async def test_a_remote_node_that_was_down_at_first_is_never_used(sim, eu, us, m
         await trio.sleep(30)
         assert {(await store.admin.ring()).region for _ in range(8)} == {"eu"}
         for number in sim.numbers_in("eu"):
-            await sim.stop(number)
+            sim.crash(number)
         await trio.sleep(10)
         with pytest.raises(DynamoError):
             await store.bucket("b").put("k", b"v")
-        with pytest.raises(DynamoError):
-            await store.bucket("b").get_many(["k", "l", "m"])
+        found = await store.bucket("b").get_many(["k", "l", "m"])
+        assert all(isinstance(each, DynamoError) for each in found.values())
     assert (await us.bucket("b").get("k")).one() is None
 
 
 @in_regions()
 async def test_a_bulk_write_can_wait_for_every_region(sim, eu, us):
+    await eu.admin.set_bucket("b", w="everywhere")
     await caught_up(sim)
-    await eu.bucket("b").put_many({"k": b"v", "l": b"v"}, w="everywhere")
+    await eu.bucket("b").overwrite_many({"k": b"v", "l": b"v"})
     assert (await us.bucket("b").get("l")).one() == b"v"
+
+
+@in_regions()
+async def test_a_strong_write_can_wait_for_every_region(sim, eu, us):
+    bucket = eu.bucket("strong/b")
+    await bucket.put("k", b"v", w="everywhere")
+    sim.cut("us")
+    with pytest.raises(DynamoError, match="region us"):
+        await bucket.put("l", b"v", w="everywhere")
 
 
 @in_regions()

@@ -142,6 +142,10 @@ def _other_pending(found: Transfers) -> list[str]:
     return tokens + cleaning + silent
 
 
+_REPLICAS_CHANGING = "the number of replicas"
+"""The start of the status lines about an unfinished `cluster replicas`."""
+
+
 async def pending_changes(store: Store, status: Status) -> list[str]:
     """Return the reasons why membership changes, including staged joins, are not complete yet."""
     joining = [
@@ -161,6 +165,7 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
         for node in status.nodes
         if node.incomplete > 0
     ]
+    pending += [why for why in status.waiting_for if why.startswith(_REPLICAS_CHANGING)]
     if pending:
         return pending
     # Right after a commit, no transfer has started yet. The plan shows whether any will.

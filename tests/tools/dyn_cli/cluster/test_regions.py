@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from dynamo_py import WrongState, aio, sync
+from dynamo_py import DynamoError, WrongState, aio, sync
 from ports import free_ports
 
 pytestmark = pytest.mark.long
@@ -52,7 +52,7 @@ def test_clients_reject_nodes_of_the_wrong_region(cli):
         cli("dev start 2")
         cli("dev stop 1")
         for _ in range(2):
-            with pytest.raises(Exception, match=r"stays|refused"):
+            with pytest.raises(DynamoError, match=r"stays|refused"):
                 store.bucket("default").put("k", b"v", timeout=1)
     cli("get k", "us", status=1)
 
@@ -62,6 +62,10 @@ def test_a_region_restarts_grows_and_is_removed_through_its_own_nodes(cli):
     cli("dev up --detach")
     assert [node["region"] for node in cli("dev add", "us")["nodes"]] == ["eu", "us", "us"]
     cli("set k v", "us")
+    cli("cluster replicas 2", status=5)
+    assert cli("cluster replicas 2 --region us")["target_replicas"] == 2
+    cli("cluster wait --for transfers")
+    assert cli("cluster ring", "us")["replicas"] == 2
     cli("region remove eu", status=5)
     cli("region remove us", "us")
     assert [region["name"] for region in cli("region list")["regions"]] == ["eu"]

@@ -83,6 +83,7 @@ def test_status_json_has_every_field(tmp_path, cluster, capsys):
     assert first == {
         "number": 1,
         "name": "n1",
+        "region": "main",
         "pid": None,
         "client": "127.0.0.1:7700",
         "peer": "127.0.0.1:7701",
