@@ -215,7 +215,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     largest size that the cluster will ever reach."""
     replicas: Annotated[int, Bounds(1, REPLICAS_MAX), SINCE_FOUNDING] = 3
     """Number of nodes that store each key (N) in a new cluster. Use 5 to tolerate the loss of two
-    nodes at the same time, and 1 only for data that you can afford to lose."""
+    nodes at the same time, and 1 only for data that you can afford to lose. To change N later,
+    run ``dyn-cli cluster replicas``."""
     durability: Literal["commit", "interval", "none"] = "commit"
     """When a write reaches the disk: before it is acknowledged (``commit``), within a second
     (``interval``), or when the operating system flushes it (``none``). Use ``interval`` if you can

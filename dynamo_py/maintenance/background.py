@@ -29,6 +29,7 @@ from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
 from dynamo_py.maintenance.ownership_transfer.leave import Departure
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.ownership_transfer.regrouping import Regrouping
+from dynamo_py.maintenance.ownership_transfer.replica_steps import StepPreparation, step_when_ready
 from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.ownership_transfer.takeover import Takeover
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
@@ -100,7 +101,7 @@ class Background:
             after_s=config.forget_after_s,
         )
         self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
-        self.sender = self._sender(self.target_ring, in_sync_replicas)
+        self._construct_ring_changes(in_sync_replicas)
         self._takeover = Takeover(membership, self.target_ring, answering_at)
         self._departure = Departure(membership, links, is_empty=self._is_empty, on_left=on_left)
         self.rollback_detection = RollbackDetection(
@@ -140,14 +141,18 @@ class Background:
     def _is_empty(self) -> bool:
         return self._copies.is_empty() and self._handover.is_empty()
 
-    def _sender(self, target_ring: TargetRing, in_sync_replicas: InSyncReplicas) -> TransferSender:
-        return TransferSender(
+    def _construct_ring_changes(self, in_sync_replicas: InSyncReplicas) -> None:
+        """Construct the parts that give tokens away and change the number of replicas."""
+        self.sender = TransferSender(
             self._membership,
-            target_ring,
+            self.target_ring,
             self.anti_entropy,
             in_sync_replicas,
             is_empty=self._is_empty,
             on_replaced=self.cleanup.on_replaced,
+        )
+        self.step_preparation = StepPreparation(
+            self._membership, self.sender, self.receiver, self.bootstrap, self.cleanup
         )
 
     def _view(self) -> ClusterView:
@@ -163,6 +168,8 @@ class Background:
             ("transfer sender", self.sender.run),
             ("takeover", self._takeover.run),
             ("zone switch", partial(switch_when_due, self._membership, self.anti_entropy.peers)),
+            ("replica step preparation", self.step_preparation.run),
+            ("replica steps", partial(step_when_ready, self._membership, self.anti_entropy.peers)),
             ("leave", self._departure.run),
             ("bootstrap", self.bootstrap.run),
             ("hash trees", self.tree_builder.run),

@@ -83,6 +83,8 @@ class NodeReports:
             ],
             self._is_draining(),
             is_spare,
+            self._background.step_preparation.stored_counts,
+            self._background.step_preparation.work,
         )
 
     def metrics(self) -> dict[str, float]:

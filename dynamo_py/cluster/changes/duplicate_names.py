@@ -31,7 +31,9 @@ def successors(
         former.node: other.node
         for entries in view.members.duplicate_names()
         for former, other in permutations(entries, 2)
-        if not view.is_up(former.node) and answering_at(view.address_of(former.node)) == other.node
+        if former.region == other.region
+        and not view.is_up(former.node)
+        and answering_at(view.address_of(former.node)) == other.node
     }
 
 

@@ -15,6 +15,9 @@ def loss_without(view: ClusterView, names: Collection[str]) -> Loss:
     If ``names`` is empty, use the members whose removal is staged. Two other kinds of node also
     count as lost, because they may never return: members that are down, and removed members whose
     tokens have not been taken over yet.
+
+    Only the regions of the removed members count. If there are several, each partition is judged
+    by the region in which it loses the largest share of its replicas.
     """
     members = view.members
     lost = {
@@ -22,18 +25,20 @@ def loss_without(view: ClusterView, names: Collection[str]) -> Loss:
         for entry in members.present
         if any(is_called(entry, name) for name in names) or (not names and entry.staged == REMOVED)
     }
-    if lost:
-        lost.update(entry.node for entry in members.present if not view.is_up(entry.node))
-        lost.update(owner for owner in view.ring.owners if members.is_removed(owner))
+    regions = {entry.region for entry in members.present if entry.node in lost}
+    placements = [view.placement_in(region) for region in regions]
+    lost.update(e.node for e in members.present if e.region in regions and not view.is_up(e.node))
+    for placement in placements:
+        lost.update(owner for owner in placement.ring.owners if members.is_removed(owner))
     gone = newest = touched = 0
     for partition in range(view.ring.partitions):
-        primaries = view.preference_list(partition).primaries
-        count = sum(node in lost for node in primaries)
-        if count == len(primaries):
+        lists = (placement.preference_list(partition).primaries for placement in placements)
+        share = max((len(lost.intersection(each)) / len(each) for each in lists), default=0)
+        if share == 1:
             gone += 1
-        elif 2 * count > len(primaries):
+        elif 2 * share > 1:
             newest += 1
-        elif count:
+        elif share:
             touched += 1
     found = sorted(entry.name for entry in members.entries if entry.node in lost)
     return Loss(found, view.ring.partitions, gone, newest, touched)

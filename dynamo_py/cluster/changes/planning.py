@@ -80,6 +80,19 @@ def plan_of(
     )
 
 
+def combined(plans: Sequence[Plan]) -> Plan:
+    """Combine the plans of several regions. The zone stats are those of the least spread region."""
+    return msgspec.structs.replace(
+        min(plans, key=lambda plan: plan.spread),
+        nodes=[node for plan in plans for node in plan.nodes],
+        moves=[move for plan in plans for move in plan.moves],
+        copies=sum(plan.copies for plan in plans),
+        bytes=sum(plan.bytes for plan in plans),
+        unsized=sum(plan.unsized for plan in plans),
+        silent=[name for plan in plans for name in plan.silent],
+    )
+
+
 def _gained_replicas(change: ring.Change) -> list[int]:
     """Return a list that repeats the partition once for each node that gains a replica of it."""
     return [change.partition] * len(change.gainers)

@@ -235,6 +235,9 @@ def _successor(members: MemberMap, entry: MemberEntry, name: str) -> MemberEntry
         raise WrongState(f"{name} cannot replace itself: start a new node, of another name")
     if successor.state == LEAVING or successor.staged in (LEAVING, REMOVED):
         raise WrongState(f"{name} cannot replace {entry.name}: it is to leave the cluster itself")
+    if successor.region != entry.region:
+        region = members.regions[entry.region].name
+        raise WrongState(f"{name} cannot replace {entry.name}: it is not in region {region}")
     if successor.weight == 0:
         raise WrongState(f"{name} cannot replace {entry.name}: its weight is 0, it takes no tokens")
     return successor
@@ -248,10 +251,18 @@ def _refuse_no_change(entry: MemberEntry, state: str, successor: bytes) -> None:
         raise WrongState(f"{name} is staged to {_STAGED_STATE[state]} already")
 
 
-def refuse_no_holders(after: MemberMap) -> None:
+def changed_regions(before: MemberMap, after: MemberMap) -> list[str]:
+    """Return the ids of the regions in which a member's state differs, oldest first."""
+    states = {entry.node: entry.state for entry in before.entries}
+    changed = {entry.region for entry in after.entries if states.get(entry.node) != entry.state}
+    return [region.id for region in before.regions.present if region.id in changed]
+
+
+def refuse_no_holders(after: MemberMap, region_name: str = "") -> None:
     """Raise `WrongState` if no member would be left to hold data, even with ``--force``."""
-    if not _holders(after):
-        raise WrongState("no member would be left to hold data")
+    if not holders(after):
+        advice = region_name and f" in region {region_name}: use `dyn-cli region remove`"
+        raise WrongState(f"no member would be left to hold data{advice}")
 
 
 def refuse_survivors(before: MemberMap, after: MemberMap, is_up: Callable[[bytes], bool]) -> None:
@@ -278,15 +289,16 @@ def refuse_unsafe(
     replicas: int,
     status: Mapping[bytes, MemberStatus],
     is_commit: bool = True,
+    target_replicas: int = 0,
 ) -> None:
     """Raise `WrongState` if changing the members from ``before`` to ``after`` may lose data.
 
     ``replicas`` is the number of replicas per key, and ``status`` holds the status of the members
     in ``before``. If ``is_commit`` is False, ignore temporary problems that may be over by the time
-    the change is committed.
+    the change is committed. Enough members must also remain for ``target_replicas``.
     """
     removed = [e for e in before.present if e.state != JOINING and after.is_removed(e.node)]
-    _refuse_too_few(before, after, replicas)
+    _refuse_too_few(before, after, max(replicas, target_replicas))
     if len(removed) > replicas // 2:
         raise WrongState(
             f"{_names(removed)} may have the only copies of some writes, since {replicas} replicas"
@@ -306,7 +318,7 @@ def refuse_unsafe(
 
 
 def _refuse_too_few(before: MemberMap, after: MemberMap, replicas: int) -> None:
-    left, were = len(_holders(after)), len(_holders(before))
+    left, were = len(holders(after)), len(holders(before))
     if left < replicas and left < were:
         raise WrongState(
             f"{left} {'member' if left == 1 else 'members'} would be left, and {replicas} replicas"
@@ -351,7 +363,7 @@ def _refuse_while_incomplete(
             )
 
 
-def _holders(members: MemberMap) -> list[MemberEntry]:
+def holders(members: MemberMap) -> list[MemberEntry]:
     """Return the members that hold data or will be assigned some."""
     return [entry for entry in members.present if entry.state == MEMBER and entry.weight]
 

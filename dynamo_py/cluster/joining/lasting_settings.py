@@ -27,8 +27,13 @@ def ignored_settings(config: NodeConfig, state: ClusterState, node: bytes) -> li
 
     Usually the reason is that a different value was fixed when this node became a member.
     """
+    in_force = settings_in_force(state, node)
+    if config.replicas == state.members.regions.founding_replicas:
+        # The setting took effect, and stays in the configuration after N has been changed.
+        in_force.pop("replicas", None)
     return config.warnings() + [
         f"{setting} is {held}, not {getattr(config, setting)}: it cannot be changed by a start"
-        for setting, held in settings_in_force(state, node).items()
+        + ("; use `dyn-cli cluster replicas`" if setting == "replicas" else "")
+        for setting, held in in_force.items()
         if setting in config.given and getattr(config, setting) != held
     ]

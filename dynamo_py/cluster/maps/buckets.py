@@ -18,7 +18,7 @@ import msgspec
 
 from dynamo_py.cluster.maps.versioned_map import Limit, VersionedMap
 from dynamo_py.config import BUCKET_CODECS, BUCKET_RESOLVERS, BUCKETS_MAX, LAST_WRITE_WINS
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.wire.client.buckets import (
     INITIAL_PROPERTIES,
     NO_PROPERTIES,
@@ -30,7 +30,7 @@ from dynamo_py.wire.client.buckets import (
     is_strong,
     properties_by_bucket,
 )
-from dynamo_py.wire.client.values import ALL, MAJORITY, Put, Quorum
+from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY, Put, Quorum
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix
 from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
 from dynamo_py.wire.terms import HEADER_INDEX
@@ -139,12 +139,26 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             for field in properties.indexed.split(",")
         }
 
+    def quorums_above(self, replicas: int) -> str:
+        """Describe the bucket quorums that exceed ``replicas``. Return "" if there are none."""
+        return ", ".join(
+            f"bucket {entry.bucket} has {name}={value}"
+            for entry in self.entries
+            for name in _QUORUMS
+            if (value := getattr(entry.properties, name)) > replicas
+        )
+
+    def check_replicas(self, replicas: int) -> None:
+        """Raise `WrongState` if a region with this N could not meet some bucket's quorum."""
+        if quorums := self.quorums_above(replicas):
+            raise WrongState(f"{quorums}, which N={replicas} cannot meet: lower the quorum first")
+
     def changed(
         self, change: SetBucket, *, replicas: int, within: Scopes = ADMIN_OF_ALL
     ) -> BucketEntry:
         """Return the entry that results from ``change``, or the current entry if nothing changes.
 
-        ``replicas`` is the cluster's effective number of replicas. ``within`` holds the key
+        ``replicas`` is the lowest number of replicas of any region. ``within`` holds the key
         prefixes that the requesting user administers. Raises `InvalidRequest` for an invalid name
         or value, and `WrongState` if too many buckets have properties.
         """
@@ -218,7 +232,9 @@ def is_last_write_wins(properties: BucketProperties) -> bool:
 
 def check_quorum(name: str, value: int, replicas: int) -> None:
     """Raise `InvalidRequest` if a default quorum cannot be met with this number of replicas."""
-    if value not in (0, ALL, MAJORITY) and not 0 < value <= replicas:
+    if value == EVERYWHERE and name != "w":
+        raise InvalidRequest(f'{name}: only w can be "everywhere"')
+    if value not in (0, ALL, MAJORITY, EVERYWHERE) and not 0 < value <= replicas:
         raise InvalidRequest(f"{name}={value}: it can be 1 to {replicas}, the replicas in force")
 
 

@@ -4,6 +4,9 @@ Each request carries a digest of the placement that its sender used to find the 
 that knows a different placement does nothing, and replies with `OtherPlacement`. If this node's
 placement is the newer one, this node sends it to the replica and repeats the request once.
 Otherwise, it adopts the newer placement, and the caller restarts the request.
+
+`OtherPlacement` does not carry the number of replicas. If the repeated request is rejected too,
+this node therefore fetches the replica's cluster state before the caller restarts.
 """
 
 from __future__ import annotations
@@ -12,15 +15,20 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.wire.messages import Message
-from dynamo_py.wire.peer.membership import Table, TableEntry
+from dynamo_py.wire.peer.membership import GetTable, Table, TableEntry
 from dynamo_py.wire.peer.regions import RegionPuts
 from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement, ReplicaPuts
+
+STATE_S = 1.0
+"""Timeout for fetching the cluster state of a replica that knows a newer placement."""
 
 
 class Tables(Protocol):
@@ -28,6 +36,10 @@ class Tables(Protocol):
 
     def merge_entries(self, entries: Iterable[TableEntry], source: bytes) -> bool:
         """Merge entries of the table of the region of ``source``. Return whether any were new."""
+        ...
+
+    def merge_table(self, news: Table) -> bool:
+        """Merge another node's cluster state. Return whether anything changed."""
         ...
 
     def message(self) -> Table:
@@ -81,6 +93,8 @@ class Peers:
         self._tables = tables
         self._local = local
         self.in_flight = in_flight or InFlight()
+        self._rejected: dict[bytes, list[tuple[_Asked, OtherPlacement]]] = {}
+        """For each node whose state is being fetched, the requests that wait for that state."""
 
     def ask(
         self,
@@ -116,14 +130,39 @@ class Peers:
         self._links.request(address, message, wait_s=wait_s, on_reply=on_reply, node=node)
 
     def _answered(self, asked: _Asked, is_repeated: bool, reply: Message | DynamoError) -> None:
-        if (
-            isinstance(reply, OtherPlacement)
-            and not is_repeated
-            and not self._tables.merge_entries(reply.entries, asked.node)
-        ):
+        if isinstance(reply, OtherPlacement) and self._resolve(asked, reply, is_repeated):
+            return
+        self._finish(asked, reply)
+
+    def _resolve(self, asked: _Asked, reply: OtherPlacement, is_repeated: bool) -> bool:
+        """Update the node that is behind. Return whether the request now awaits another reply."""
+        if self._tables.merge_entries(reply.entries, asked.node):
+            return False
+        if not is_repeated:
             self._links.tell(asked.address, self._tables.message())
             self._request(asked, is_repeated=True)
-            return
+        elif asked.node in self._rejected:
+            self._rejected[asked.node].append((asked, reply))
+        elif self._tables.message().regions:
+            self._rejected[asked.node] = [(asked, reply)]
+            on_reply = partial(self._on_state, asked.node)
+            wait_s = min(asked.wait_s, STATE_S)
+            self._links.request(
+                asked.address, GetTable(), wait_s=wait_s, on_reply=on_reply, node=asked.node
+            )
+        else:
+            return False  # No change of N has ever been requested.
+        return True
+
+    def _on_state(self, node: bytes, state: Message | DynamoError) -> None:
+        rejected = self._rejected.pop(node)
+        if isinstance(state, Table) and state.cluster_id == self._tables.message().cluster_id:
+            # Only `Membership` merges users, because it checks the sender's certificate.
+            self._tables.merge_table(replace(state, access=[]))
+        for asked, reply in rejected:
+            self._finish(asked, reply)
+
+    def _finish(self, asked: _Asked, reply: Message | DynamoError) -> None:
         if asked.ticket is None:
             asked.on_reply(reply)
             return

@@ -16,5 +16,6 @@ remaining modules handle special cases:
 - takeover.py takes over the tokens of a removed member, which is dead and cannot give them away.
 - leave.py ends the membership of a leaving node when it no longer holds any data.
 - regrouping.py moves keys that an earlier release placed in a different partition.
+- replica_steps.py changes the number of replicas.
 - zone_switch.py starts spreading replicas over zones in a cluster with fewer zones than replicas.
 """

@@ -18,6 +18,7 @@ from functools import partial
 
 import trio
 
+from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
@@ -71,6 +72,7 @@ class Cleanup:
         view = self._view()
         for partition in [p for p in self._replaced if view.is_primary(p, view.me)]:
             del self._replaced[partition]
+        self._empty -= view.placement.partitions_of(view.me)
         self._work.set()
 
     def on_replaced(self, partition: int) -> None:
@@ -98,6 +100,10 @@ class Cleanup:
                     log.debug("copy not removed", partition=partition, reason=error.message)
             with trio.move_on_after(RETRY_S if self.partitions_left else CHECK_S):
                 await self._work.wait()
+
+    async def has_surplus(self) -> bool:
+        """Return whether this node still stores a replica that it no longer needs."""
+        return bool(await self._unneeded_partitions())
 
     async def _unneeded_partitions(self) -> list[int]:
         """Return the partitions for which this node stores records that it no longer needs."""
@@ -133,6 +139,9 @@ class Cleanup:
         """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
         if self._receiver.is_recently_started():
             raise NodeUnavailable("this node has just started: the copy may be needed")
+        view = self._view()
+        if is_handing_over(view.regions[view.region].current):
+            raise NodeUnavailable("the remaining primaries may still need the copy")
         if self._proposals.holds_any(partition):
             await self._proposals.drop(partition)
         compared_placement = None

@@ -164,6 +164,24 @@ class TransferReceiver:
 
     # --- calls from other parts of the node -------------------------------------------------------
 
+    def prefetch(self, partition: int, source: bytes) -> CopyProgress:
+        """Copy a partition on this node's own initiative, and return the progress so far.
+
+        Repeat the call within `KEEP_S` to keep the copy, or to retry after a problem.
+        """
+        copy = self._copies.get(partition)
+        progress = CopyProgress(copy.is_copied, copy.problem) if copy else CopyProgress(False, "")
+        if copy is None or copy.problem:
+            self.copy_partition(CopyPartition(partition, 0, source, 0, 0), lambda reply: None)
+        else:
+            copy.requested_s = self._monotonic()
+            copy.answer()  # A sender's waiting request would otherwise never become old enough.
+        return progress
+
+    async def sync(self) -> None:
+        """Wait until all received records are on disk, regardless of the durability setting."""
+        await commit(self._store, (), durable=True)
+
     def is_confirmed(self, partition: int, placement_digest: int) -> bool:
         """Return whether the replica was confirmed as complete for a transfer to this placement."""
         return self._confirmed.get(partition) == placement_digest

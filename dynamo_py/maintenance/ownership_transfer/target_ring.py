@@ -5,7 +5,7 @@ same ring and members compute the same target. A node keeps its target while tok
 claim that starts halfway through a change can give a different result, and some tokens would then
 move twice. The target is recomputed only in these cases:
 
-- The members have changed.
+- The region's members or its number of replicas have changed.
 - A token has moved to a node other than its target owner.
 - The target has been reached.
 - No token has moved for a while, and this node has no tokens to give away. The other nodes may then
@@ -101,7 +101,9 @@ class TargetRing:
         if not any(claimant.weight for claimant in among.values()):
             return present
         start = owners_for_claim(present, members)
-        claim = partial(ring.claim, start, among, self._state.replicas)
+        # Claim for the target N, so that tokens move once and not after every step towards it.
+        replicas = members.regions[self._state.region].target.replicas
+        claim = partial(ring.claim, start, among, replicas)
         # Use a thread, because the claim can take tenths of a second if few arrangements are
         # possible.
         return tuple(await self._offload(claim))

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import trio
 
+from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import UP, ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
@@ -42,6 +43,7 @@ def is_switch_due(view: ClusterView) -> bool:
     return (
         bool(view.placement.unspread_partitions)
         and all(seen.state == UP for seen in view.nodes.values())
+        and not is_handing_over(view.regions[view.region].current)
         and view.nodes.keys() >= set(view.ring.owners)
         and not view.names_below(LEVEL_WITH_ZONE_SPREAD)
     )

@@ -1,12 +1,14 @@
 """Bootstraps this node's incomplete replicas from other nodes, until they are in sync.
 
 A replica that is not in sync does not count towards read quorums. A replica has to bootstrap in
-three cases:
+four cases:
 
 - This node has become a primary of the partition.
 - Some of the replica's records have been lost.
 - Primaries have left, and a majority of the remaining primaries could now be missing a write
   (`dynamo_py.cluster.changes.majorities`).
+- This node has missed a step of a change of N, or the primaries change again during the handover
+  that follows a step down (`dynamo_py.cluster.changes.replica_count`).
 
 The replica is in sync again when it has completed an anti-entropy exchange with each of its
 *sources*, their records are committed, and its new state is on disk. `dynamo_py.replica.voting`
@@ -20,9 +22,12 @@ recover the records that it has lost.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Collection
+
 import trio
 
 from dynamo_py.cluster.changes.majorities import must_catch_up
+from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
 from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
@@ -62,11 +67,32 @@ class Bootstrap:
         self._proposals = proposals
         self._logs = logs
         self._work = Signal()
+        view = self._view()
+        self._count = view.regions[view.region].current
+        self._holders = handover_placement(view.placement, self._count)
+        """During a handover, the placement before the step down. Otherwise the current one."""
 
     def on_placement(self, before: Placement) -> None:
         """Bootstrap the replicas that a new placement adds, and stop tracking those it removes."""
         view = self._view()
-        after = view.placement
+        after, count_before, holders_before = view.placement, self._count, self._holders
+        self._count = view.regions[view.region].current
+        self._holders = handover_placement(after, self._count)
+        is_step_down = self._count != count_before and is_handing_over(self._count)
+        self._follow_primaries(before, after, is_step_down=is_step_down)
+        is_skipped = has_skipped(count_before, self._count)
+        if not (is_skipped or is_handing_over(self._count)):
+            return
+        # A handover fetches from the primaries of N + 1 under the current table. If those are not
+        # the nodes that have the writes, the replica needs a stored list of sources instead.
+        for partition in sorted(after.partitions_of(view.me)):
+            was = holders_before.preference_list(partition).primaries
+            now = after.preference_list(partition).primaries
+            if is_skipped or set(was) != set(self._holders.preference_list(partition).primaries):
+                self._wait_for(partition, (*was, *now, *self._in_sync_replicas.sources(partition)))
+
+    def _follow_primaries(self, before: Placement, after: Placement, *, is_step_down: bool) -> None:
+        view = self._view()
         pairs = zip(before.preference_lists, after.preference_lists, strict=True)
         for partition, (old, new) in enumerate(pairs):
             if old is new:
@@ -79,6 +105,8 @@ class Bootstrap:
                     self._start(partition, (*was, *now))
             elif view.me not in now:
                 self._in_sync_replicas.drop(partition)
+            elif is_step_down and len(now) == len(was) - 1 and set(now) < set(was):
+                continue  # Old and new majorities overlap, so the replica stays in sync.
             elif must_catch_up(len(was), len(now)):
                 self._wait_for(partition, (*was, *now, *self._in_sync_replicas.sources(partition)))
             else:
@@ -131,6 +159,8 @@ class Bootstrap:
     def _wait_for(self, partition: int, holders: tuple[bytes, ...]) -> None:
         """Mark the replica as not in sync until it has had an exchange with each of ``holders``."""
         view = self._view()
+        if is_handing_over(self._count):
+            holders += self._holders.preference_list(partition).primaries
         others = [node for node in holders if node != view.me and not view.members.is_removed(node)]
         self._in_sync_replicas.hold(partition, others)
         self._work.set()
@@ -186,22 +216,36 @@ class Bootstrap:
             for partition in self._in_sync_replicas.incomplete()
             if source in (sources := self._in_sync_replicas.sources(partition))
         }
+
+        async def record(partitions: list[int]) -> None:
+            await self._record_exchanged(source, {p: wanted[p] for p in partitions})
+
+        await self.fetch(source, wanted, record)
+
+    async def fetch(
+        self,
+        source: bytes,
+        partitions: Collection[int],
+        on_fetched: Callable[[list[int]], Awaitable[None]],
+    ) -> None:
+        """Fetch the Paxos state and then the records of ``partitions`` from ``source``.
+
+        ``on_fetched`` is called with the partitions that have succeeded. Raises `DynamoError`.
+        """
+        wanted = dict.fromkeys(partitions)
         await self._logs.follow_clock(source)
         taken = await self._proposals.take_over(source, wanted.keys())
-        wanted = {partition: wanted[partition] for partition in taken}
-        roots = await self._anti_entropy.compare_roots(source, list(wanted))
-        await self._record_exchanged(source, {p: wanted[p] for p in roots.equal})
+        roots = await self._anti_entropy.compare_roots(source, list(taken))
+        await on_fetched(list(roots.equal))
 
         async def exchange(partition: int) -> None:
             try:
                 await self._anti_entropy.exchange(partition, source)
-                await self._record_exchanged(source, {partition: wanted[partition]})
+                await on_fetched([partition])
             except DynamoError as error:
                 log.debug("not exchanged", partition=partition, reason=error.message)
 
-        await for_each(
-            [p for p in wanted if p not in roots.equal], exchange, at_once=PARTITIONS_MAX
-        )
+        await for_each([p for p in taken if p not in roots.equal], exchange, at_once=PARTITIONS_MAX)
 
     async def _record_exchanged(
         self, source: bytes, exchanged: dict[int, tuple[bytes, ...]]

@@ -41,7 +41,7 @@ from dynamo_py.wire.client.cluster import (
     Status,
 )
 from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
-from dynamo_py.wire.client.members import DrainNode, SetReplicas
+from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.users import ChangeGrant
 from dynamo_py.wire.key_requests import ABOUT_KEYS
 from dynamo_py.wire.messages import Done, Message, Request
@@ -107,7 +107,7 @@ class Administration:
                 membership, peers, offload, monotonic=monotonic, is_serving=is_serving
             ).handlers,
             RegionRequests(membership, peers, offload, is_serving=is_serving).handlers,
-            of=OF_CLIENTS - {*ABOUT_KEYS, SetReplicas},
+            of=OF_CLIENTS - {*ABOUT_KEYS},
         )
 
     async def answer(self, message: Message, deadline: float, user: str | None = None) -> Message:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import trio
 
+from dynamo_py.cluster.changes.replica_count import check_releases, smallest_count
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.observability.log import get_logger
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.buckets import Buckets, GetBuckets, SetBucket
+from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.levels import LEVEL_WITH_CONDITIONS, LEVEL_WITH_FIELDS, LEVEL_WITH_INDEX
 from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
 from dynamo_py.wire.terms import is_top_level
@@ -42,6 +44,8 @@ class BucketRequests:
         ):
             if is_asked:
                 self._membership.view.check_level(level, "these properties")
+        if change.w == EVERYWHERE:
+            check_releases(self._membership.view, 'buckets with w="everywhere"')
         existing = self._state.buckets.properties_of(change.bucket).indexed.split(",")
         if not all(map(is_top_level, set((change.indexed or "").split(",")) - set(existing))):
             # Release 0.3 would answer queries on such an index with an empty result.
@@ -50,7 +54,7 @@ class BucketRequests:
         # Serialize changes, because only one of two changes with the same version would survive.
         async with self._lock:
             known = self._state.buckets
-            replicas = self._state.placement.ring.replicas_in_force
+            replicas = smallest_count(self._membership.view)
             entry = known.changed(change, replicas=replicas, within=within)
             if entry != known.get(change.bucket) and entry.version:
                 await self._state.decide(buckets=[entry])

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 
 from dynamo_py.cluster.changes.duplicate_names import duplicate_name_waits
+from dynamo_py.cluster.changes.replica_count import replica_count_waits
 from dynamo_py.cluster.changes.staging import staged_waits
 from dynamo_py.cluster.maps.members import LEAVING, MEMBER
 from dynamo_py.cluster.membership import Membership
@@ -121,6 +122,7 @@ def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) 
         ),
         *duplicate_name_waits(view),
         *staged_waits(view.members),
+        *replica_count_waits(view, stats),
         *_tombstone_waits(stats),
     ]
 

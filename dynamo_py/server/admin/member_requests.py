@@ -4,6 +4,10 @@ Before a change, the node asks all members for their status, and rejects the cha
 data (see `dynamo_py.cluster.changes.staging`). After a change is committed, the nodes transfer
 tokens automatically (see `dynamo_py.maintenance.ownership_transfer`).
 
+All checks apply to the region of the changed member, whichever node receives the request. Requests
+to change a region's number of replicas are handled here too, because each kind of change limits the
+other.
+
 After a start, a node serves requests only once a majority of the members has answered it. If most
 members are permanently lost, that cannot happen until they are removed. A forced removal is
 therefore allowed without a majority, once the node has waited `ALONE_AFTER_S` for one.
@@ -16,19 +20,22 @@ from functools import partial
 from itertools import chain
 
 import trio
+from msgspec.structs import replace
 
 from dynamo_py import ring
 from dynamo_py.cluster.changes import staging as changes
 from dynamo_py.cluster.changes.loss import loss_without
-from dynamo_py.cluster.changes.planning import ClusterLayout, plan_of
+from dynamo_py.cluster.changes.planning import ClusterLayout, combined, plan_of
+from dynamo_py.cluster.changes.replica_count import check_target, is_changing, obstacles
 from dynamo_py.cluster.changes.staging import MemberStatus, StateRequest
 from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload
-from dynamo_py.server.admin.all_members import ask_members, silent_among, stats_of_all
+from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.wire.client.members import (
@@ -44,10 +51,14 @@ from dynamo_py.wire.client.members import (
     GetPlan,
     Loss,
     Plan,
+    ReplicaSpace,
+    ReplicasPlan,
+    SetReplicas,
 )
 from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
-from dynamo_py.wire.peer.membership import MemberEntry
+from dynamo_py.wire.peer.membership import GetNodeFacts, MemberEntry, NodeFacts
 from dynamo_py.wire.peer.transfers import GetSizes
+from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
 
 ALONE_AFTER_S = 3.0
 """How long after its start a node waits for the other members before it accepts a forced removal
@@ -85,6 +96,7 @@ class MemberRequests:
         self.handlers: ClientHandlers = {
             GetPlan: self.plan,
             GetLoss: self.loss,
+            SetReplicas: self.set_replicas,
             **dict.fromkeys((ChangeMember, CommitChanges, ClearChanges), self.change),
         }
 
@@ -113,7 +125,8 @@ class MemberRequests:
 
         A forced removal is allowed if a majority is still unreachable after `ALONE_AFTER_S`.
         """
-        if self._monotonic() - self._started_s < ALONE_AFTER_S or self._is_majority_up():
+        region = self._membership.state.region
+        if self._monotonic() - self._started_s < ALONE_AFTER_S or self._is_majority_up(region):
             raise not_serving_yet(self._membership.view)
         if not _is_forced_removal(message):
             raise WrongState(
@@ -127,9 +140,36 @@ class MemberRequests:
                 f" {message.node} with --force, then start {message.other}"
             )
 
-    def _is_majority_up(self) -> bool:
+    def _is_majority_up(self, region: str) -> bool:
         view = self._membership.view
-        return 2 * sum(view.is_up(node) for node in view.nodes) > len(view.nodes)
+        nodes = view.nodes_in(region)
+        return 2 * sum(map(view.is_up, nodes)) > len(nodes)
+
+    # --- the number of replicas ---------------------------------------------------------------
+
+    async def set_replicas(self, asked: SetReplicas) -> ReplicasPlan:
+        """Set a region's target N, unless this is a dry run, and return the disk space needed."""
+        if not self._is_serving():
+            raise not_serving_yet(self._membership.view)
+        async with self._lock:
+            view = self._membership.view
+            region = _region_named(view, asked.region)
+            check_target(view, region, asked.replicas, is_forced=asked.force)
+            stats = await self._stats(region.id)
+            if asked.replicas != region.target.replicas and not asked.is_dry_run:
+                target = VersionedCount(region.target.version + 1, asked.replicas)
+                await self._membership.state.decide(regions=[region._replace(target=target)])
+                log.info("target number of replicas set", region=region.name, target=asked.replicas)
+                await self._announce()
+        plan = await self._plan_in(view, region.id, view.members, asked.replicas, is_sized=True)
+        waits = []
+        if is_changing(region):
+            waits = list(obstacles(view, region, stats))
+        elif asked.replicas != region.current.replicas:
+            nodes = view.nodes_in(region.id).values()
+            waits = sorted(f"{seen.name} is down" for seen in nodes if seen.node not in stats)
+        space = [ReplicaSpace(node.name, node.bytes, node.bytes_after) for node in plan.nodes]
+        return ReplicasPlan(region.name, region.current.replicas, asked.replicas, space, waits)
 
     # --- changes ------------------------------------------------------------------------------
 
@@ -172,11 +212,14 @@ class MemberRequests:
         await state.decide(members=entries)
         done = changes.differences(before, state.members)
         log.info("members changed", done="; ".join(done))
+        await self._announce()
+        return self._changed(done)
+
+    async def _announce(self) -> None:
+        """Wait until the other members have the change, because the next request may go to them."""
         view = self._membership.view
         others = [seen.node for seen in view.others_up]
-        # Wait until the other members have the change, because the next request may go to them.
-        await ask_members(self._peers, view, others, state.message())
-        return self._changed(done)
+        await ask_members(self._peers, view, others, self._membership.state.message())
 
     def _changed(self, done: list[str]) -> Changed:
         return Changed(done, changes.staged_changes(self._membership.state.members))
@@ -192,26 +235,44 @@ class MemberRequests:
     async def _refuse_unsafe(
         self, before: MemberMap, after: MemberMap, *, is_forced: bool, is_commit: bool = True
     ) -> None:
-        changes.refuse_no_holders(after)
-        if not self._is_majority_up():
-            changes.refuse_survivors(before, after, self._membership.view.is_up)
-        if not is_forced:
-            changes.refuse_unsafe(
-                before,
-                after,
-                replicas=self._membership.state.replicas,
-                status=await self._status(),
-                is_commit=is_commit,
+        view = self._membership.view
+        for region in changes.changed_regions(before, after):
+            entry, was, then = (
+                before.regions[region],
+                before.in_region(region),
+                after.in_region(region),
             )
-        if self._membership.state.members is not before:
+            changes.refuse_no_holders(then, entry.name if view.remote else "")
+            if region != view.region and not view.is_reachable(region):
+                # Its nodes may be serving, and may be removing their other members right now.
+                raise WrongState(
+                    f"region {entry.name} is unreachable: connect to one of its nodes, or use"
+                    " `dyn-cli region remove --force` if the whole region is lost"
+                )
+            if not self._is_majority_up(region):
+                changes.refuse_survivors(was, then, view.is_up)
+            if not is_forced:
+                changes.refuse_unsafe(
+                    was,
+                    then,
+                    replicas=entry.current.replicas,
+                    target_replicas=entry.target.replicas,
+                    status=await self._status(region),
+                    is_commit=is_commit,
+                )
+        if self._membership.state.members.entries != before.entries:
             raise WrongState("the members have changed just now: check them, and try again")
 
-    async def _status(self) -> dict[bytes, MemberStatus]:
+    async def _stats(self, region: str) -> dict[bytes, NodeFacts]:
         view = self._membership.view
-        stats = await stats_of_all(self._peers, view)
+        nodes = filter(view.is_up, view.nodes_in(region))
+        return await ask_members(self._peers, view, nodes, GetNodeFacts())
+
+    async def _status(self, region: str) -> dict[bytes, MemberStatus]:
+        view, stats = self._membership.view, await self._stats(region)
         return {
-            node: MemberStatus(view.is_up(node), None if found is None else found.incomplete)
-            for node, found in stats.items()
+            node: MemberStatus(view.is_up(node), stats[node].incomplete if node in stats else None)
+            for node in view.nodes_in(region)
         }
 
     # --- the plan -----------------------------------------------------------------------------
@@ -219,32 +280,53 @@ class MemberRequests:
     async def plan(self, asked: GetPlan) -> Plan:
         """Return the data transfers that the staged changes would cause.
 
-        If nothing is staged, return the transfers that are still outstanding.
+        If nothing is staged, return the transfers that are still outstanding in any region.
         """
-        state = self._membership.state
-        members, owners, replicas = state.members, state.table.owners, state.replicas
-        after = changes.after_commit(members)
-        sizes, silent = await self._sizes() if asked.is_sized else ({}, [])
-        target = await self._target(owners, after)
-        # The cluster starts to spread replicas over zones as soon as that changes the placement.
-        can_spread = not self._membership.view.names_below(LEVEL_WITH_ZONE_SPREAD)
-        return plan_of(
-            ClusterLayout(members, owners, replicas),
-            ClusterLayout(after.merged((), spreads_over_zones=can_spread), target, replicas),
-            sizes,
+        view = self._membership.view
+        members, after = view.members, changes.after_commit(view.members)
+        staged = changes.changed_regions(members, after)
+        plans = {
+            each.id: await self._plan_in(
+                view, each.id, after, each.target.replicas, is_sized=asked.is_sized
+            )
+            for each in members.regions.present
+            if each.id in staged or not staged
+        }
+        affected = [plan for plan in plans.values() if staged or plan.moves or plan.copies]
+        return replace(
+            combined(affected or [plans[view.region]]),
             staged=changes.staged_changes(members),
             problem=await self._problem(members, after),
+        )
+
+    async def _plan_in(
+        self, view: ClusterView, region: str, after: MemberMap, replicas: int, *, is_sized: bool
+    ) -> Plan:
+        """Return the plan for changing one region to the members ``after`` and this N."""
+        now, after = view.placement_in(region).ring, after.in_region(region)
+        sizes, silent = await self._sizes(region) if is_sized else ({}, [])
+        target = await self._target(now.owners, after, replicas)
+        # The cluster starts to spread replicas over zones as soon as that changes the placement.
+        can_spread = not view.names_below(LEVEL_WITH_ZONE_SPREAD)
+        return plan_of(
+            ClusterLayout(view.members.in_region(region), now.owners, now.replicas),
+            ClusterLayout(after.merged((), spreads_over_zones=can_spread), target, replicas),
+            sizes,
+            staged=(),
+            problem="",
             silent=silent,
         )
 
-    async def _target(self, owners: tuple[bytes, ...], members: MemberMap) -> tuple[bytes, ...]:
+    async def _target(
+        self, owners: tuple[bytes, ...], members: MemberMap, replicas: int
+    ) -> tuple[bytes, ...]:
         claimants = changes.claimants(members)
         if not any(claimant.weight for claimant in claimants.values()):
             return owners
         present = changes.owners_for_claim(owners, members)
         # Use a thread, because the claim can take several tenths of a second if few layouts are
         # valid.
-        claim = partial(ring.claim, present, claimants, self._membership.state.replicas)
+        claim = partial(ring.claim, present, claimants, replicas)
         return tuple(await self._offload(claim))
 
     async def _problem(self, members: MemberMap, after: MemberMap) -> str:
@@ -254,7 +336,7 @@ class MemberRequests:
             return error.message
         return ""
 
-    async def _sizes(self) -> tuple[dict[int, int], list[str]]:
+    async def _sizes(self, region: str) -> tuple[dict[int, int], list[str]]:
         """Return the replica size of each partition in bytes, and the members that did not
         reply."""
         sizes: dict[int, int] = {}
@@ -262,14 +344,25 @@ class MemberRequests:
         with trio.move_on_after(SIZES_S):
             while True:
                 view = self._membership.view
-                found = await ask_members(self._peers, view, view.up, GetSizes())
-                silent = silent_among(view, found)
+                nodes = view.nodes_in(region)
+                found = await ask_members(self._peers, view, filter(view.is_up, nodes), GetSizes())
+                silent = sorted(seen.name for seen in nodes.values() if seen.node not in found)
                 for each in chain.from_iterable(answer.sizes for answer in found.values()):
                     sizes[each.partition] = max(sizes.get(each.partition, 0), each.bytes)
-                if len(sizes) == view.ring.partitions:
+                if len(sizes) == view.ring.partitions or not found:
                     break
                 await trio.sleep(SIZES_RETRY_S)
         return sizes, silent
+
+
+def _region_named(view: ClusterView, name: str) -> RegionEntry:
+    if name:
+        return view.regions.require(name)
+    if view.remote:
+        raise InvalidRequest(
+            f"the cluster has the regions {view.regions.names}: choose one with --region"
+        )
+    return view.regions[view.region]
 
 
 def _is_forced_removal(message: ChangeMember | CommitChanges | ClearChanges) -> bool:

@@ -31,7 +31,8 @@ class BucketProperties(NamedTuple):
     """The number of replicas that must reply to a read (R). In all five quorums, 0 means unset, -1
     means all replicas and -2 means a majority."""
     w: int = 0
-    """The number of replicas that must acknowledge a write (W)."""
+    """The number of replicas that must acknowledge a write (W). From level 3, -3 means a majority
+    in every region."""
     dw: int = 0
     """The number of replicas that must fsync a write before it succeeds (DW)."""
     pr: int = 0

@@ -20,7 +20,7 @@ from dynamo_py.wire.messages import (
     node_request,
     part,
 )
-from dynamo_py.wire.region_entries import RegionEntry
+from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
 
 
 class TableEntry(NamedTuple):
@@ -327,6 +327,11 @@ class NodeFacts(Message, frozen=True):
     spare: bool = False
     """Whether the node owns no token and will not get any, because its share of the ring is less
     than one partition."""
+    replica_counts: list[VersionedCount] = []
+    """The current and the target number of replicas that the node has on disk for its region. Empty
+    if they have not been changing since the node started."""
+    replica_work: str = ""
+    """The node's remaining work for a change of the number of replicas, or empty if it has none."""
 
 
 @node_request(22)

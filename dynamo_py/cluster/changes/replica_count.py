@@ -1,0 +1,136 @@
+"""The rules for changing a region's number of replicas (N). No I/O.
+
+`RegionEntry.current` moves towards `RegionEntry.target` by these transitions:
+
+    step up         (version, N) -> (version + 2, N + 1)
+    step down       (version, N) -> (version + 1, N - 1)     the version is now odd
+    end handover    (version, N) -> (version + 1, N)         the version is even again
+
+During the *handover* that follows a step down, the former primaries keep their replicas, and the
+remaining primaries fetch any missing writes. See docs/design/replica-count.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from dynamo_py.cluster.changes.staging import holders
+from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.config import REPLICAS_MAX
+from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
+from dynamo_py.wire.peer.membership import NodeFacts
+from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
+
+
+def is_handing_over(count: VersionedCount) -> bool:
+    """Return whether the primaries may still need writes from the primaries of N + 1."""
+    return count.version % 2 == 1
+
+
+def is_changing(region: RegionEntry) -> bool:
+    """Return whether the region needs another transition to reach its target."""
+    return region.current.replicas != region.target.replicas or is_handing_over(region.current)
+
+
+def next_count(count: VersionedCount, target: int) -> VersionedCount:
+    """Return the count after one transition towards ``target``, or ``count`` if none is needed."""
+    version, replicas = count
+    if is_handing_over(count):
+        return VersionedCount(version + 1, replicas)
+    if target > replicas:
+        return VersionedCount(version + 2, replicas + 1)
+    if target < replicas:
+        return VersionedCount(version + 1, replicas - 1)
+    return count
+
+
+def has_skipped(before: VersionedCount, after: VersionedCount) -> bool:
+    """Return whether more than one transition lies between two counts."""
+    return after not in (before, next_count(before, after.replicas))
+
+
+def with_replicas(placement: Placement, replicas: int) -> Placement:
+    """Return the placement that the same token owners have with a different N."""
+    return Placement(placement.table, replace(placement.ring, replicas=replicas))
+
+
+def handover_placement(placement: Placement, count: VersionedCount) -> Placement:
+    """Return the placement before the step down during a handover, and otherwise ``placement``."""
+    return with_replicas(placement, count.replicas + 1) if is_handing_over(count) else placement
+
+
+def smallest_count(view: ClusterView) -> int:
+    """Return the lowest number of replicas that any region has now or is changing to."""
+    return min(
+        min(view.placement_in(region.id).ring.replicas_in_force, region.target.replicas)
+        for region in view.regions.present
+    )
+
+
+def check_target(view: ClusterView, region: RegionEntry, replicas: int, *, is_forced: bool) -> None:
+    """Raise `InvalidRequest` or `WrongState` unless the region may change to this N."""
+    if not 1 <= replicas <= REPLICAS_MAX:
+        raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {replicas}")
+    if replicas == region.target.replicas:
+        return
+    nodes = min(len(holders(view.members.in_region(region.id))), view.ring.partitions)
+    if replicas > nodes:
+        raise WrongState(
+            f"{replicas} replicas need {replicas} nodes that hold data, but region {region.name}"
+            f" has {nodes}: add nodes first"
+        )
+    view.buckets.check_replicas(replicas)
+    if replicas == 1 and not is_forced:
+        raise WrongState("with 1 replica, losing any disk loses data: use --force to accept that")
+    check_releases(view, "changes of the number of replicas")
+
+
+def check_releases(view: ClusterView, feature: str) -> None:
+    """Raise an error that names the members whose release is too old for region entries."""
+    # A cluster with region entries admits no older release, so unreachable members do not matter.
+    if not view.regions.entries:
+        view.check_level(LEVEL_WITH_REGIONS, feature)
+
+
+def obstacles(
+    view: ClusterView, region: RegionEntry, stats: Mapping[bytes, NodeFacts | None]
+) -> Iterator[str]:
+    """Yield each reason why the region cannot make its next transition yet."""
+    placement, nodes = view.placement_in(region.id), view.nodes_in(region.id)
+    is_step_down = is_handing_over(after := next_count(region.current, region.target.replicas))
+    for seen in sorted(nodes.values(), key=lambda seen: seen.name):
+        found = stats.get(seen.node)
+        if found is None:
+            yield f"{seen.name} {'does not answer' if view.is_up(seen.node) else 'is down'}"
+        elif found.starting or found.incomplete:
+            yield f"{seen.name} has replicas that are not in sync yet"
+        elif found.replica_counts != [region.current, region.target]:
+            yield f"{seen.name} has not stored the change yet"
+        elif found.table_digest != f"{placement.table.digest:016x}":
+            yield f"{seen.name} has another ownership table"
+        elif found.replica_work:
+            yield f"{seen.name} {found.replica_work}"
+        elif found.hints and is_step_down:
+            yield f"{seen.name} has hints to deliver"
+    if not nodes.keys() >= set(placement.ring.owners):
+        yield "the tokens of a removed member have not been taken over yet"
+    # The bucket may have been changed concurrently with the target.
+    if is_step_down and (quorums := view.buckets.quorums_above(after.replicas)):
+        yield f"{quorums}, which must be lowered first"
+
+
+def replica_count_waits(
+    view: ClusterView, stats: Mapping[bytes, NodeFacts | None]
+) -> Iterator[str]:
+    """Yield the lines of the cluster status about unfinished changes of N."""
+    for region in view.regions.present:
+        reports = filter(None, map(stats.get, view.nodes_in(region.id)))
+        if is_changing(region) or any(found.replica_work for found in reports):
+            where = f" in region {region.name}" if view.remote else ""
+            for why in list(obstacles(view, region, stats)) or ["the next step is due"]:
+                yield (
+                    f"the number of replicas{where} is changing to {region.target.replicas}"
+                    f" (now {region.current.replicas}): {why}"
+                )
