@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import InvalidRequest, QuorumNotMet, WrongState
+from dynamo_py.wire.region_entries import VersionedCount
 from tests.helpers.simulated_regions import contents, eventually, in_regions, records_in
 
 KEYS = {f"k{i}": [b"v"] for i in range(20)}
@@ -48,8 +49,8 @@ def test_requests_and_feeds_miss_nothing_while_n_changes(first, last):
                 await counter.add(1)
                 added += 1
                 assert (await bucket.get(f"k{added % 20}")).one() == b"v"
-                await trio.sleep(0.1)
-        assert await counter.get() == added
+                await trio.sleep(0.3)
+        assert await counter.value() == added
         assert records_in(sim, "main") == 21 * last
         changed = {each.key async for each in bucket.changes(cursor=change.cursor, follow=False)}
         assert changed | {"k0"} == set(KEYS)
@@ -127,7 +128,7 @@ async def test_membership_checks_apply_to_the_region_of_the_named_node(sim, eu, 
         await eu.admin.leave("n5")
     with pytest.raises(WrongState, match="not in region us"):
         await eu.admin.replace("n5", "n1", force=True)
-    await us.admin.leave("n4", stage=True)
+    await us.admin.leave("n4", staged=True)
     assert [node.name for node in (await us.admin.plan()).nodes] == ["n1", "n2", "n3", "n4"]
     await us.admin.clear()
     sim.cut("us")
@@ -136,3 +137,25 @@ async def test_membership_checks_apply_to_the_region_of_the_named_node(sim, eu, 
     with pytest.raises(WrongState, match="us is unreachable"):
         await eu.admin.remove("n5", force=True)
     await eu.admin.remove("n4")
+
+
+@in_regions({"main": 4})
+async def test_n_changes_while_one_node_joins_and_another_leaves(sim, store):
+    await fill(store)
+    await store.admin.set_replicas(2)
+    await eventually(lambda: sim.nodes[1].view.ring.replicas == 2)
+    sim.add()
+    await store.admin.leave("n4")
+    await store.admin.set_replicas(3)
+    await settled(store)
+    await eventually(lambda: 4 not in sim.nodes and records_in(sim, "main") == 60)
+    assert await contents(store.bucket("b")) == KEYS
+
+
+@in_regions({"main": 3})
+async def test_a_node_that_skips_steps_bootstraps_even_if_n_is_the_same(sim, store):
+    node = sim.nodes[1]
+    entry = node.view.regions[""]._replace(current=VersionedCount(4, 3))
+    node.membership.state.merge((), (), regions=[entry])
+    assert node.stats().incomplete == 8
+    await eventually(lambda: not node.stats().incomplete)

@@ -106,7 +106,7 @@ def obstacles(
             yield f"{seen.name} {'does not answer' if view.is_up(seen.node) else 'is down'}"
         elif found.starting or found.incomplete:
             yield f"{seen.name} has replicas that are not in sync yet"
-        elif found.replica_counts != [region.current, region.target]:
+        elif is_changing(region) and found.replica_counts != [region.current, region.target]:
             yield f"{seen.name} has not stored the change yet"
         elif found.table_digest != f"{placement.table.digest:016x}":
             yield f"{seen.name} has another ownership table"

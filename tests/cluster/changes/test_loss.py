@@ -28,12 +28,14 @@ def view_of(*, down: str = "", removed: str = "", staged: str = "") -> Any:
         for k in "12345"
     ]
     lists = [SimpleNamespace(primaries=[k.encode() for k in each]) for each in PRIMARIES]
-    return SimpleNamespace(
+    view = SimpleNamespace(
         members=MemberMap(entries),
         is_up=lambda node: node.decode() not in down,
         ring=SimpleNamespace(partitions=len(lists), owners=[b"1", b"2", b"3", b"4", b"5"]),
         preference_list=lists.__getitem__,
+        placement_in=lambda region: view,
     )
+    return view
 
 
 def test_partitions_count_by_how_many_of_their_replicas_were_on_lost_nodes():

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from msgspec.structs import replace
 
+from dynamo_py.cluster.maps.regions import first_region
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.wire.messages import Message
@@ -45,19 +47,24 @@ class FakeLinks:
 @dataclass
 class FakeTables:
     is_news: bool
+    table: Any = field(default_factory=lambda: TABLE)
     learned: list[list[TableEntry]] = field(default_factory=list)
 
     def merge_entries(self, entries, source):
         self.learned.append(list(entries))
         return self.is_news
 
+    def merge_table(self, news):
+        self.table = news
+        return True
+
     def message(self):
-        return TABLE
+        return self.table
 
 
-def ask(node, answers, *, is_news=False):
+def ask(node, answers, *, is_news=False, table=TABLE):
     """What ``node`` was asked, what was told to it, and what came of it."""
-    links, tables = FakeLinks(list(answers)), FakeTables(is_news)
+    links, tables = FakeLinks(list(answers)), FakeTables(is_news, table)
     local: list[Message] = []
     replies: list[Message | DynamoError] = []
 
@@ -102,6 +109,13 @@ def test_a_replica_with_an_older_placement_is_sent_the_newer_and_asked_again():
 def test_a_replica_that_keeps_its_placement_is_asked_twice_at_most():
     found = ask(OTHER, [OtherPlacement([]), OtherPlacement([])])
     assert len(found.links.requests) == 2
+    assert found.replies == [OtherPlacement([])]
+
+
+def test_a_newer_number_of_replicas_is_fetched_before_the_request_restarts():
+    old, new = (replace(TABLE, regions=[first_region(n)]) for n in (2, 3))
+    found = ask(OTHER, [OtherPlacement([]), OtherPlacement([]), new], table=old)
+    assert found.tables.table == new
     assert found.replies == [OtherPlacement([])]
 
 

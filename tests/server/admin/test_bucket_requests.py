@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from dynamo_py.cluster.maps.buckets import BucketMap
+from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.errors import InvalidRequest, StorageError
 from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.wire.client.buckets import (
@@ -45,7 +46,11 @@ def state() -> FakeState:
 
 @pytest.fixture
 async def requests(state, autojump_clock) -> BucketRequests:
-    view = SimpleNamespace(names_below=lambda level: [])
+    view = SimpleNamespace(
+        names_below=lambda level: [],
+        regions=ONE_REGION,
+        placement_in=lambda region: state.placement,
+    )
     membership = SimpleNamespace(state=state, view=view, purge_deleted=trio.lowlevel.checkpoint)
     return BucketRequests(cast(Any, membership))
 
