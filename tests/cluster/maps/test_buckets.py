@@ -157,7 +157,7 @@ def test_a_change_raises_the_version_only_if_it_changes_something():
         (SetBucket("a\0b", r=1), "a bucket's name"),
         (SetBucket("a" * 257, r=1), "a bucket's name"),
         (SetBucket("a", r=4), "r=4: it can be 1 to 3"),
-        (SetBucket("a", pw=-3), "pw=-3"),
+        (SetBucket("a", pw=-4), "pw=-4"),
         (SetBucket("a", resolver="mine"), "last_write_wins, union, cart"),
         (SetBucket("a", codec="pickle"), "json, cbor"),
     ],
