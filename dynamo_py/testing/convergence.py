@@ -36,8 +36,10 @@ def region_lag_s(nodes: Iterable[Node]) -> float:
 
 def _waits_for_region(host: Host, nodes: Sequence[Node]) -> bool:
     """Return whether the cluster lists the host as a node of a region that has yet to be added."""
+    if any(node.view.regions.named(host.region) for node in nodes):
+        return False
     waiting = {join.name for node in nodes for join in node.regions.waiting_nodes.requests()}
-    return host.name in waiting and not any(node.view.regions.named(host.region) for node in nodes)
+    return host.name in waiting
 
 
 def _is_settled(node: Node) -> bool:

@@ -104,6 +104,8 @@ CUTS_SHARE = 0.25
 EVERYWHERE_SHARE = 0.15
 ELECTED_SHARE = 0.3
 """The probability that a run starts with the `FOUNDING` fault, if it is one of several kinds."""
+REGION_ELECTED_SHARE = 0.05
+"""The same for a run with regions, in which the election costs more and tests nothing new."""
 
 MACHINE = "machine"
 """The fault that crashes a whole machine. It requires two nodes on every machine, so it is used
@@ -176,7 +178,8 @@ def _simulation(
     seed: int, kinds: Sequence[str], conditions: Conditions, topology: Topology
 ) -> Simulation:
     founding = Streams(seed).named(FOUNDING)
-    is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < ELECTED_SHARE)
+    share = REGION_ELECTED_SHARE if topology.regions else ELECTED_SHARE
+    is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < share)
     sim = Simulation(
         seed=seed,
         nodes=conditions.nodes,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from simulated_regions import eventually, in_regions
-
 from dynamo_py.wire.keys import routing_key
+from simulated_regions import eventually, in_regions
 
 
 def holders(sim, key):
@@ -52,12 +51,12 @@ async def test_a_gateway_does_not_pass_on_a_value_that_its_tombstone_covers(sim,
     await eventually(lambda: not holders(sim, key))
 
     # The value reaches the gateway after the gateway has passed the collector's barrier.
-    sim.network.slow({("n4", gateway): 3.0})
+    sim.network.slow({("n4", gateway): 0.9})
     stored = await us.bucket("b").put(key, b"deleted")
     await trio.sleep(0.05)
     sim.heal()
     await eu.bucket("b").delete(key, context=stored.context)
-    await trio.sleep(2.9)
+    await trio.sleep(0.8)
 
     # The gateway stops waiting for the third node, which gets the record after the purge.
     sim.network.slow({(gateway, third): 6.5})

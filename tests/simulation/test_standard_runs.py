@@ -123,3 +123,10 @@ def test_overloaded_nodes_shed_load_and_keep_answering():
     assert report.violations == ()
     assert report.timeline[-1][1].endswith("were shed")
     assert not report.timeline[-1][1].endswith(" 0 were shed")
+
+
+@pytest.mark.parametrize("topology", ["regions", pytest.param("replicas", marks=pytest.mark.long)])
+def test_a_run_with_a_changing_topology_breaks_no_promise(topology):
+    report = run_standard(StandardRun(2, duration_s=10.0, topology=topology))
+    assert report.violations == ()
+    assert any(text.startswith("replicas: ") for _, text in report.timeline)

@@ -141,7 +141,7 @@ class DurabilityMonitor:
 
     def _on_disk_change(self, host: Host) -> None:
         self._read_disk(host)
-        self._check_all()
+        self._check_all(host.region)
 
     def _read_disk(self, host: Host) -> None:
         """Decode the rows that have changed on a host's disk."""
@@ -155,11 +155,13 @@ class DurabilityMonitor:
                 self._held[host_and_key] = held = _decoded(record, hint)
                 self._had[host_and_key] = self._had.get(host_and_key, NOTHING) | (held or NOTHING)
 
-    def _check_all(self) -> None:
+    def _check_all(self, changed: str | None = None) -> None:
+        """Check the region whose disk has ``changed``, or all regions."""
         members = self._members()
         self.quorums.observe(members, self._sim.now)
         for region in self.quorums.active:
-            self._check_region(region, members.get(region, []))
+            if changed in (None, region):
+                self._check_region(region, members.get(region, []))
 
     def _check_region(self, region: str, members: list[Node]) -> None:
         hosts = [host for host in self._sim.hosts if host.region == region]
