@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from dynamo_py.cluster.changes.replica_count import is_changing
 from dynamo_py.cluster.maps.members import JOINING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.maintenance.ownership_transfer.zone_switch import is_switch_due
@@ -54,8 +55,7 @@ def _is_settled(node: Node) -> bool:
         return True
     if _are_all_up(view) and view.regions.deciding != view.regions.next_home:
         return False
-    is_placed = node.background.sender.is_settled
-    is_placed &= region.current.replicas == region.target.replicas
+    is_placed = node.background.sender.is_settled and not is_changing(region)
     is_held_up = len(view.local_up) < len(view.local_nodes)
     return node.is_ready and (is_placed or is_held_up) and not is_switch_due(view)
 

@@ -316,7 +316,13 @@ class _Execution:
         generator = self.sim.streams.named(f"workload {name}")
         share = EVERYWHERE_SHARE if self.topology.regions else 0.0
         return Client(
-            name, store, generator, trio.current_time, region=region, everywhere_share=share
+            name,
+            store,
+            generator,
+            trio.current_time,
+            region=region,
+            has_other_regions=bool(self.topology.regions),
+            everywhere_share=share,
         )
 
     async def _run_late_client(self, end_s: float) -> None:

@@ -225,7 +225,10 @@ def look_for(
     """
     nothing = MutantFinding(mutant.name, bool(mutant.change))
     arguments = ["dynamo_py.testing", "many", "--json", *options, "--faults", mutant.faults]
-    arguments += ["--workloads", mutant.workloads, "--topology", mutant.topology]
+    arguments += ["--workloads", mutant.workloads]
+    if mutant.topology != TOPOLOGY or mutant.faults in (FAULTS, "unbounded"):
+        # With a preset, the simulator would otherwise draw a topology for each seed.
+        arguments += ["--topology", mutant.topology]
     with copy_of(root) as folder:
         try:
             mutant.plant(folder)

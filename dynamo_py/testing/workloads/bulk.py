@@ -62,6 +62,8 @@ class BackedUp(Listed):
         except DynamoError:
             self.statistics.count(Outcome.NOT_APPLIED)
             return
+        if self.is_strong and client.has_other_regions:
+            began_s = 0.0  # A backup reads its own region's copies, which may lag behind the home.
         absent = {k for k in self.keys if partitions[k] == partitions[key]} - found.keys()
         self._record_page(client, found, absent, began_s, degraded=pages.is_degraded)
 

@@ -40,6 +40,7 @@ class Client:
     timeout_s: float = TIMEOUT_S
     """The timeout of this client's calls on registers and strong counters."""
     region: str = DEFAULT_NAME
+    has_other_regions: bool = False
     everywhere_share: float = 0.0
     """The share of this client's writes to ordinary registers that use ``w="everywhere"``."""
 
