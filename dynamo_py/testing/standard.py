@@ -60,8 +60,8 @@ from dynamo_py.testing.topology import (
     MIXED_S_MIN,
     REGIONS,
     THIRD,
-    Operator,
     Topology,
+    TopologyOperator,
     draw_topology,
 )
 from dynamo_py.testing.workloads import (
@@ -350,13 +350,13 @@ class _Execution:
 
     # --- faults -----------------------------------------------------------------------------------
 
-    def _disturbances(self, clients: Sequence[Client]) -> list[FaultSchedule | Operator]:
+    def _disturbances(self, clients: Sequence[Client]) -> list[FaultSchedule | TopologyOperator]:
         injector = self._injector(clients)
-        found: list[FaultSchedule | Operator] = []
+        found: list[FaultSchedule | TopologyOperator] = []
         if kinds := [kind for kind in self.kinds if kind in KINDS]:
             found.append(FaultSchedule(injector, kinds, note=self._record_event))
         if self.topology.is_changing:
-            found.append(Operator(self.topology, injector, self._record_event))
+            found.append(TopologyOperator(self.topology, injector, self._record_event))
         return found
 
     def _injector(self, clients: Sequence[Client]) -> FaultInjector:

@@ -64,7 +64,7 @@ def draw_topology(seed: int, name: str) -> Topology:
     return Topology(True, regions, generator.choice(FAR_S), third == "added", third == "removed")
 
 
-class Operator:
+class TopologyOperator:
     """Changes the topology at random times, regardless of faults and of unfinished changes."""
 
     def __init__(
