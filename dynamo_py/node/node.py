@@ -274,7 +274,7 @@ class Node:
             self.in_sync_replicas,
             self.supervisor,
             interval_s=lambda: self.config.exchange_interval_s,
-            confirmed=self.background.rollback_detection.confirmed,
+            rollback_detection=self.background.rollback_detection,
         )
 
     def _subscribe_and_join(self) -> None:

@@ -85,6 +85,7 @@ def replica_requests(
             Barriers(peers, view),
             view,
             sequence=lambda: progress.now,
+            is_checked=background.rollback_detection.remote_check.passed.is_set,
         ),
         transfers=TransferRequests(
             background.receiver, trees, in_sync_replicas.held, background.transfers

@@ -13,6 +13,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.regions.backlog import RegionBacklog
@@ -58,16 +59,16 @@ class RegionService:
         supervisor: Supervisor,
         *,
         interval_s: Callable[[], float],
-        confirmed: trio.Event,
+        rollback_detection: RollbackDetection,
     ) -> None:
-        """``confirmed`` is set once the data directory is known not to be an old copy."""
         self._membership = membership
         self._anti_entropy = anti_entropy
         self._peers, self._view = anti_entropy.peers, anti_entropy.view
         self._in_sync_replicas = in_sync_replicas
         self._supervise = supervisor.supervise
         self._interval_s = interval_s
-        self._confirmed = confirmed
+        self._confirmed = rollback_detection.confirmed
+        self._remote_check = rollback_detection.remote_check
         self._remotes: dict[str, _Remote] = {}
         self._has_had_remotes = False
         relay = Relay(anti_entropy.replica, self._peers, self._view, in_sync_replicas.is_voting)
@@ -112,9 +113,9 @@ class RegionService:
 
     async def _run(self) -> None:
         await self._confirmed.wait()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._supervise, "pulls from other regions", self._pulls.run)
-            nursery.start_soon(self._supervise, "region lifecycle", self._lifecycle.run)
+        self._nursery.start_soon(self._supervise, "pulls from other regions", self._pulls.run)
+        self._nursery.start_soon(self._supervise, "region lifecycle", self._lifecycle.run)
+        await self._remote_check.run()  # Its error stops the node.
 
     async def _run_remote(self, region: str, remote: _Remote) -> None:
         catch_up = CatchUp(
@@ -126,6 +127,7 @@ class RegionService:
         )
         with remote.scope:
             await self._confirmed.wait()
+            await self._remote_check.passed.wait()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._supervise, "region stream", remote.stream.run)
                 nursery.start_soon(self._supervise, "region catch-up", catch_up.run)
@@ -144,8 +146,13 @@ class RegionService:
         in_flight, started_s = self._peers.in_flight, trio.current_time()
 
         async def write(region: str, backlog: RegionBacklog, ticket: int) -> None:
+            is_stored = False
             try:
-                is_stored = await MajorityWrite(region, puts, self._peers, self._view).run(wait_s)
+                with trio.move_on_after(wait_s):
+                    await self._remote_check.passed.wait()
+                    is_stored = await MajorityWrite(region, puts, self._peers, self._view).run(
+                        wait_s
+                    )
             finally:
                 in_flight.end(ticket)
             for put in () if is_stored else puts:

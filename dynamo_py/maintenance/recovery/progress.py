@@ -45,7 +45,7 @@ class OwnProgress:
     """
 
     def __init__(self, store: RowStore) -> None:
-        self._store = store
+        self.store = store
         self._row = _stored(store)
         unconfirmed = self._row.unconfirmed
         self.opened = self.now if unconfirmed is None else unconfirmed
@@ -58,7 +58,7 @@ class OwnProgress:
     @property
     def now(self) -> int:
         """The store's current progress, not counting changes that are not committed yet."""
-        return self._row.base + self._store.sequence
+        return self._row.base + self.store.sequence
 
     @property
     def is_unconfirmed(self) -> bool:
@@ -82,7 +82,7 @@ class OwnProgress:
         marked = _Row(before.base, self.opened)
         self._row = marked
         try:
-            self._store.submit((self._change(marked),), on_stored, durable=True)
+            self.store.submit((self._change(marked),), on_stored, durable=True)
         except DynamoError:
             self._row = before
             raise
@@ -94,7 +94,7 @@ class OwnProgress:
         takes effect, and ``on_commit`` is called, when it is on disk together with everything that
         was submitted before it. Errors from the store are propagated.
         """
-        base = max(self._row.base, recorded + 1 - self._store.sequence)
+        base = max(self._row.base, recorded + 1 - self.store.sequence)
         confirmed = _Row(base)
 
         def on_stored(error: StorageError | None) -> None:
@@ -102,7 +102,7 @@ class OwnProgress:
                 self._row = confirmed
             on_commit(error)
 
-        self._store.submit((self._change(confirmed),), on_stored, durable=True)
+        self.store.submit((self._change(confirmed),), on_stored, durable=True)
 
     @staticmethod
     def _change(row: _Row) -> RowChange:

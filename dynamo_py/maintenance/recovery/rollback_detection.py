@@ -23,6 +23,8 @@ directory's ownership table is out of date too, so the node first asks a majorit
 With the old table, it might consider itself the only holder of partitions that it has since given
 away, and keep them.
 
+Only the members of this node's region are asked. `remote_check` asks the other regions later.
+
 Progress is reported at most once a second, so a rollback of only the last few seconds before the
 process ended may go undetected.
 """
@@ -35,10 +37,11 @@ from functools import partial
 import trio
 
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.cluster.view import ClusterView
+from dynamo_py.cluster.view import ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.recovery.progress import OwnProgress
+from dynamo_py.maintenance.recovery.remote_check import RemoteCheck, remote_sources
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
@@ -97,6 +100,8 @@ class RollbackDetection:
         """The (member, request type) pairs that are waiting for a reply."""
         self._answered = trio.Event()
         self._reported: int | None = None
+        self._was_blank = not in_sync_replicas.held()
+        self.remote_check = RemoteCheck(progress, peers, lambda: membership.view)
         # If the last start did not finish its check, the check is needed even if the other members
         # have disappeared since.
         if len(self._view.nodes) > 1 or progress.is_unconfirmed:
@@ -127,6 +132,12 @@ class RollbackDetection:
         return self._membership.view
 
     @property
+    def _neighbours(self) -> list[NodeView]:
+        """The other members of this region that are up."""
+        local = self._view.local_nodes
+        return [seen for seen in self._view.others_up if seen.node in local]
+
+    @property
     def _has_majority_answered(self) -> bool:
         """Whether a majority of this region, including this node, has answered all requests."""
         answered = sum(1 for node in self._view.local_nodes if self._has_answered(node))
@@ -152,7 +163,7 @@ class RollbackDetection:
         await self._ask_majority()
         # During a network split, this node's last report may have reached only a minority.
         with trio.move_on_after(STRAGGLERS_S):
-            while any(self._may_answer(seen.node) for seen in self._view.others_up):
+            while any(self._may_answer(seen.node) for seen in self._neighbours):
                 await self._ask()
         # The last replies may have shown that the ownership tables are needed too.
         await self._ask_majority()
@@ -170,7 +181,7 @@ class RollbackDetection:
         self._progress.mark_unconfirmed()  # Retry, in case storing the mark failed earlier.
         self._answered = trio.Event()
         view = self._view
-        for seen in view.others_up:
+        for seen in self._neighbours:
             if seen.peer_address:
                 self._ask_member(view, seen.node)
         with trio.move_on_after(RETRY_S):
@@ -226,7 +237,7 @@ class RollbackDetection:
                 if not any(self._has_complete_replica(node, partition) for node in holders)
             }
             silent = {n for holders in left.values() for n in holders if not self._has_answered(n)}
-            awaited = silent & self._view.nodes.keys()
+            awaited = silent & self._view.local_nodes.keys()
             if not awaited:
                 return [partition for partition in left if copies.is_held(partition)]
             if not is_reported:
@@ -256,14 +267,32 @@ class RollbackDetection:
                 recorded=recorded,
             )
             self._restart_bootstrap()
+        if self._was_blank:
+            self._fill_remotely(self._in_sync_replicas.held())
         if self._is_too_old:
-            discarded = await self._discard(await self._sole_replicas())
+            discarded = await self._discard(self._fill_remotely(await self._sole_replicas()))
             log.error(
                 "rolled back past a tombstone collection: records and hints discarded",
                 records=discarded,
             )
+        await self.remote_check.prepare()
         commits = Commits()
         # This is submitted after the replicas' new states, so they reach the disk no later.
         self._progress.confirm(recorded if recorded > found else 0, commits.add())
         await commits.wait()
         self._in_sync_replicas.resume()
+
+    def _fill_remotely(self, partitions: Collection[int]) -> list[int]:
+        """Add sources in another region to each replica that has no complete local source.
+
+        Return the other partitions. Without this, a region that has lost all its disks would
+        consider its empty replicas in sync.
+        """
+        replicas, others = self._in_sync_replicas, []
+        for partition in partitions:
+            local, remote = replicas.sources(partition), remote_sources(self._view, partition)
+            if remote and not any(self._has_complete_replica(node, partition) for node in local):
+                replicas.hold(partition, (*local, *remote))
+            else:
+                others.append(partition)
+        return others

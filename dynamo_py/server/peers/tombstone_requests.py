@@ -50,8 +50,12 @@ class TombstoneRequests:
         view: Callable[[], ClusterView],
         *,
         sequence: Callable[[], int],
+        is_checked: Callable[[], bool],
     ) -> None:
-        """``sequence`` returns the sequence number up to which this node's store has committed."""
+        """``sequence`` returns the sequence number up to which this node's store has committed.
+
+        ``is_checked`` returns whether the other regions' watermarks have been checked.
+        """
         self._replica = replica
         self._inspections = inspections
         self._watermarks = watermarks
@@ -59,6 +63,7 @@ class TombstoneRequests:
         self._barriers = barriers
         self._view = view
         self._sequence = sequence
+        self._is_checked = is_checked
         self.handlers: NodeHandlers = {
             AskWatermark: lambda asked, reply: reply(Watermark(watermarks.of(asked.node))),
             Barrier: lambda asked, reply: barriers.when_passed(asked.partition, reply),
@@ -70,6 +75,8 @@ class TombstoneRequests:
     def _inspect(self, asked: InspectKeys, reply: OnReply) -> None:
         if len(asked.keys) > KEYS_MAX:
             raise InvalidRequest(f"an inspection is of {KEYS_MAX} keys at most")
+        if not self._is_checked():  # A new watermark would look like evidence of a rollback.
+            raise WrongState("has just started, and has not heard from another region yet")
         view = self._view()
         boot, members = self._replica.boot, view.members.digest
 

@@ -66,7 +66,7 @@ class Members:
                 for k, node in enumerate(self.ids)
             },
         )
-        self.view.local_nodes = self.view.nodes
+        self.view.local_nodes, self.view.remote = self.view.nodes, {}
         self.view.others_up = [
             seen for node, seen in self.view.nodes.items() if seen.state == UP and node != me
         ]

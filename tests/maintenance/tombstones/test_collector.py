@@ -250,6 +250,7 @@ class Member:
                 Barriers(self.peers, lambda: self.view),
                 lambda: self.view,
                 sequence=lambda: 100 + number,
+                is_checked=lambda: True,
             ),
         )
         self._write_ids = random.Random(f"write ids {number}")
