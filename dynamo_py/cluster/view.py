@@ -261,15 +261,19 @@ class ClusterView:
         """The members of this node's region that are not down."""
         return self.up.intersection(self.local_nodes) if self.remote else self.up
 
+    @property
+    def why_closed(self) -> str:
+        """The reason that this node's region serves no clients, or an empty string."""
+        if self.regions.is_open(self.region):
+            return ""
+        entry = self.regions[self.region]
+        doing = "is still copying the data" if entry.state == FILLING else "is being removed"
+        return f"region {entry.name} {doing}, and serves no clients: see `dyn-cli region list`"
+
     def check_open(self) -> None:
         """Raise `NodeUnavailable` unless this node's region has all data and serves clients."""
-        if not self.regions.is_open(self.region):
-            entry = self.regions[self.region]
-            doing = "is still copying the data" if entry.state == FILLING else "is being removed"
-            raise NodeUnavailable(
-                f"region {entry.name} {doing}, and serves no clients: see `dyn-cli region list`",
-                outcome="not_applied",
-            )
+        if reason := self.why_closed:
+            raise NodeUnavailable(reason, outcome="not_applied")
 
     def is_reachable(self, region: str) -> bool:
         """Return whether any member of the region is up."""

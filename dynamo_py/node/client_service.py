@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import trio
 
-from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
@@ -102,10 +101,7 @@ class ClientService:
         )
 
     def _on_view(self, view: ClusterView) -> None:
-        entry = view.regions[view.region]
-        doing = "is still copying the data" if entry.state == FILLING else "is being removed"
-        reason = f"region {entry.name} {doing}, and serves no clients: see `dyn-cli region list`"
-        self.why_closed = "" if view.regions.is_open(view.region) else reason
+        self.why_closed = view.why_closed
         """The reason that this node's region rejects requests about keys, or an empty string."""
 
     def _not_serving(self) -> NodeUnavailable:

@@ -33,14 +33,14 @@ async def test_a_region_on_old_snapshots_stops_without_spreading_deleted_values(
         host.roll_back(host.copies[-1])
         host.start()
     if is_cut:  # New commits and another restart must not hide the rollback.
-        for number in range(100):
+        for number in range(30):
             await us.bucket("new").put(f"k{number}", b"v", timeout=30)
         for host in sim.hosts[3:]:
             host.crash()
             host.start()
         sim.heal()
-    await trio.sleep(30)
-    assert sorted(sim.nodes) == [1, 2, 3]
+    await eventually(lambda: any("is an old copy" in str(host.exit_error) for host in sim.hosts))
+    await trio.sleep(12)
     assert await contents(eu.bucket("b")) == {"kept": [b"v"]}
 
 

@@ -22,6 +22,7 @@ from dynamo_py.wire.codec import NUMBERS, TABLE, decode_body, encode_body
 from dynamo_py.wire.failures import to_error
 from dynamo_py.wire.messages import Failure, Hello, Message
 from dynamo_py.wire.peer.replicas import ReplicaPut
+from dynamo_py.wire.region_entries import HomeState
 from mutations import mutated
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "wire.json").read_text())
@@ -223,7 +224,13 @@ def test_a_field_of_another_type_is_refused_not_converted():
                 continue
             value = getattr(decoded, field)
             assert not isinstance(sample, msgspec.msgpack.Ext)
-            if type(value) in (tuple, Quorum, FeedPosition, SweepOffset):  # They may be empty.
+            if type(value) in (
+                tuple,
+                Quorum,
+                FeedPosition,
+                SweepOffset,
+                HomeState,
+            ):  # May be empty.
                 assert (sample, value) == ([], type(value)())
             else:
                 assert (field, type(value), value) == (field, type(sample), sample)

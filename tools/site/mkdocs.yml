@@ -138,6 +138,7 @@ nav:
           - The change feed: docs/design/change-feed.md
           - Consistent cuts: docs/design/cuts.md
           - Regions: docs/design/regions.md
+          - The home region: docs/design/home-region.md
           - Changing N: docs/design/replica-count.md
           - Throttling background work: docs/design/throttle.md
           - Users and permissions: docs/design/users.md

@@ -81,6 +81,8 @@ class ProposalHandover:
         seen = view.nodes.get(source)
         if seen is not None and 0 <= seen.level < LEVEL_WITH_STRONG:
             return partitions  # Its release has no strong buckets, so there is nothing to copy.
+        if seen is not None and seen.region != view.region:
+            return partitions  # Promises are valid only within one region.
         asked = [PartitionPlacement(p, view.placement.digest(p)) for p in partitions]
         held = await ask(self._peers, view, source, GetBallots(asked))
         commits, taken = Commits(), []

@@ -185,6 +185,7 @@ def _check_repeated(entry: RegionEntry, asked: AddRegion) -> None:
 def _check_replicas(view: ClusterView, replicas: int) -> None:
     if replicas > REPLICAS_MAX:
         raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {replicas}")
+    view.buckets.check_replicas(replicas)
 
 
 def _founders(

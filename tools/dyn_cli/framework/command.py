@@ -66,23 +66,11 @@ def settings_of(ctx: click.Context) -> Settings:
 def _nodes_of_environment(ctx: click.Context) -> tuple[str, ...]:
     listed = os.environ.get("DYN_NODES", "")
     if not listed.strip():
-        return _dev_nodes_in_region() or (DEFAULT_NODE,)
+        return (DEFAULT_NODE,)
     try:
         return addresses(listed)
     except ValueError as error:
         raise click.UsageError(f"DYN_NODES: {error}", ctx) from None
-
-
-def _dev_nodes_in_region() -> tuple[str, ...]:
-    """Return the addresses in ``DYN_REGION`` of the dev cluster in the default directory."""
-    region = os.environ.get("DYN_REGION", "").strip()
-    if not region:
-        return ()
-    from dyn_cli.dev import DIRECTORY
-    from dyn_cli.dev.state import DevDirectory
-
-    found = DevDirectory(Path(DIRECTORY)).load()
-    return found.addresses_in(region) if found else ()
 
 
 def usage_error(why: str) -> click.UsageError:
