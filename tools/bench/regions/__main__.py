@@ -114,6 +114,7 @@ async def latency() -> None:
     """Compare lone requests in a cluster of two regions with those in a single region."""
     async with first_region() as single, first_region() as cluster:
         await cluster.add_us()
+        cluster.deprioritize_us()
         stores = (single.eu, cluster.eu)
         for store in stores:
             await _load(store, range(KEYS))

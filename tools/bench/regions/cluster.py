@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -66,6 +67,11 @@ class TwoRegions:
         ]
         with (self._directory / f"{node}.log").open("ab") as log:
             self._processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def deprioritize_us(self) -> None:
+        """Give ``us`` only spare CPU time, because a real region has machines of its own."""
+        for node in self.nodes_in("us"):
+            os.setpriority(os.PRIO_PROCESS, self._processes[node].pid, 19)
 
     def kill(self, node: int) -> None:
         """Kill a node's process."""
