@@ -19,12 +19,13 @@ pytestmark = pytest.mark.long
 @pytest.fixture
 def cli(tmp_path):
     """Run commands beside a dev cluster that has one node in eu and one in us."""
+    addresses = {}
 
     def run(line, region="eu", status=0):
         done = subprocess.run(
             [sys.executable, "-m", "dyn_cli", "--json", "--timeout", "40", *line.split()],
             cwd=tmp_path,
-            env=os.environ | {"DYN_NODES": "", "DYN_REGION": region},
+            env=os.environ | {"DYN_NODES": addresses.get(region, ""), "DYN_REGION": region},
             capture_output=True,
             check=False,
         )
@@ -32,6 +33,7 @@ def cli(tmp_path):
         return json.loads(done.stdout)
 
     run(f"dev up --detach --regions eu,us --nodes 1 --partitions 8 --base-port {free_ports(3)}")
+    addresses.update({node["region"]: node["client"] for node in run("dev status")["nodes"]})
     yield run
     run("dev down --purge")
 
