@@ -27,7 +27,7 @@ from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import MAJORITY, RecordPages
 from dynamo_py.config import LAST_WRITE_WINS
-from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.buckets import STRONG_KEYS, is_strong
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
 from dynamo_py.wire.keys import split_routing_key
 
@@ -117,16 +117,29 @@ class Comparison:
         true for it. An extra key is also recorded in the table for deletion, unless it was written
         after the hybrid logical clock time ``saves_extra_until``.
         """
-        pages = RecordPages(self._requests, wait_s=self._wait_s, is_background=False)
+        pages = RecordPages(
+            self._requests, wait_s=self._wait_s, is_background=False, is_local=False
+        )
+        has_skipped = False
 
         async def compare_page(part: WalkedRange, start: bytes) -> bytes | None:
+            nonlocal has_skipped
             page = await pages.read(part.partition, part.prefix, start)
             found = dict(zip(page.keys, page.records, strict=True))
+            # A page of several kinds of buckets has this region's copies of the strong keys, which
+            # may be stale. A second pass reads those keys from their home region.
+            skips_strong = not is_strong(part.prefix)
             for each in self._expected.between(part.partition, part.prefix, start, page.next_start):
+                if skips_strong and is_strong(each.key):
+                    has_skipped = True
+                    continue
                 record = decode_record(found[each.key]) if each.key in found else EMPTY
                 if self._compare(each, record, page.now_ms) is not KeyStatus.EXPIRED:
                     found.pop(each.key, None)
             for key in filter(is_wanted, found):
+                if skips_strong and is_strong(key):
+                    has_skipped = True
+                    continue
                 self._count(key, KeyStatus.EXTRA)
                 if saves_extra_until >= 0:
                     context = decode_record(found[key]).context()
@@ -137,6 +150,9 @@ class Comparison:
 
         walk = PartitionWalk(self._requests, prefixes, concurrency=CONCURRENT_PAGES)
         await walk.run(compare_page)
+        if has_skipped:
+            walk = PartitionWalk(self._requests, [STRONG_KEYS], concurrency=CONCURRENT_PAGES)
+            await walk.run(compare_page)
         self.is_degraded = pages.is_degraded
 
     async def look_up(self) -> None:

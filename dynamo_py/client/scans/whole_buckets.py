@@ -74,13 +74,21 @@ class RecordPages:
     """Reads pages of whole records from a majority, for a backup, an export or a comparison."""
 
     def __init__(
-        self, requests: Requests, *, wait_s: float, is_background: bool = True, cut: bytes = b""
+        self,
+        requests: Requests,
+        *,
+        wait_s: float,
+        is_background: bool = True,
+        is_local: bool = True,
+        cut: bytes = b"",
     ) -> None:
         """Wait for replicas that are down or out of date, for up to ``wait_s`` without progress.
 
         With ``is_background``, nodes give the pages a lower priority than other requests. ``cut``
-        is the id of a consistent cut to read instead of the current records.
+        is the id of a consistent cut to read instead of the current records. Strong buckets are
+        read from this region's copies, unless all three options are off.
         """
+        self._is_local = is_local
         self._cut = cut
         self.is_cut = bool(cut)
         """Whether all pages so far were read from the cut."""
@@ -111,6 +119,7 @@ class RecordPages:
                 with_records=True,
                 patient=self._is_background,
                 cut=self._cut if self.is_cut else b"",
+                is_local=self._is_local,
             )
             try:
                 page = await ask_for(requests, scan, timeout_s=RECORDS_PAGE_S)
