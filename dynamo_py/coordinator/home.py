@@ -8,6 +8,7 @@ region, because two nodes with different views would otherwise send it back and 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import trio
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from dynamo_py.errors import (
     QuorumNotMet,
     StorageError,
     with_final_outcome,
+    without_frames,
 )
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.client.finding import Find
@@ -43,6 +45,8 @@ BLAME_S_MIN = 0.4
 """A timeout is blamed on the home only if the request has waited at least this long."""
 POLL_S = 0.05
 """Pause before a request looks for the home again."""
+SUSPECT_S = 5.0
+"""How long a primary is asked last, after it has timed out or has found no majority."""
 
 
 class HomeForwarding:
@@ -59,6 +63,7 @@ class HomeForwarding:
         self._view = view
         self.requests_max = requests_max
         self._waiting = 0
+        self._suspect_until_s: dict[bytes, float] = {}
 
     @property
     def is_here(self) -> bool:
@@ -78,11 +83,14 @@ class HomeForwarding:
         deadline = began_s + TIME_SHARE * (deadline - began_s)
         tried: set[bytes] = set()
         reason = ""
+        no_majority: QuorumNotMet | None = None
         self._waiting += 1
         try:
             while (left_s := deadline - self._monotonic()) > (POLL_S if reason else 0):
                 node = self._next_node(partition, tried, is_forwarded)
                 if node is None:
+                    if no_majority:
+                        break
                     tried.clear()
                     await trio.sleep(POLL_S)
                     continue
@@ -93,10 +101,19 @@ class HomeForwarding:
                 self._peers.ask(self._view(), node, sent, wait_s=wait_s, on_reply=reply)
                 try:
                     return await reply.wait()
-                except (NodeUnavailable, DeadlineExceeded, StorageError) as error:
+                except (NodeUnavailable, DeadlineExceeded, StorageError, QuorumNotMet) as error:
+                    if isinstance(error, QuorumNotMet):
+                        if len(error.acked) >= error.required:
+                            raise  # The home has decided, but another region has not confirmed.
+                        # The other primaries may have a majority without this node.
+                        no_majority = without_frames(error)
+                    if wait_s >= BLAME_S_MIN and isinstance(error, DeadlineExceeded | QuorumNotMet):
+                        self._suspect_until_s[node] = self._monotonic() + SUSPECT_S
                     self._peers.in_flight.record_reply(node, error)
                     silent += error.outcome == "unknown"
                     reason = f" ({error.message})"
+            if no_majority:
+                raise no_majority
             if deadline - began_s < BLAME_S_MIN:
                 text = "too little time was left for a request to the home region of strong buckets"
                 raise DeadlineExceeded(text, outcome="not_applied")
@@ -107,6 +124,7 @@ class HomeForwarding:
             ) from None
         finally:
             self._waiting -= 1
+            no_majority = None  # Its traceback would form a reference cycle with this frame.
 
     def _next_node(self, partition: int, tried: set[bytes], is_forwarded: bool) -> bytes | None:
         """Return the primary to ask, or None to wait. Raises if waiting is pointless."""
@@ -124,7 +142,11 @@ class HomeForwarding:
         primaries = view.placement_in(home).preference_list(partition).primaries
         if view.up.isdisjoint(primaries):
             raise home_unavailable(view, *primaries)
-        return next((node for node in primaries if node in view.up and node not in tried), None)
+        untried = (node for node in primaries if node in view.up and node not in tried)
+        return min(untried, key=self._is_suspect, default=None)
+
+    def _is_suspect(self, node: bytes) -> bool:
+        return node in self._suspect_until_s and self._monotonic() < self._suspect_until_s[node]
 
     async def read_page(
         self,
@@ -139,7 +161,9 @@ class HomeForwarding:
         if partition >= view.ring.partitions:
             return await read()  # This reports the error.
         if not self.is_here:
-            return await self.forward(asked, partition, deadline, is_forwarded)
+            with suppress(HomeMoved):
+                return await self.forward(asked, partition, deadline, is_forwarded)
+            view = self._view()
         is_current = not view.remote or await self._is_still_home(view, partition, deadline)
         page = await read()
         return page if is_current else replace(page, degraded=True)

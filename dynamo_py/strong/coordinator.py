@@ -330,6 +330,7 @@ class StrongCoordinator:
         wait_s: float,
     ) -> None:
         batch, limits = Batch(self._dependencies, view, wait_s), self._limits(view)
+        has_moved = self._proposals.home.opened.version > 0
         rounds: list[AcceptRound] = []
         open_rounds: dict[Hashable, _ProposedBatch] = {}
         for (partition, key), (newest, operations) in changes.items():
@@ -346,11 +347,15 @@ class StrongCoordinator:
             except (DynamoError, MemoryError) as error:
                 _fail(operations, error)
                 continue
-            proposed = open_rounds.get(route.replicas)
+            # Only a promise shows that a replica knows of the last move of the home.
+            common = route.replicas, has_moved and proposer.promised_by
+            proposed = open_rounds.get(common)
             if proposed is None or proposed.round.size_bytes >= BATCH_BYTES_MAX:
                 timeline, votes = Timeline("put", self._monotonic), proposer.accept_votes()
+                if has_moved:
+                    votes.open &= proposer.promised_by
                 rounds.append(AcceptRound(batch, timeline, route, votes, self._context))
-                proposed = open_rounds[route.replicas] = _ProposedBatch(rounds[-1], [])
+                proposed = open_rounds[common] = _ProposedBatch(rounds[-1], [])
             proposed.unstored.append(ChosenRecord(partition, key, proposal.number))
             answer = partial(self._on_decided, proposed, operations, results, limits.now_ms)
             proposed.round.add(partition, key, proposer, proposal, answer)

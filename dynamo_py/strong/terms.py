@@ -298,8 +298,10 @@ class BallotTerms:
             if isinstance(reply, OtherBallot):
                 term.proposer.give_up()
                 proposals.adopt(partition, reply.ballot, (), _ignore)
-            elif isinstance(reply, Promised) and reply.home.term > proposals.home.term:
-                pass  # This node has missed a move of the home, and may have to withhold locks.
+            elif isinstance(reply, Promised) and reply.home.term != proposals.home.term:
+                # One of the two nodes has missed a move of the home. When it learns of the move, it
+                # may have to withhold locks, or to drop its proposals.
+                pass
             elif isinstance(reply, Promised) and reply.complete and not term.proposer.is_over:
                 proposals.floor.raise_to(reply.retry_floor, _ignore)
                 on_commit = partial(self._on_adopted, term, node, reply.next_start)

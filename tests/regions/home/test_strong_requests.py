@@ -76,3 +76,15 @@ async def test_requests_that_wait_for_the_home_leave_room_for_local_requests(sim
         await us.bucket("b").put("k", b"v")
         scan = Scan(0, b"strong/b\0", b"", 9, Quorum(), 0, is_local=True)
         assert not (await node.requests.ask(scan, timeout_s=1)).degraded
+
+
+@in_regions(far_s=0.15)
+async def test_a_lease_outlives_a_coordinator_that_is_cut_off_within_the_home(sim, eu, us):
+    view = sim.nodes[1].view
+    first = view.route(view.partition_of(b"strong/locks\0job")).primaries[0]
+    (k,) = (k for k, node in sim.nodes.items() if node.view.me == first)
+    async with us.lock("job", ttl=10, renew=True) as lease:
+        sim.split([k], {1, 2, 3} - {k})
+        for _ in range(200):
+            await trio.sleep(0.1)
+            assert lease.left

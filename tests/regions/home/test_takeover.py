@@ -276,3 +276,26 @@ async def test_proposals_ballots_and_the_retry_floor_are_carried_over(sim, eu, u
     assert sim.nodes[2].proposals.floor.value == 7
     async with us.lock("new") as lease:
         assert lease.token > 20 << 40
+
+
+@in_regions({"eu": 1, "us": 1}, replicas=1)
+async def test_a_page_that_waits_for_the_move_is_read_in_the_new_home(sim, eu, us):
+    await us.admin.set_home("us")
+    await claimed(sim)
+    scan = Scan(0, b"strong/b\0", b"", 9, Quorum(), 0)
+    assert not (await sim.nodes[2].requests.ask(scan, timeout_s=5)).degraded
+
+
+@in_regions()
+async def test_a_replica_that_has_missed_two_moves_does_not_vote(sim, eu, us):
+    for name in ("us", "eu"):
+        await eu.admin.set_home(name)
+        await sim.wait_converged()
+    view = sim.nodes[1].view
+    first = view.route(view.partition_of(b"strong/b\0k")).primaries[0]
+    coordinator, *others = sorted(map(sim.nodes.get, (1, 2, 3)), key=lambda n: n.view.me != first)
+    # This node would drop its proposals if it learned of the first move before the second.
+    others[0].proposals.home = HomeState()
+    for _ in range(20):
+        acked = (await eu.bucket("strong/b").overwrite("k", b"v")).acked
+        assert set(acked) == {view.name_of(node.view.me) for node in (coordinator, others[1])}
