@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.cluster.changes.replica_count import with_replicas
 from dynamo_py.errors import InvalidRequest, QuorumNotMet, WrongState
 from dynamo_py.wire.region_entries import VersionedCount
 from tests.helpers.simulated_regions import contents, eventually, in_regions, records_in
@@ -159,3 +160,63 @@ async def test_a_node_that_skips_steps_bootstraps_even_if_n_is_the_same(sim, sto
     node.membership.state.merge((), (), regions=[entry])
     assert node.stats().incomplete == 8
     await eventually(lambda: not node.stats().incomplete)
+
+
+async def at_step(node, replicas):
+    while node.view.ring.replicas != replicas:
+        await node.membership.changed.wait()
+
+
+@in_regions({"main": 4})
+async def test_requests_succeed_if_a_node_dies_during_a_step_up(sim, store):
+    await fill(store)
+    await store.admin.set_replicas(4)
+    await at_step(sim.nodes[4], 4)
+    sim.crash(4)
+    await trio.sleep(15)
+    for key in KEYS:
+        await store.bucket("strong/s").put(key, b"v")
+        assert not (await store.bucket("b").get(key)).degraded
+
+
+@in_regions({"main": 4})
+async def test_a_wiped_primary_cannot_stand_in_for_a_dead_one_after_a_step_up(sim, store):
+    await fill(store)
+    await store.admin.set_replicas(4)
+    await at_step(sim.nodes[1], 4)
+    added = sim.nodes[1].stats().incomplete
+    sim.crash(4)
+    sim.crash(3)
+    sim.host(3).disk.wipe()
+    sim.restart(3)
+    await trio.sleep(15)
+    assert sim.nodes[1].stats().incomplete == added > 0
+
+
+@in_regions({"main": 6}, replicas=2, zones=("a", "a", "b"))
+async def test_a_step_beyond_the_number_of_zones_only_adds_primaries(sim, store):
+    node = sim.nodes[1]
+    await store.admin.set_replicas(3)
+    await at_step(node, 3)
+    after = node.view.placement
+    assert not after.unspread_partitions
+    assert not any(change.gainers for change in after.changes_to(with_replicas(after, 2)))
+
+
+@in_regions({"main": 5})
+async def test_n_outgrows_the_quorums_of_a_bucket_only_with_force(sim, store):
+    await store.admin.set_bucket("fast", r=1, w=1)
+    await store.admin.set_bucket("safe", r=1, w="all")
+    await store.admin.set_bucket("b", r=2, w=2)
+    with pytest.raises(WrongState, match="N=4, reads in bucket b could miss"):
+        await store.admin.set_replicas(5)
+    assert not await waits(store)
+    await store.admin.set_replicas(5, force=True)
+
+
+@in_regions({"main": 2})
+async def test_a_cluster_with_fewer_nodes_than_n_can_cancel_a_change(sim, store):
+    sim.crash(2)
+    await store.admin.set_replicas(2)
+    await store.admin.set_replicas(3)
+    assert sim.nodes[1].view.regions[""].target.replicas == 3

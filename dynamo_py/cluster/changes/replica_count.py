@@ -76,7 +76,8 @@ def check_target(view: ClusterView, region: RegionEntry, replicas: int, *, is_fo
     if replicas == region.target.replicas:
         return
     nodes = min(len(holders(view.members.in_region(region.id))), view.ring.partitions)
-    if replicas > nodes:
+    # Returning to the current N cancels a change, which also works with too few nodes.
+    if replicas > nodes and replicas != region.current.replicas:
         raise WrongState(
             f"{replicas} replicas need {replicas} nodes that hold data, but region {region.name}"
             f" has {nodes}: add nodes first"
@@ -84,6 +85,8 @@ def check_target(view: ClusterView, region: RegionEntry, replicas: int, *, is_fo
     view.buckets.check_replicas(replicas)
     if replicas == 1 and not is_forced:
         raise WrongState("with 1 replica, losing any disk loses data: use --force to accept that")
+    if not is_forced:
+        view.buckets.check_overlap(region.current.replicas, replicas)
     check_releases(view, "changes of the number of replicas")
 
 
@@ -110,6 +113,8 @@ def obstacles(
             yield f"{seen.name} has not stored the change yet"
         elif found.table_digest != f"{placement.table.digest:016x}":
             yield f"{seen.name} has another ownership table"
+        elif is_changing(region) and found.members_digest != f"{view.members.digest:016x}":
+            yield f"{seen.name} has a different list of members or zone rule"
         elif found.replica_work:
             yield f"{seen.name} {found.replica_work}"
         elif found.hints and is_step_down:

@@ -153,6 +153,21 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         if quorums := self.quorums_above(replicas):
             raise WrongState(f"{quorums}, which N={replicas} cannot meet: lower the quorum first")
 
+    def check_overlap(self, current: int, target: int) -> None:
+        """Raise `WrongState` if a bucket would lose R + W > N while N grows to ``target``."""
+        for replicas in range(current + 1, target + 1):
+            names = ", ".join(
+                f"bucket {name.decode()}"
+                for name, properties in sorted(self._properties.items())
+                if _quorums_overlap(properties, current)
+                and not _quorums_overlap(properties, replicas)
+            )
+            if names:
+                raise WrongState(
+                    f"with N={replicas}, reads in {names} could miss acknowledged writes, because"
+                    ' r + w would not exceed N: set r and w to "quorum" first, or use --force'
+                )
+
     def changed(
         self, change: SetBucket, *, replicas: int, within: Scopes = ADMIN_OF_ALL
     ) -> BucketEntry:
@@ -263,3 +278,11 @@ def _check_property(name: str, value: int | str, replicas: int) -> None:
             f"{len(str(value))} characters of properties that only HTTP clients use: at most"
             f" {HTTP_PROPERTIES_BYTES_MAX} can be kept for a bucket"
         )
+
+
+def _quorums_overlap(properties: BucketProperties, replicas: int) -> bool:
+    """Return whether every read quorum shares a replica with every write quorum."""
+    counts = {ALL: replicas, **dict.fromkeys((MAJORITY, EVERYWHERE), replicas // 2 + 1)}
+    reads = (properties.r or MAJORITY, properties.pr)
+    writes = (properties.w or MAJORITY, properties.dw, properties.pw)
+    return sum(max(counts.get(each, each) for each in side) for side in (reads, writes)) > replicas

@@ -150,7 +150,11 @@ async def step_when_ready(membership: Membership, peers: PeerAsking) -> None:
             continue
         stats = await _local_stats(peers, view)
         now = membership.view
-        if _is_same_step(view, now) and not any(replica_count.obstacles(now, region, stats)):
+        if _needs_zone_switch(now):
+            # If the switch moves replicas, `switch_when_due` chooses the moment for it.
+            if not now.placement.unspread_partitions:
+                await membership.state.spread_over_zones()
+        elif _is_same_step(view, now) and not any(replica_count.obstacles(now, region, stats)):
             count = replica_count.next_count(region.current, region.target.replicas)
             if count.replicas != region.current.replicas:
                 log.info("number of replicas changed", replicas=count.replicas)
@@ -160,6 +164,12 @@ async def step_when_ready(membership: Membership, peers: PeerAsking) -> None:
             membership.state.merge((), (), regions=entries)
             await membership.state.decide(regions=entries)
         await trio.sleep(CHECK_S)
+
+
+def _needs_zone_switch(view: ClusterView) -> bool:
+    """Return whether the old zone rule is in force, under which a step can replace primaries."""
+    is_handing_over = replica_count.is_handing_over(view.regions[view.region].current)
+    return bool(view.ring.zones) and not (view.ring.spreads_over_zones or is_handing_over)
 
 
 async def _local_stats(peers: PeerAsking, view: ClusterView) -> dict[bytes, NodeFacts]:

@@ -18,6 +18,10 @@ After a change of placement, the sources are all primaries from before and after
 them are needed, because a single change can give a partition more than one new primary. A source
 that is itself bootstrapping is treated like any other source, so this node does not wait for it to
 recover the records that it has lost.
+
+A step up of N is the exception, because it adds exactly one primary. If a source is down, a
+majority of the earlier primaries is enough, provided that they are in sync. Otherwise, one failure
+during a step from 3 to 4 would leave only two replicas that count.
 """
 
 from __future__ import annotations
@@ -29,16 +33,19 @@ import trio
 from dynamo_py.cluster.changes.majorities import must_catch_up
 from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
 from dynamo_py.cluster.view import Placement
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.wire.peer.ballots import AskPromise
 
 PARTITIONS_MAX = 3
 """Maximum number of partitions that bootstrap concurrently."""
@@ -71,6 +78,8 @@ class Bootstrap:
         self._count = view.regions[view.region].current
         self._holders = handover_placement(view.placement, self._count)
         """During a handover, the placement before the step down. Otherwise the current one."""
+        self._added_by_step: dict[int, int] = {}
+        """The placement digest of each replica that bootstraps only because of a step up of N."""
 
     def on_placement(self, before: Placement) -> None:
         """Bootstrap the replicas that a new placement adds, and stop tracking those it removes."""
@@ -81,6 +90,8 @@ class Bootstrap:
         is_step_down = self._count != count_before and is_handing_over(self._count)
         self._follow_primaries(before, after, is_step_down=is_step_down)
         is_skipped = has_skipped(count_before, self._count)
+        if self._count.replicas > count_before.replicas and not is_skipped:
+            self._record_step_up(before, after)
         if not (is_skipped or is_handing_over(self._count)):
             return
         # A handover fetches from the primaries of N + 1 under the current table. If those are not
@@ -90,6 +101,16 @@ class Bootstrap:
             now = after.preference_list(partition).primaries
             if is_skipped or set(was) != set(self._holders.preference_list(partition).primaries):
                 self._wait_for(partition, (*was, *now, *self._in_sync_replicas.sources(partition)))
+
+    def _record_step_up(self, before: Placement, after: Placement) -> None:
+        if self._in_sync_replicas.is_suspended:
+            return  # This node may have counted after this step already, and then lost its disk.
+        me = self._view().me
+        self._added_by_step = {
+            p: after.digest(p)
+            for p in sorted(after.partitions_of(me) - before.partitions_of(me))
+            if {me, *before.preference_list(p).primaries} == set(after.preference_list(p).primaries)
+        }
 
     def _follow_primaries(self, before: Placement, after: Placement, *, is_step_down: bool) -> None:
         view = self._view()
@@ -128,6 +149,7 @@ class Bootstrap:
         """
         sources = self._in_sync_replicas.sources(partition)
         if sources and gaining:
+            self._added_by_step.pop(partition, None)
             self._in_sync_replicas.hold(partition, (*sources, *gaining))
             self._work.set()
 
@@ -159,6 +181,7 @@ class Bootstrap:
     def _wait_for(self, partition: int, holders: tuple[bytes, ...]) -> None:
         """Mark the replica as not in sync until it has had an exchange with each of ``holders``."""
         view = self._view()
+        self._added_by_step.pop(partition, None)
         if is_handing_over(self._count):
             holders += self._holders.preference_list(partition).primaries
         others = [node for node in holders if node != view.me and not view.members.is_removed(node)]
@@ -184,10 +207,52 @@ class Bootstrap:
                 except DynamoError as error:
                     name = self._view().name_of(source)
                     log.debug("copies not filled", source=name, reason=error.message)
-            if self._reachable_sources():
+            stalled = list(filter(self._stand_ins, self._added_by_step))
+            if stalled:
+                await for_each(stalled, self._bootstrap_from_majority, at_once=PARTITIONS_MAX)
+            if self._reachable_sources() or any(map(self._stand_ins, self._added_by_step)):
                 await trio.sleep(RETRY_S)
             else:
                 await self._work.wait()
+
+    def _stand_ins(self, partition: int) -> list[bytes]:
+        """Return the primaries that can replace the dead sources of a replica added by a step."""
+        view = self._view()
+        if (
+            not self._in_sync_replicas.sources(partition)
+            or self.is_bootstrapping(partition)
+            or self._added_by_step.get(partition) != view.placement.digest(partition)
+        ):
+            return []
+        earlier = [node for node in view.preference_list(partition).primaries if node != view.me]
+        up = list(filter(view.is_up, earlier))
+        return up if len(up) >= majority(len(earlier)) else []
+
+    async def _bootstrap_from_majority(self, partition: int) -> None:
+        """Finish a step up without the sources that are down, if the other ones are in sync."""
+        view, stand_ins = self._view(), self._stand_ins(partition)
+        # No key starts with this byte. Only the reply's `complete` flag is needed.
+        probe = AskPromise(partition, view.placement.digest(partition), 0, view.me, b"\xff")
+        fetched: list[int] = []
+
+        async def record(partitions: list[int]) -> None:
+            if partitions:
+                await self._receiver.sync()
+                fetched.extend(partitions)
+
+        try:
+            for node in stand_ins:
+                if not (await ask(self._anti_entropy.peers, view, node, probe)).complete:
+                    # That node needs the dead sources too, so retrying would not help.
+                    self._added_by_step.pop(partition, None)
+                    return
+                # Fetch again, because the node may not have been in sync at the first exchange.
+                await self.fetch(node, [partition], record)
+            while len(fetched) == len(stand_ins) > 0 and self._stand_ins(partition):
+                sources = self._in_sync_replicas.sources(partition)
+                await self._record_exchanged(sources[0], {partition: sources})
+        except DynamoError as error:
+            log.debug("not exchanged", partition=partition, reason=error.message)
 
     async def _drop_removed_sources(self) -> None:
         """Stop waiting for sources that have been removed from the cluster."""
