@@ -55,3 +55,8 @@ def test_each_alert_leads_to_a_heading_of_the_manual():
         page, _, anchor = rule["annotations"]["runbook_url"].partition("#")
         titles = re.findall(r"^#+ (.+)$", (ROOT / page).read_text(), re.M)
         assert anchor in {re.sub(r"[^\w -]", "", t.lower()).replace(" ", "-") for t in titles}, rule
+
+
+def test_a_majority_is_counted_within_each_region():
+    (rule,) = (each for each in RULES if each["alert"] == "DynamoMajorityDown")
+    assert set(re.findall(r"by \((.*?)\)", rule["expr"])) == {"job, region"}

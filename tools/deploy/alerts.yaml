@@ -5,6 +5,12 @@
 #       static_configs: [{targets: ["a:7702", "b:7702", "c:7702"]}]
 #   rule_files: [alerts.yaml]
 #
+# With several regions, give each target the label "region", because quorums count within a region:
+#
+#       static_configs:
+#         - {targets: ["a:7702", "b:7702", "c:7702"], labels: {region: eu}}
+#         - {targets: ["us-a:7702", "us-b:7702", "us-c:7702"], labels: {region: us}}
+#
 # The severity "page" marks problems that make requests fail now, and "ticket" marks problems that can
 # wait until the morning. Each runbook_url points to a section of the manual. Prefix these links with
 # the address at which you host the manual.
@@ -20,11 +26,11 @@ groups:
           runbook_url: docs/SYMPTOMS.md#a-node-does-not-start
 
       - alert: DynamoMajorityDown
-        expr: sum by (job) (up{job="dynamo-py"}) <= count by (job) (up{job="dynamo-py"}) / 2
+        expr: sum by (job, region) (up{job="dynamo-py"}) <= count by (job, region) (up{job="dynamo-py"}) / 2
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "At least half of the nodes are down, so many keys have no quorum"
+          summary: "At least half of the nodes{{ with $labels.region }} in {{ . }}{{ end }} are down, so many keys have no quorum"
           runbook_url: docs/OPERATIONS.md#lost-nodes
 
       - alert: DynamoNodeNotSeen

@@ -38,7 +38,7 @@ from dynamo_py.wire.client.cluster import (
     Transfers,
 )
 from dynamo_py.wire.client.members import GetLoss, Loss
-from dynamo_py.wire.client.regions import GetRegions, Regions
+from dynamo_py.wire.client.regions import GetRegions, Region, Regions
 
 STATUS_AGE_S = 1.0
 REST_AGE_S = 8.0
@@ -74,7 +74,7 @@ class ClusterPage(ConsolePage):
             "copies": found.copies,
             "ring": f"{self.node.view.client_digest:x}",
             "nodes": [_node(node) for node in status.nodes],
-            "regions": await self._regions(request),
+            "regions": [each._asdict() for each in found.regions],
             "staged": list(found.staged),
             "waiting": status.waiting_for,
             "warnings": status.warnings,
@@ -91,12 +91,12 @@ class ClusterPage(ConsolePage):
             ),
         }
 
-    async def _regions(self, request: HttpRequest) -> list[dict[str, Any]]:
+    async def _regions(self, request: HttpRequest) -> list[Region]:
         """Return the regions if there are several. A single region has no lag to ask about."""
         if len(self.node.view.regions.present) < 2:
             return []
         found = await self.ask_cached(request, GetRegions(), Regions, age_s=STATUS_AGE_S)
-        return [each._asdict() for each in found.regions]
+        return found.regions
 
     @route("GET", "/console/data/ring", {200: DOCUMENT})
     async def console_ring(self, request: HttpRequest) -> HttpResponse:
@@ -120,7 +120,9 @@ class ClusterPage(ConsolePage):
         hints, loss = NO_HINTS, NO_LOSS
         if any(node.hints > 0 for node in nodes):
             hints = await get(GetHints(), HintFigures, age_s=STATUS_AGE_S)
-        if down := [node.name for node in nodes if node.state == "down"]:
+        regions = await self._regions(request)
+        local = Situation(status, regions=regions).local
+        if down := [node.name for node in local if node.state == "down"]:
             loss = await get(GetLoss(down), Loss, age_s=STATUS_AGE_S)
         is_moving = any(node.membership != "member" or node.incomplete > 0 for node in nodes)
         moving_age_s = STATUS_AGE_S if is_moving else REST_AGE_S
@@ -132,6 +134,7 @@ class ClusterPage(ConsolePage):
             loss,
             staged_changes(self.node.view.members),
             self.node.exposure,
+            regions,
         )
 
 
@@ -143,7 +146,7 @@ def _node(node: Any) -> dict[str, Any]:
     names = (
         *("name", "address", "http", "zone", "machine", "weight", "membership", "state"),
         *("state_ms", "tokens", "bytes", "keys", "hints", "incomplete", "starting", "release"),
-        *("disk_full", "ahead_ms"),
+        *("disk_full", "ahead_ms", "region"),
     )
     return {name: getattr(node, name) for name in names}
 

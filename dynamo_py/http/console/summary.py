@@ -21,6 +21,7 @@ from dynamo_py.wire.client.cluster import (
     Transfers,
 )
 from dynamo_py.wire.client.members import Loss
+from dynamo_py.wire.client.regions import Region
 
 NO_LOSS = Loss([], 1, 0, 0, 0)
 NO_HINTS = HintFigures([], 0, [], [])
@@ -28,6 +29,8 @@ NO_TRANSFERS = Transfers([], [], [], [])
 ALL_IN_SYNC = Sync([], [])
 BRIEF_OUTAGE_S = 60.0
 """A node that has been down for less than this time may just be restarting."""
+REGION_LAG_S_MAX = 60.0
+"""A region with a greater lag needs attention, as in the alert `DynamoRegionBehind`."""
 
 
 class Tone(IntEnum):
@@ -46,7 +49,7 @@ class Tone(IntEnum):
 class Situation:
     """The nodes' reports, from which the summary is built.
 
-    ``loss`` counts the partitions that have replicas on members that are down.
+    ``loss`` counts the partitions that have replicas on members of the local region that are down.
     """
 
     status: Status
@@ -58,6 +61,19 @@ class Situation:
     """Membership changes that are planned but not yet committed."""
     exposure: str = ""
     """A warning, with advice, if the queried node is open to anyone. Otherwise empty."""
+    regions: Sequence[Region] = ()
+    """The regions, if there are several."""
+
+    @property
+    def region(self) -> str:
+        """The name of the local region if there are several, and otherwise an empty string."""
+        return next((each.name for each in self.regions if each.is_local), "")
+
+    @property
+    def local(self) -> list[NodeStatus]:
+        """The members of the local region."""
+        region = self.region
+        return [node for node in self.nodes if region in ("", node.region)]
 
     @property
     def nodes(self) -> list[NodeStatus]:
@@ -72,7 +88,7 @@ class Situation:
     @property
     def copies(self) -> int:
         """The number of replicas per key, limited to the number of nodes that own tokens."""
-        return min(self.status.replicas, sum(node.tokens > 0 for node in self.nodes)) or 1
+        return min(self.status.replicas, sum(node.tokens > 0 for node in self.local)) or 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,27 +144,29 @@ def _nodes(found: Situation) -> str:
 
 def _replicas(found: Situation) -> str:
     loss, copies = found.loss, found.copies
+    keys = f"the keys in {found.region}" if found.region else "the keys"
     if loss.gone:
-        return f"{share(loss.gone, loss.partitions)} of the keys have no reachable replica"
+        return f"{share(loss.gone, loss.partitions)} of {keys} have no reachable replica"
     if loss.newest:
         part = share(loss.newest, loss.partitions)
-        return f"{part} of the keys have most of their {copies} replicas on nodes that are down"
+        return f"{part} of {keys} have most of their {copies} replicas on nodes that are down"
     if loss.touched:
-        return f"{share(loss.touched, loss.partitions)} of the keys are missing a replica"
+        return f"{share(loss.touched, loss.partitions)} of {keys} are missing a replica"
     bootstrapping = [node for node in found.nodes if node.incomplete > 0]
     if bootstrapping:
         return f"{_names(bootstrapping)} {_is(bootstrapping)} bootstrapping"
     differing = sum(pair.differences for pair in found.sync.pairs if pair.problem)
     if differing:
         return f"replicas of {counted(differing, 'key')} differ and are being repaired"
-    if any(pair.problem for pair in found.sync.pairs) or found.sync.silent:
+    remote = {node.name for node in found.nodes} - {node.name for node in found.local}
+    if any(pair.problem for pair in found.sync.pairs) or set(found.sync.silent) - remote:
         return "replicas are still being compared"
     return _fully_replicated(found)
 
 
 def _fully_replicated(found: Situation) -> str:
-    copies = found.copies
-    return f"every key has {copies} replicas" if copies > 1 else "every key has 1 replica"
+    text = f"every key has {counted(found.copies, 'replica')}"
+    return f"{text} in {found.region}" if found.region else text
 
 
 NOTHING_MOVES = "no data is moving"
@@ -173,7 +191,8 @@ def _moving(found: Situation) -> str:
         targets = sorted({kept.target for kept in found.hints.kept})
         wait = "is waiting" if hints == 1 else "are waiting"
         return f"{counted(hints, 'write')} {wait} for {listed(targets)}"
-    return NOTHING_MOVES
+    changing = [each for each in found.regions if each.state in ("filling", "leaving")]
+    return ", ".join(f"region {each.name} is {each.state}" for each in changing) or NOTHING_MOVES
 
 
 def _last_step(found: Situation, leaving: Sequence[str]) -> str:
@@ -196,7 +215,7 @@ def left_to_move(found: Situation) -> tuple[int, float | None]:
     are assumed to have the average size.
     """
     transfers = found.transfers.transfers
-    held = sum(max(0, node.bytes) for node in found.nodes)
+    held = sum(max(0, node.bytes) for node in found.local)
     average = held / max(1, found.status.partitions * found.copies)
     waiting = max(0, sum(count for _, count in found.transfers.left) - len(transfers))
     left = sum(max(0, each.bytes_total - each.bytes) for each in transfers)
@@ -216,6 +235,7 @@ def bytes_per_second(each: TransferFigures) -> float:
 def _todo(found: Situation) -> Iterator[tuple[Tone, str]]:
     """Yield each task for the operators together with its urgency."""
     yield from _about_down(found)
+    yield from _about_regions(found)
     full = [node for node in found.nodes if node.disk_full]
     if full:
         yield (
@@ -243,12 +263,12 @@ def _todo(found: Situation) -> Iterator[tuple[Tone, str]]:
 
 
 def _about_down(found: Situation) -> Iterator[tuple[Tone, str]]:
-    down, loss = found.down, found.loss
+    down, loss = [node for node in found.local if node.state == "down"], found.loss
     if not down:
         return
     names, it = _names(down), "it is" if len(down) == 1 else "they are"
     is_brief = min(node.state_ms for node in down) < BRIEF_OUTAGE_S * 1000
-    if 2 * len(down) >= len(found.nodes):
+    if 2 * len(down) >= len(found.local):
         yield (
             Tone.DANGER,
             f"start {names}, because a node that restarts will not serve until a majority is up",
@@ -258,6 +278,22 @@ def _about_down(found: Situation) -> Iterator[tuple[Tone, str]]:
         yield Tone.DANGER, f"start {names}{alternative}"
     elif not is_brief:
         yield Tone.WARNING, f"start {names}, or remove {_it(down)} if {it} permanently lost"
+
+
+def _about_regions(found: Situation) -> Iterator[tuple[Tone, str]]:
+    """Yield the tasks for regions. A remote node that seems down may be behind a broken link."""
+    for region in found.regions:
+        down = [node for node in found.down if node.region == region.name]
+        if down and not region.is_local:
+            task = f"start {_names(down)}, or repair the link to region {region.name}"
+            has_majority = 2 * len(down) < len(region.nodes)
+            if region.is_home and not has_majority:
+                yield Tone.DANGER, f"{task}, because strong buckets and locks need that region"
+            elif not has_majority or max(node.state_ms for node in down) >= BRIEF_OUTAGE_S * 1000:
+                yield Tone.WARNING, task
+        elif region.state == "active" and region.lag_seconds > REGION_LAG_S_MAX and not found.down:
+            lag = span(region.lag_seconds)
+            yield Tone.WARNING, f"check the link to region {region.name}, which is {lag} behind"
 
 
 def _about_exposure(exposure: str) -> Iterator[tuple[Tone, str]]:

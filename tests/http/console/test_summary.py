@@ -19,6 +19,7 @@ from dynamo_py.wire.client.cluster import (
     Transfers,
 )
 from dynamo_py.wire.client.members import Loss
+from dynamo_py.wire.client.regions import Region
 
 MIB = 1024 * 1024
 
@@ -188,3 +189,31 @@ def test_an_open_cluster_asks_operators_to_restrict_access():
     assert found.tone is Tone.WARNING
     assert found.todo == starting("", exposure).todo
     assert found.todo == [f"restrict access to this cluster, because {exposure}"]
+
+
+@pytest.mark.parametrize(
+    ("down", "remote", "tone", "task"),
+    [
+        ("", {}, Tone.GOOD, ""),
+        ("", {"state": "leaving"}, Tone.BUSY, ""),
+        ("", {"lag_seconds": 600}, Tone.WARNING, "us, which is 10 min behind"),
+        ("xyz", {}, Tone.WARNING, "repair the link to region us"),
+        ("xy", {"is_home": True}, Tone.DANGER, "locks need that region"),
+        ("ab", {}, Tone.DANGER, "until a majority is up"),
+    ],
+)
+def test_each_region_is_judged_separately(down, remote, tone, task):
+    regions = [
+        Region("eu", "active", list("abc"), is_local=True),
+        Region("us", "active", list("xyz"))._replace(**remote),
+    ]
+    nodes = [
+        node(name, region=region.name, state="down" if name in down else "up")
+        for region in regions
+        for name in region.nodes
+    ]
+    silent = [name for name in down if name in "xyz"]
+    found = summary_of(*nodes, regions=regions, sync=Sync([], silent))
+    assert (found.tone, len(found.todo)) == (tone, bool(task))
+    assert "".join(found.todo).endswith(task)
+    assert "3 replicas in eu" in found.text

@@ -74,7 +74,7 @@ function overview(found) {
       "normal: 0 while all nodes are up", found.hints_total && "busy"),
     figure("Data left to move", size(found.left_bytes), null, "normal: 0 B unless nodes join or leave",
       found.left_bytes && "busy"),
-    figure("Stored", size(stored), null, `on all disks, ${count(found.copies, "replica")} of each key`));
+    figure("Stored", size(stored), null, `on all disks, ${count(found.copies, "replica")} of each key${found.regions?.length ? " in this region" : ""}`));
 }
 
 const TONE_BY_STATE = { up: "up", suspect: "warning", drained: "warning", down: "danger" };
@@ -146,13 +146,14 @@ const regionsTable = (regions) => regions?.length > 0 &&
     ] })));
 
 const membersTable = (nodes, found, selected, point) =>
-  table("Members", [["Node"], ["State"], ["Duration", "n minor"], ["Ring share", "n minor"], ["Stored", "n"], ["Hints held", "n minor"]],
+  table("Members", [["Node"], ...(found.regions?.length ? [["Region"]] : []), ["State"], ["Duration", "n minor"], ["Ring share", "n minor"], ["Stored", "n"], ["Hints held", "n minor"]],
     nodes.map((node) => ({
       "aria-selected": node.name === selected ? "true" : null,
       onmouseenter: () => point(node.name),
       onmouseleave: () => point(null),
       cells: [
         h("a", { href: node.name === selected ? "#/" : `#/node/${encodeURIComponent(node.name)}` }, name(node.name)),
+        ...(found.regions?.length ? [name(node.region)] : []),
         stateMark(node),
         // The time that the node has been up or down. Name that state if the State column shows
         // something else, such as "leaving".

@@ -7,6 +7,8 @@ import json
 import os
 import subprocess
 import sys
+import time
+from urllib.request import urlopen
 
 import pytest
 
@@ -73,3 +75,17 @@ def test_a_region_restarts_grows_and_is_removed_through_its_own_nodes(cli):
     assert [region["name"] for region in cli("region list")["regions"]] == ["eu"]
     cli("get k")
     cli("dev up --detach")
+
+
+def test_the_console_reports_no_missing_keys_when_another_region_is_down(cli):
+    url = f"http://{cli('dev status')['nodes'][0]['http']}/console/data/cluster"
+    cli("dev stop 2")
+    for _ in range(100):
+        with urlopen(url, timeout=20) as reply:
+            found = json.load(reply)
+        if found["nodes"][1]["state"] == "down":
+            break
+        time.sleep(0.3)
+    assert [node["region"] for node in found["nodes"]] == ["eu", "us"]
+    assert "of the keys" not in found["summary"]["text"]
+    assert "start n2, or repair the link to region us" in found["summary"]["todo"]
