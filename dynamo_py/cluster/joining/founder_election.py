@@ -71,8 +71,9 @@ class Voter:
             link.fail(
                 frame,
                 NodeUnavailable(
-                    f"node {self._name} has no cluster yet: start one node without a seed, or all"
-                    " of them with the same seeds and --expect",
+                    f"node {self._name} has no cluster yet. If it is waiting to join one, its"
+                    " log says why. Only to found a new cluster, start one node without a seed, or"
+                    " all of them with the same seeds and --expect",
                     outcome="not_applied",
                 ),
             )

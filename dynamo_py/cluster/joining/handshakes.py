@@ -24,6 +24,7 @@ from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.handshake import PEER, Identity, hello_from_peer
 from dynamo_py.wire.levels import (
     LEVEL_WITH_ACCESS,
@@ -117,8 +118,12 @@ class Handshakes:
         has_machines = self._is_member and self._membership.view.members.machines
         is_spread = self._is_member and self._membership.view.members.spreads_over_zones
         has_regions = self._is_member and self._membership.view.regions.entries
+        # An older node would reject every write that it coordinates in such a bucket.
+        has_everywhere = self._is_member and any(
+            entry.properties.w == EVERYWHERE for entry in self._membership.view.buckets.entries
+        )
         return max(
-            LEVEL_WITH_REGIONS if has_regions else 0,
+            LEVEL_WITH_REGIONS if has_regions or has_everywhere else 0,
             LEVEL_WITH_ACCESS if has_users else 0,
             LEVEL_WITH_FIELDS if self._storage.has_fields else 0,
             LEVEL_WITH_MACHINES if has_machines else 0,
