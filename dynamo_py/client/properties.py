@@ -113,9 +113,8 @@ def quorum_number(name: str, quorum: QuorumLike) -> int:
             return wire.MAJORITY
         case int() if 0 < quorum <= REPLICAS_MAX and not isinstance(quorum, bool):
             return quorum
-    raise InvalidRequest(
-        f'{name}: a number from 1 to {REPLICAS_MAX}, "quorum" or "all", not {quorum!r}'
-    )
+    words = '"quorum", "all" or "everywhere"' if name == "w" else '"quorum" or "all"'
+    raise InvalidRequest(f"{name}: a number from 1 to {REPLICAS_MAX}, {words}, not {quorum!r}")
 
 
 def read_quorum(r: QuorumLike, pr: QuorumLike) -> wire.Quorum:

@@ -128,8 +128,7 @@ def _parameter(where: str, name: str, described: dict[str, Any]) -> dict[str, An
 
 def _quorum(replicas: int) -> dict[str, Any]:
     return {
-        "description": "A number of replicas. `quorum` means a majority. `w` also accepts"
-        " `everywhere`, which means a majority in every region.",
+        "description": "A number of replicas. `quorum` means a majority.",
         "anyOf": [
             {"type": "integer", "minimum": 0, "maximum": replicas},
             {"type": "string", "enum": ["one", "quorum", "all", "default"]},

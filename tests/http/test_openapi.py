@@ -63,3 +63,11 @@ def test_each_parameter_is_used(document):
 def test_a_quorum_is_bounded_by_the_replicas_of_the_cluster():
     schema = document_of(Routes(), 5)["components"]["schemas"]["Quorum"]
     assert schema["anyOf"][0]["maximum"] == 5
+
+
+def test_only_w_can_be_everywhere(document):
+    schemas = document["components"]["schemas"]
+    for name in ("r", "pr", "w", "dw", "pw"):
+        for schema in (QUERY[name]["schema"], schemas["Properties"]["properties"][name]):
+            choices = schemas[schema["$ref"].rpartition("/")[2]]["anyOf"]
+            assert any("everywhere" in each.get("enum", ()) for each in choices) == (name == "w")

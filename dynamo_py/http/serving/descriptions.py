@@ -150,8 +150,13 @@ SCHEMAS: Described = {
             **dict.fromkeys(
                 ("allow_mult", "last_write_wins", "notfound_ok", "basic_quorum"), _BOOLEAN
             ),
-            **dict.fromkeys(("r", "w", "dw", "pr", "pw"), schema_named("Quorum")),
+            **dict.fromkeys(("r", "dw", "pr", "pw"), schema_named("Quorum")),
+            "w": schema_named("WriteQuorum"),
         },
+    },
+    "WriteQuorum": {
+        "description": "A quorum in this region, or `everywhere` for a majority in every region.",
+        "anyOf": [schema_named("Quorum"), {"type": "string", "enum": ["everywhere"]}],
     },
 }
 
@@ -187,7 +192,8 @@ def _text(about: str, **schema: Any) -> Described:
 _STREAM = "`stream` sends the list as a sequence of JSON objects."
 _BOUND: Described = {"schema": _INTEGER}
 QUERY: dict[str, Described] = {
-    **dict.fromkeys(("r", "pr", "w", "dw", "pw"), _QUORUM),
+    **dict.fromkeys(("r", "pr", "dw", "pw"), _QUORUM),
+    "w": {"schema": schema_named("WriteQuorum")},
     "returnbody": {"description": "Return the stored value after the write."} | _CHOICE,
     "returnvalue": {"description": "Return the counter's new value."} | _CHOICE,
     "minimum": {"description": "The lowest allowed result. Strong buckets only."} | _BOUND,

@@ -55,7 +55,8 @@ def _count(query: Mapping[str, str], name: str) -> int:
     if count is None:
         count = whole_number(text)
         if count is None:
-            raise HttpError(400, f"{name}={text}: a number, one, quorum, all or default")
+            also = ", or everywhere" if name == "w" else ""
+            raise HttpError(400, f"{name}={text}: a number, one, quorum, all or default{also}")
     return count
 
 
