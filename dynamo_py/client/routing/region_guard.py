@@ -12,6 +12,22 @@ from collections.abc import Mapping
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.wire.client.cluster import Ring
 
+NEAR_CHECK_S = 0.4
+"""Timeout for a given address that probably belongs to a dead node of the client's own region."""
+FAR_CHECK_S = 2.0
+"""Timeout for a given address that may be on another continent. TCP, TLS and the handshake take
+at least three round trips."""
+
+
+def check_timeout_s(ring: Ring) -> float:
+    """Return how long connecting waits for given addresses that the ring does not list.
+
+    A silent address delays every new client by this time. The wait is therefore short if a dead
+    node explains the silence, or if the region has the name of a cluster without regions.
+    """
+    may_be_far = ring.region != "main" and all(node.state == "up" for node in ring.nodes)
+    return FAR_CHECK_S if may_be_far else NEAR_CHECK_S
+
 
 class RegionGuard:
     """Tracks which addresses lead to the client's region. Threads may share it."""

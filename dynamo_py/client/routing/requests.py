@@ -35,7 +35,7 @@ from dynamo_py.client.routing.many_gets import (
     WantedKey,
 )
 from dynamo_py.client.routing.node_stats import NodeStats
-from dynamo_py.client.routing.region_guard import RegionGuard
+from dynamo_py.client.routing.region_guard import RegionGuard, check_timeout_s
 from dynamo_py.client.routing.router import Router
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -103,10 +103,8 @@ PROBE_S = 1.0
 """Timeout of a get that is sent only to measure a node's latency."""
 GRACE_S = 1.0
 """Maximum time by which `Requests.run_to_end` delays a cancellation."""
-REGION_CHECK_S = 0.4
-"""How long connecting waits for given addresses that the ring lacks to tell their region."""
 DIAL_POLL_S = 0.005
-"""Interval at which that check retries an address that is still being dialled."""
+"""Interval at which the check of regions retries an address that is still being dialled."""
 RING_S = 5.0
 """Timeout for fetching the ring."""
 CONTACT_NODES_MAX = 5
@@ -475,7 +473,7 @@ class RemoteRequests:
             return {self._given[0]: ring.region}
         addresses = {each.client_address for each in ring.nodes}
         nodes = {each.node for each in ring.nodes}
-        deadline, found = self.monotonic() + REGION_CHECK_S, {}
+        deadline, found = self.monotonic() + check_timeout_s(ring), {}
         for address in self._given:
             node = self._region.node_at(address)
             is_local = node in nodes if node else address in addresses

@@ -7,6 +7,7 @@ import trio
 
 from dynamo_py import DynamoError, InvalidRequest, WrongState
 from dynamo_py.client.connecting import connect_in
+from dynamo_py.client.routing.region_guard import FAR_CHECK_S
 from dynamo_py.testing import simulation
 from simulated_regions import caught_up, in_regions
 
@@ -24,7 +25,7 @@ def client_of(sim, monkeypatch, numbers, region=""):
     ("numbers", "region", "text"),
     [([1, 4], "", "is in eu, .* is in us"), ([1, 2], "us", "region us, but .* in eu, .* in eu")],
 )
-@in_regions()
+@in_regions(far_s=0.15)
 async def test_wrong_nodes_are_listed_by_region(sim, eu, us, monkeypatch, numbers, region, text):
     with pytest.raises(WrongState, match=text):
         async with client_of(sim, monkeypatch, numbers, region):
@@ -36,7 +37,7 @@ async def test_a_remote_node_that_was_down_at_first_is_never_used(sim, eu, us, m
     sim.cut("us")
     started_s = sim.now
     async with client_of(sim, monkeypatch, [1, 4]) as store:
-        assert sim.now - started_s < 0.5
+        assert sim.now - started_s < FAR_CHECK_S + 0.1
         sim.heal()
         await trio.sleep(30)
         assert {(await store.admin.ring()).region for _ in range(8)} == {"eu"}
