@@ -99,7 +99,7 @@ async def test_an_impossible_quorum_is_refused_by_the_client(carts, memory, quor
         carts.put("k", b"", dw=quorum),
         carts.delete("k", context=b"", pw=quorum),
     ):
-        with pytest.raises(InvalidRequest, match='or "all"'):
+        with pytest.raises(InvalidRequest, match=r'or "(all|everywhere)"'):
             await call
     assert memory.asked == []
 
