@@ -6,6 +6,7 @@ There are two kinds of round:
   its remote primaries has everything that this node had at the start of the round.
 - A *check* runs every ``exchange_interval_s``, and covers the partitions whose first live primary
   is this node. It finds the differences that no node knows about, such as a delivered hint.
+  If it fails, the partition enters the backlog, and so counts towards the lag.
 
 Both compare Merkle tree roots first, and send `PullPartition` only for the partitions that differ.
 """
@@ -30,6 +31,9 @@ from dynamo_py.wire.peer.regions import PullPartition
 
 POLL_S = 0.5
 """Pause between two rounds."""
+POLL_S_MAX = 8.0
+"""The pause doubles up to this limit while pulls fail and no partition is confirmed. Otherwise a
+region with full disks would saturate the link by fetching the same records again and again."""
 PULL_S = 60.0
 """Timeout for a pull. It continues after that, and the next round only waits for the rest."""
 REQUESTS_MAX = 6
@@ -58,26 +62,32 @@ class CatchUp:
         self._view = anti_entropy.view
         self._interval_s = interval_s
         self._is_pulling = is_pulling
+        self._pause_s = POLL_S
+        self._has_pull_failed = False
 
     async def run(self) -> None:
         """Run the rounds when they are due, until cancelled."""
         checked_s = trio.current_time()
         while True:
-            await trio.sleep(POLL_S)
+            await trio.sleep(self._pause_s)
             view = self._view()
             if not view.is_reachable(self._region):
-                checked_s = trio.current_time()
+                checked_s, self._pause_s = trio.current_time(), POLL_S
                 continue
             self._backlog.keep(view.placement.partitions_of(view.me))
-            if self._backlog.partitions:
-                await self._repair(view)
+            self._has_pull_failed = False
+            is_stuck = not await self._repair(view) and self._has_pull_failed
+            self._pause_s = min(2 * self._pause_s, POLL_S_MAX) if is_stuck else POLL_S
             # While this node is catching up, a check would scan its replicas without any result.
             intervals = POSTPONED_INTERVALS_MAX if self._is_pulling() else 1
             if trio.current_time() >= checked_s + intervals * self._interval_s():
                 await self._check(self._view())
                 checked_s = trio.current_time()
 
-    async def _repair(self, view: ClusterView) -> None:
+    async def _repair(self, view: ClusterView) -> bool:
+        """Offer the partitions in the backlog. Return whether any has reached a majority."""
+        if not self._backlog.partitions:
+            return False
         started_s, placement = trio.current_time(), view.remote[self._region]
         required = majority(placement.ring.replicas_in_force)
         holders = dict.fromkeys(sorted(self._backlog.partitions), 0)
@@ -97,16 +107,19 @@ class CatchUp:
         for partition, count in holders.items():
             if count >= required and now.digest(partition) == placement.digest(partition):
                 self._backlog.confirm(partition, started_s)
+        return any(count >= required for count in holders.values())
 
     async def _check(self, view: ClusterView) -> None:
-        await self._offer(
-            {
-                partition: node
-                for partition in sorted(view.placement.partitions_of(view.me))
-                if is_first_primary_up(view, partition)
-                for node in self._primaries_up(view, partition)[:1]
-            }
-        )
+        started_s = trio.current_time()
+        peers = {
+            partition: node
+            for partition in sorted(view.placement.partitions_of(view.me))
+            if is_first_primary_up(view, partition)
+            for node in self._primaries_up(view, partition)[:1]
+        }
+        stored, _ = await self._offer(peers)
+        for partition in sorted(peers.keys() - stored):
+            self._backlog.miss(partition, started_s, started_s)
 
     def _primaries_up(self, view: ClusterView, partition: int) -> list[bytes]:
         """Return the remote primaries in an order that is the same for all senders."""
@@ -131,6 +144,8 @@ class CatchUp:
             except DynamoError:
                 if trio.current_time() - started_s > PULL_S / 2:
                     busy.append(partition)
+                else:
+                    self._has_pull_failed = True
 
         async def compare(node: bytes) -> None:
             with suppress(DynamoError):

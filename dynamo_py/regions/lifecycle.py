@@ -11,6 +11,9 @@ Removing a region must not lose any write, so all its nodes have to be up:
 1. Wait until they know that the region is leaving, and so reject clients.
 2. Wait for their running requests, and until all records are on their primaries.
 3. Wait until each of these primaries has delivered its records to every other open region.
+
+If the last step has taken long, it is repeated, because a node may have lost its disk after it
+confirmed its partitions.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from dynamo_py.cluster.maps.regions import ACTIVE, FILLING, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.delivery import why_undelivered
@@ -36,6 +39,8 @@ from dynamo_py.wire.region_entries import RegionEntry
 
 POLL_S = 0.5
 """Pause before the nodes are asked again."""
+FRESH_S = 5.0
+"""Maximum age of the confirmations. It doubles with each repetition, so that the change ends."""
 
 log = get_logger(__name__)
 
@@ -48,6 +53,7 @@ class RegionLifecycle:
         self._peers = peers
         self._ready_s: dict[RegionEntry, float] = {}
         """The time up to which records have to be delivered, for each changing region."""
+        self._fresh_s: dict[RegionEntry, float] = {}
         self.blocked: dict[str, str] = {}
         """The reason that each region's change has not finished, by region id."""
 
@@ -64,16 +70,32 @@ class RegionLifecycle:
                 await for_each(closed, partial(self._advance, view), at_once=len(closed))
                 await trio.sleep(POLL_S)
             else:
-                self._ready_s, self.blocked = {}, {}
+                self._ready_s, self._fresh_s, self.blocked = {}, {}, {}
                 await changed.wait()
 
     async def _advance(self, view: ClusterView, entry: RegionEntry) -> None:
         is_filling, state = entry.state == FILLING, self._membership.state
         why = await (self._why_unfilled if is_filling else self._why_needed)(view, entry)
-        self.blocked[entry.id] = why
-        if not why and state.members is view.members:
-            await state.decide(regions=[entry._replace(state=ACTIVE if is_filling else REMOVED)])
-            log.info("region added" if is_filling else "region removed", region=entry.name)
+        if why := why or self._why_outdated(entry):
+            self.blocked[entry.id] = why
+        elif state.members is view.members:
+            finished = entry._replace(state=ACTIVE if is_filling else REMOVED)
+            try:
+                await state.decide(regions=[finished])
+            except StorageError as error:
+                name = view.name_of(view.me)
+                self.blocked[entry.id] = f"{name} cannot store the change: {error.message}"
+            else:
+                self.blocked.pop(entry.id, None)
+                log.info("region added" if is_filling else "region removed", region=entry.name)
+
+    def _why_outdated(self, entry: RegionEntry) -> str:
+        """Require new confirmations of all partitions if the first of them may be too old."""
+        now_s, fresh_s = trio.current_time(), self._fresh_s.get(entry, FRESH_S)
+        if now_s - self._ready_s[entry] <= fresh_s:
+            return ""
+        self._ready_s[entry], self._fresh_s[entry] = now_s, 2 * fresh_s
+        return "the partitions are being compared once more"
 
     async def _why_unfilled(self, view: ClusterView, entry: RegionEntry) -> str:
         if entry not in self._ready_s:

@@ -11,7 +11,7 @@ import trio
 from dynamo_py.cluster.joining.waiting_nodes import WaitingNodes
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.errors import NodeUnavailable
+from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
 from dynamo_py.maintenance.supervise import Supervisor
@@ -71,6 +71,7 @@ class RegionService:
         self._remote_check = rollback_detection.remote_check
         self._remotes: dict[str, _Remote] = {}
         self._has_had_remotes = False
+        self._before = membership.view
         relay = Relay(anti_entropy.replica, self._peers, self._view, in_sync_replicas.is_voting)
         self._pulls = Pulls(anti_entropy, relay)
         self._lifecycle = RegionLifecycle(membership, self._peers)
@@ -97,6 +98,19 @@ class RegionService:
             backlog, stream, _ = self._remotes.get(region) or self._add_remote(region)
             stream.on_view(view)
             backlog.set_reachable(trio.current_time(), is_reachable=view.is_reachable(region))
+        before, self._before = self._before, view
+        if view.remote:
+            self._inherit_backlogs(before, view)
+
+    def _inherit_backlogs(self, before: ClusterView, view: ClusterView) -> None:
+        """Compare the partitions whose writes a failed node or a removed region had yet to send."""
+        partitions, now_s = view.placement.partitions_of(view.me), trio.current_time()
+        if before.remote.keys() <= view.remote.keys():
+            failed = before.local_up - view.up
+            partitions &= {at for node in failed for at in before.placement.partitions_of(node)}
+        for remote in self._remotes.values():
+            for partition in sorted(partitions):
+                remote.backlog.miss(partition, now_s, now_s)
 
     def _add_remote(self, region: str) -> _Remote:
         backlog = RegionBacklog()
@@ -165,13 +179,18 @@ class RegionService:
     # --- reports ----------------------------------------------------------------------------------
 
     def _delivered(self, asked: GetDelivered, reply: OnReply) -> None:
+        if self._remote_check.may_be_old:
+            raise WrongState("has just started, and has not heard from another region yet")
+        view, in_sync = self._view(), sorted(self._in_sync_replicas.voting())
+        if asked.region == view.region:
+            reply(Delivered(view.placement.whole_digest, in_sync))
+            return
         remote = self._remotes.get(asked.region)
         if remote is None:
             raise NodeUnavailable("this node does not know that region")
         until_s = trio.current_time() - asked.age_ms / 1000
         is_delivered = partial(remote.backlog.require, until_s=until_s)
-        delivered = list(filter(is_delivered, sorted(self._in_sync_replicas.voting())))
-        reply(Delivered(self._view().placement.whole_digest, delivered))
+        reply(Delivered(view.placement.whole_digest, list(filter(is_delivered, in_sync))))
 
     def _lags_s(self) -> dict[str, float]:
         return {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from simulated_regions import caught_up, contents, eventually, in_regions, records_in
+from simulated_regions import caught_up, contents, eventually, in_regions, records_in, states
 
 
 async def collect_a_tombstone(sim, eu):
@@ -59,3 +59,87 @@ async def test_a_region_that_lost_all_disks_is_not_in_sync_until_it_has_refilled
         host.start()
     await caught_up(sim)
     assert len(sim.nodes) == 6
+
+
+def restart(host, *, is_wiped):
+    """Restart a node with an empty disk, or otherwise with its latest snapshot."""
+    host.crash()
+    if is_wiped:
+        host.disk.wipe()
+    else:
+        host.roll_back(host.copies[-1])
+    host.start()
+
+
+async def copy_disks_with_a_key(sim, store):
+    await store.bucket("b").put("gone", b"v", w="everywhere")
+    await trio.sleep(2)
+    for host in sim.hosts:
+        host.copy_disk()
+
+
+async def purge_the_key(sim, store):
+    await store.bucket("b").delete("gone")
+    await eventually(lambda: not any(node.stats().keys for node in sim.nodes.values()))
+
+
+async def add_region(sim, store, name):
+    sim.add(region=name)
+    await trio.sleep(3)
+    await store.admin.add_region(name)
+    await caught_up(sim)
+
+
+@in_regions({"eu": 2, "us": 2}, replicas=2, forget_after_s=1)
+async def test_an_empty_node_does_not_spread_the_old_records_of_its_neighbour(sim, eu, us):
+    await copy_disks_with_a_key(sim, eu)
+    await purge_the_key(sim, eu)
+    sim.cut("us")
+    restart(sim.host(3), is_wiped=False)
+    restart(sim.host(4), is_wiped=True)
+    await eventually(lambda: records_in(sim, "us") == 2)
+    sim.heal()
+    await eventually(lambda: "is an old copy" in str(sim.host(3).exit_error))
+    await trio.sleep(8)
+    assert records_in(sim, "eu") == 0
+
+
+@in_regions({"eu": 1}, replicas=1, forget_after_s=1)
+async def test_a_snapshot_from_before_the_second_region_is_checked_too(sim, eu):
+    await copy_disks_with_a_key(sim, eu)
+    await add_region(sim, eu, "us")
+    await purge_the_key(sim, eu)
+    restart(sim.host(1), is_wiped=False)
+    await eventually(lambda: "is an old copy" in str(sim.host(1).exit_error))
+    assert records_in(sim, "us") == 0
+
+
+@in_regions({"eu": 1, "us": 1}, replicas=1, forget_after_s=1)
+async def test_a_region_that_is_newer_than_a_snapshot_cannot_approve_it(sim, eu, us):
+    await copy_disks_with_a_key(sim, eu)
+    await purge_the_key(sim, eu)
+    await add_region(sim, eu, "ap")
+    sim.cut("eu")
+    restart(sim.host(2), is_wiped=False)
+    await trio.sleep(20)
+    sim.heal()
+    await eventually(lambda: "is an old copy" in str(sim.host(2).exit_error))
+    assert records_in(sim, "eu") == records_in(sim, "ap") == 0
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+@in_regions({"eu": 2, "us": 1}, replicas=1, exchange_interval_s=600)
+async def test_a_leaving_region_delivers_again_what_a_node_has_lost(sim, eu, us, is_wiped):
+    full, lost = sorted(sim.hosts[:2], key=lambda host: host.node.view.me)
+    lost.copy_disk()
+    full.disk.fill(reserve_bytes=10**6)
+    for number in range(24):
+        await us.bucket("b").put(f"k{number}", b"v")
+    await us.admin.remove_region("us")
+    await trio.sleep(10)
+    restart(lost, is_wiped=is_wiped)
+    await trio.sleep(3)
+    full.disk.empty()
+    await eventually(lambda: 3 not in sim.nodes)
+    assert await states(eu) == {"eu": "active"}
+    assert len(await contents(eu.bucket("b"))) == 24

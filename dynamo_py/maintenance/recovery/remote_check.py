@@ -7,14 +7,21 @@ sends no record to another region and takes no part in tombstone collection.
 
 If the answer shows that its directory is too old, the node stops. It does not discard its data,
 because that may by now include new writes that exist nowhere else.
+
+A node that starts empty copies the records of its neighbours, so it waits for their checks too. A
+snapshot may be older than the second region, so a node that starts without other regions runs the
+check when it first learns of one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import count
 
+import msgspec
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
@@ -22,18 +29,49 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import Damaged, DynamoError, WrongState
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.progress import OwnProgress
+from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits, commit
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.wire.peer.regions import GetDelivered
 from dynamo_py.wire.peer.tombstones import AskWatermark
 
 ASK_S = 2.0
 """Timeout for a remote node's reply."""
 RETRY_S = 0.2
+WARN_ATTEMPTS = 200
+"""Number of attempts between two warnings about nodes that hold up the check."""
 _KEY = b"unchecked"
-"""The row with the progress at the first start that no other region has checked."""
-_NO_OLD_RECORDS = 2**63
-"""Replaces that progress if the store was empty, so that any watermark is acceptable."""
+"""The key of the row that holds `_Unchecked`."""
+
+log = get_logger(__name__)
+
+
+class _Unchecked(msgspec.Struct, frozen=True, array_like=True):
+    """The directory as it was at the first start that no other region has checked."""
+
+    progress: int | None
+    """None if the store was empty, so that any watermark is acceptable."""
+    regions: frozenset[str]
+    """The other regions that it listed. They have taken part in all later collections."""
+    suspects: frozenset[bytes] = frozenset()
+    """The unchecked nodes of this region from which an empty store may have copied records."""
+
+
+class Clearance:
+    """Whether this node may send records to other regions, and take part in collections."""
+
+    def __init__(self, view: Callable[[], ClusterView]) -> None:
+        self._view = view
+        self.granted = trio.Event()
+
+    def is_set(self) -> bool:
+        """Return whether the check has passed, or is not needed while there is only one region."""
+        return self.granted.is_set() or not self._view().remote
+
+    async def wait(self) -> None:
+        """Wait until the check has passed."""
+        await self.granted.wait()
 
 
 class RemoteCheck:
@@ -49,48 +87,80 @@ class RemoteCheck:
         self._progress = progress
         self._peers = peers
         self._view = view
-        self._opened = progress.opened
-        self.passed = trio.Event()
-        """Set once this node may send its records to other regions."""
-        if not view().remote:
-            self.passed.set()
-
-    async def prepare(self) -> None:
-        """Store the progress to check, before any record is accepted. Raises `StorageError`."""
-        if self.passed.is_set():
-            return
-        with suppress(Damaged):
+        self._stored: _Unchecked | None = None
+        with suppress(Damaged, msgspec.MsgspecError):
             if row := self._store.get(Space.META, 0, _KEY):
-                self._opened = int(row)
+                self._stored = msgspec.msgpack.decode(row, type=_Unchecked)
+        self._state = self._stored or _Unchecked(progress.opened, frozenset(view().remote))
+        self.passed = Clearance(view)
+
+    @property
+    def may_be_old(self) -> bool:
+        """Whether this node has started with records, and no other region has checked them."""
+        return self._state.progress is not None and not self.passed.is_set()
+
+    async def prepare(self, neighbours: Iterable[bytes]) -> None:
+        """Store the progress to check, before any record is accepted. Raises `StorageError`.
+
+        ``neighbours`` are the nodes of this region that have answered this node since its start.
+        """
+        has_remotes = bool(self._view().remote)
         if self._store.is_empty(Space.RECORDS) and self._store.is_empty(Space.HINTS):
-            self._opened = _NO_OLD_RECORDS
-        await self._save(b"%d" % self._opened)
+            suspects = frozenset(neighbours if has_remotes else ())
+            self._state = replace(self._state, progress=None, suspects=suspects)
+        if has_remotes or self._stored:
+            await self._save(self._state)
 
     async def run(self) -> None:
         """Set `passed` once another region has answered. Raises `WrongState` if it is too old."""
-        while not self.passed.is_set():
+        for attempt in count():
             view = self._view()
-            watermark = await self._ask(view)
-            if watermark is not None and watermark > self._opened:
+            if self._state.progress is None:
+                await self._ask_neighbours(view)
+            with suppress(DynamoError):
+                await self._save(self._state)
+            watermark, opened = await self._ask(view), self._state.progress
+            if watermark is not None and opened is not None and watermark > opened:
                 raise WrongState(
                     "this data directory is an old copy, and may hold values that the other regions"
-                    f" have deleted: start the nodes of {view.regions[view.region].name} with"
-                    " empty directories, which they fill from the other regions"
+                    f" have deleted: stop all nodes of {view.regions[view.region].name}, then start"
+                    " them with empty directories, which they fill from the other regions"
                 )
-            if watermark is not None:
+            if watermark is not None and not self._state.suspects:
                 with suppress(DynamoError):
-                    await self._pass(watermark)
+                    return await self._pass(watermark)
+            elif watermark is not None and attempt % WARN_ATTEMPTS == WARN_ATTEMPTS - 1:
+                log.warning(
+                    "nothing is sent to other regions until these nodes have ruled out a rollback",
+                    nodes=sorted(map(view.name_of, self._state.suspects)),
+                )
             await trio.sleep(RETRY_S)
 
     async def _pass(self, watermark: int) -> None:
-        commits = Commits()
-        self._progress.confirm(watermark, commits.add())  # A new directory has to count on from it.
-        await commits.wait()
+        if watermark >= self._progress.now:  # A new directory has to count on from it.
+            commits = Commits()
+            self._progress.confirm(watermark, commits.add())
+            await commits.wait()
         await self._save(None)
-        self.passed.set()
+        self.passed.granted.set()
+
+    async def _ask_neighbours(self, view: ClusterView) -> None:
+        """Update the suspects. A node rejects `GetDelivered` for as long as it `may_be_old`."""
+        suspects = view.local_nodes.keys() & self._state.suspects
+
+        async def ask_node(node: bytes) -> None:
+            try:
+                await ask(self._peers, view, node, GetDelivered(view.region, 0), wait_s=ASK_S)
+                suspects.discard(node)
+            except DynamoError as error:
+                if isinstance(error, WrongState):
+                    suspects.add(node)
+
+        await for_each(sorted(view.local_up - {view.me}), ask_node, at_once=len(view.up))
+        self._state = replace(self._state, suspects=frozenset(suspects))
 
     async def _ask(self, view: ClusterView) -> int | None:
-        """Return the highest watermark, or None unless a majority of some region has answered."""
+        """Return the highest watermark, or None if the answers may have missed a collection."""
         answers: dict[bytes, int] = {}
 
         async def ask_node(node: bytes) -> None:
@@ -98,19 +168,29 @@ class RemoteCheck:
                 reply = await ask(self._peers, view, node, AskWatermark(view.me), wait_s=ASK_S)
                 answers[node] = reply.sequence
 
-        await for_each(sorted(view.up - view.local_up), ask_node, at_once=len(view.up))
-        regions = [view.nodes_in(region).keys() for region in view.remote]
-        if regions and all(len(each & answers.keys()) < majority(len(each)) for each in regions):
-            return None
-        return max(answers.values(), default=0)
+        def has_answered(region: str) -> bool:
+            nodes = view.nodes_in(region).keys()
+            return len(nodes & answers.keys()) >= majority(len(nodes))
 
-    async def _save(self, row: bytes | None) -> None:
-        await commit(self._store, (RowChange(Space.META, 0, _KEY, row),), durable=True)
+        await for_each(sorted(view.up - view.local_up), ask_node, at_once=len(view.up))
+        answered = set(filter(has_answered, view.remote))
+        # A region that is newer than the directory may also be newer than the last collection.
+        if answered & self._state.regions or answered == view.remote.keys():
+            return max(answers.values(), default=0)
+        return None
+
+    async def _save(self, state: _Unchecked | None) -> None:
+        if state != self._stored:
+            row = None if state is None else msgspec.msgpack.encode(state, order="deterministic")
+            await commit(self._store, (RowChange(Space.META, 0, _KEY, row),), durable=True)
+            self._stored = state
 
 
 def remote_sources(view: ClusterView, partition: int) -> list[bytes]:
-    """Return a majority of the primaries in another open region, preferring nodes that are up."""
+    """Return a majority of the primaries in another region, preferring nodes that are up."""
     regions = [region for region in view.remote if view.regions.is_open(region)]
+    # If none is open, a leaving region may have the only copy.
+    regions = regions or [region for region in view.remote if region in view.regions.filled]
     if not (regions and view.regions.is_open(view.region)):
         return []
     primaries = (

@@ -275,7 +275,7 @@ class RollbackDetection:
                 "rolled back past a tombstone collection: records and hints discarded",
                 records=discarded,
             )
-        await self.remote_check.prepare()
+        await self.remote_check.prepare(node for node, _ in self._answers)
         commits = Commits()
         # This is submitted after the replicas' new states, so they reach the disk no later.
         self._progress.confirm(recorded if recorded > found else 0, commits.add())
