@@ -128,7 +128,8 @@ class RemoteCheck:
                 )
             if watermark is not None and not self._state.suspects:
                 with suppress(DynamoError):
-                    return await self._pass(watermark)
+                    await self._pass(watermark)
+                    return
             elif watermark is not None and attempt % WARN_ATTEMPTS == WARN_ATTEMPTS - 1:
                 log.warning(
                     "nothing is sent to other regions until these nodes have ruled out a rollback",
