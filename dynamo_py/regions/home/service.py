@@ -17,7 +17,7 @@ from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.regions.home.fencing import ReplicaFencing
-from dynamo_py.regions.home.takeover import Takeover
+from dynamo_py.regions.home.takeover import HomeTakeover
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.strong.coordinator import StrongCoordinator
@@ -101,7 +101,7 @@ class HomeService:
 
     async def _run(self) -> None:
         while True:
-            takeover = Takeover(self._membership, self._peers)
+            takeover = HomeTakeover(self._membership, self._peers)
             while self._has_to_take_over(view := self._membership.view):
                 if why := await takeover.advance():
                     self.blocked = {view.region: why}

@@ -76,7 +76,7 @@ def why_no_majorities(view: ClusterView) -> str:
     return ""
 
 
-class Takeover:
+class HomeTakeover:
     """One node's attempt to make its region the home."""
 
     def __init__(self, membership: Membership, peers: PeerAsking) -> None:
