@@ -27,7 +27,9 @@ from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import MAJORITY, RecordPages
 from dynamo_py.config import LAST_WRITE_WINS
+from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.buckets import STRONG_KEYS, is_strong
+from dynamo_py.wire.client.regions import GetRegions
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
 from dynamo_py.wire.keys import split_routing_key
 
@@ -40,6 +42,8 @@ BUCKETS_MAX = 16
 SCANNED_PER_GET = 5
 """Number of keys that a scan reads in the time that one get takes."""
 EXAMPLES_MAX = 5
+REGIONS_S = 2.0
+"""Timeout for listing the regions. It is short, because the list only saves a second scan."""
 STRONG_EXPIRY_ERROR_MS = 10_000
 """Tolerance for comparing expiry times in strong buckets, because nodes of release 0.3 restore
 those times only approximately."""
@@ -120,25 +124,27 @@ class Comparison:
         pages = RecordPages(
             self._requests, wait_s=self._wait_s, is_background=False, is_local=False
         )
-        has_skipped = False
+        has_copies = b"" in prefixes and not await self._has_one_region()
+        # Even if this region has no strong key, the home may have some that must be deleted.
+        needs_home = has_copies and saves_extra_until >= 0
 
         async def compare_page(part: WalkedRange, start: bytes) -> bytes | None:
-            nonlocal has_skipped
+            nonlocal needs_home
             page = await pages.read(part.partition, part.prefix, start)
             found = dict(zip(page.keys, page.records, strict=True))
             # A page of several kinds of buckets has this region's copies of the strong keys, which
             # may be stale. A second pass reads those keys from their home region.
-            skips_strong = not is_strong(part.prefix)
+            skips_strong = has_copies and not is_strong(part.prefix)
             for each in self._expected.between(part.partition, part.prefix, start, page.next_start):
                 if skips_strong and is_strong(each.key):
-                    has_skipped = True
+                    needs_home = True
                     continue
                 record = decode_record(found[each.key]) if each.key in found else EMPTY
                 if self._compare(each, record, page.now_ms) is not KeyStatus.EXPIRED:
                     found.pop(each.key, None)
             for key in filter(is_wanted, found):
                 if skips_strong and is_strong(key):
-                    has_skipped = True
+                    needs_home = True
                     continue
                 self._count(key, KeyStatus.EXTRA)
                 if saves_extra_until >= 0:
@@ -150,10 +156,18 @@ class Comparison:
 
         walk = PartitionWalk(self._requests, prefixes, concurrency=CONCURRENT_PAGES)
         await walk.run(compare_page)
-        if has_skipped:
+        if needs_home:
             walk = PartitionWalk(self._requests, [STRONG_KEYS], concurrency=CONCURRENT_PAGES)
             await walk.run(compare_page)
         self.is_degraded = pages.is_degraded
+
+    async def _has_one_region(self) -> bool:
+        """Return whether the home of strong buckets is known to be the only region."""
+        try:
+            found = await ask_for(self._requests, GetRegions(), timeout_s=REGIONS_S)
+        except DynamoError:
+            return False  # The nodes may run an older release. A second pass is always correct.
+        return [region.is_home for region in found.regions] == [True]
 
     async def look_up(self) -> None:
         """Compare by reading each expected key separately.

@@ -8,6 +8,7 @@ from backups import add_increment, back_up, restore
 from dynamo_py.backup import cuts
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
+from dynamo_py.client.scans.whole_buckets import RecordPages
 from dynamo_py.regions.service import RegionService
 from simulated_regions import caught_up, contents, in_regions
 
@@ -47,3 +48,33 @@ async def test_an_increment_without_a_cut_does_not_need_the_home(
     manifest = await add_increment(place, us, scope)
     assert not manifest.degraded
     assert [file.keys for file in manifest.records] == [{"strong/b": 1}]
+
+
+@in_regions({"eu": 1, "us": 1}, replicas=1)
+async def test_a_restore_deletes_strong_keys_that_only_the_home_has(
+    sim, eu, us, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
+    place = Folder(tmp_path / "backup")
+    await us.bucket("b").put("k", b"v")
+    await back_up(place, us)
+    monkeypatch.setattr(RegionService, "send", lambda self, puts: None)
+    await eu.bucket("strong/b").put("extra", b"v")
+    await restore(place, us, replaces=True)
+    assert await contents(eu.bucket("strong/b")) == {}
+
+
+@in_regions({"eu": 1}, replicas=1)
+async def test_a_single_region_needs_no_second_scan(sim, eu, tmp_path, monkeypatch):
+    def read(self, partition, prefix, start, read=RecordPages.read):
+        assert prefix == b""
+        return read(self, partition, prefix, start)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
+    place, bucket = Folder(tmp_path / "backup"), eu.bucket("strong/b")
+    await bucket.put("k", b"v")
+    await back_up(place, eu)
+    await bucket.overwrite_many({"k": b"wrong", "extra": b"wrong"})
+    monkeypatch.setattr(RecordPages, "read", read)
+    await restore(place, eu, replaces=True)
+    assert await contents(bucket) == {"k": [b"v"]}
