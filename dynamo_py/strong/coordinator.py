@@ -213,6 +213,7 @@ class StrongCoordinator:
     ) -> None:
         """Start the next round of each operation."""
         wait_s, proposals = deadline - self._monotonic(), self._proposals
+        is_cleared = proposals.home.cleared == proposals.home.opened
         reads: list[tuple[_Operation, PlannedStep, bytes | None]] = []
         changes: dict[KeyAddress, tuple[bytes | None, list[_Operation]]] = {}
         for operation in operations:
@@ -226,9 +227,13 @@ class StrongCoordinator:
             newest, is_undecided = proposals.newest(partition, key), False
             if newest is not None:
                 is_undecided = proposals.is_undecided(partition, key)
+            number = number_of(newest)
+            # A node of an earlier home may hold a proposal that could surface after a get. The get
+            # is then planned like a put, because a record of this ballot makes it obsolete.
+            may_only_read = is_cleared or proposer.has_issued(number)
             step = proposer.plan(
-                number_of(newest),
-                is_get=write is None and not is_compared,
+                number,
+                is_get=write is None and not is_compared and may_only_read,
                 is_undecided=is_undecided,
                 is_compared=is_compared,
             )

@@ -205,6 +205,8 @@ class Proposals:
         on_commit: OnCommit,
     ) -> None:
         """Like `adopt`, but for a bootstrapping replica. See `Acceptor.inherit`."""
+        if self.is_fenced and not self.home.claims:
+            records = ()  # Another region has opened, and may already count this node as cleared.
         update = self._acceptors[partition].inherit(ballot, _numbered(records))
         self._store_updates([(partition, update)], on_commit)
 

@@ -52,6 +52,8 @@ class HomeState(NamedTuple):
     """The highest Paxos ballot that a home has announced."""
     loss: HomeLoss = HomeLoss()
     """The last takeover from a lost home."""
+    cleared: HomeTerm = HomeTerm()
+    """The latest term in which all nodes outside the home have dropped their proposals."""
 
     @property
     def term(self) -> HomeTerm:
@@ -71,6 +73,7 @@ class HomeState(NamedTuple):
             max(self.wanted, other.wanted),
             max(self.ballot, other.ballot),
             max(self.loss, other.loss),
+            max(self.cleared, other.cleared),
         )
 
 

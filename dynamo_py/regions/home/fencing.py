@@ -72,6 +72,9 @@ class ReplicaFencing:
         since_s = math.inf if asked.age_ms is None else trio.current_time() - asked.age_ms / 1000
         await self._store(asked.home)
         view, target = self._membership.view, asked.home.term.region
+        is_target = not asked.home.claims and asked.home.wanted.region == view.region
+        if is_target and (refusal := self._proposals.refusal):
+            raise NodeUnavailable(refusal.message)  # This node could not adopt any record.
         if view.regions.home_state.claims[-1:] != (asked.home.term,):
             return FencedReplica(view.regions.home_state)
         if view.regions.filled != asked.regions:

@@ -17,6 +17,7 @@ from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.regions.home.fencing import ReplicaFencing
+from dynamo_py.regions.home.leftovers import has_no_proposals
 from dynamo_py.regions.home.takeover import HomeTakeover
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import InSyncReplicas
@@ -25,7 +26,7 @@ from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.ballots import Ballots, Promised
 from dynamo_py.wire.peer.home import AdoptReplica, FenceReplica
-from dynamo_py.wire.region_entries import HomeState
+from dynamo_py.wire.region_entries import HomeState, HomeTerm
 
 RETRY_S = 0.2
 """Pause before a step of a takeover is repeated."""
@@ -85,6 +86,7 @@ class HomeService:
                 self._membership, self._peers, self._replica, proposals, is_voting
             )
             self._nursery.start_soon(self._supervise, "home region", self._run)
+            self._nursery.start_soon(self._supervise, "earlier homes", self._check_leftovers)
 
     async def _answer(self, asked: FenceReplica | AdoptReplica, reply: OnReply) -> None:
         answer: Message | DynamoError
@@ -115,6 +117,27 @@ class HomeService:
                     self._proposals.drop(partition)
             with trio.move_on_after(CHECK_S):
                 await self._membership.changed.wait()
+
+    async def _check_leftovers(self) -> None:
+        """Mark each term of this region as cleared, once all other regions' nodes confirm it."""
+        term, cleared = HomeTerm(), set[bytes]()
+        while True:
+            await trio.sleep(CHECK_S)
+            view = self._membership.view
+            home = view.regions.home_state
+            if home.cleared == home.opened or view.regions.deciding != view.region:
+                continue
+            if min(view.local_up, default=None) != view.me:
+                continue
+            if term != home.opened:
+                term, cleared = home.opened, set()
+            left = {node for region in view.remote for node in view.nodes_in(region)} - cleared
+            if not left:
+                news = view.regions.with_home(HomeState(cleared=term))
+                await self._membership.state.decide(regions=news)
+            for node in sorted(left & view.up):
+                if await has_no_proposals(self._peers, view, node):
+                    cleared.add(node)
 
     def _has_to_take_over(self, view: ClusterView) -> bool:
         regions = view.regions

@@ -1,6 +1,6 @@
 """Makes this node's region the home of strong buckets.
 
-    prepare   wait until the home has delivered its records, while it keeps deciding
+    prepare   wait until the home has delivered its records and all regions can write to disk
     claim     add a term to the cluster state; a node that knows it takes no part in Paxos
     fence     have a majority of every partition in every region store the claim
     adopt     store their ballots, proposals and recent records on a majority in this region
@@ -12,7 +12,7 @@ and several nodes may run the steps concurrently.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
@@ -68,12 +68,18 @@ def _plan_of(regions: RegionMap) -> _Plan:
 
 def why_no_majorities(view: ClusterView) -> str:
     """Return the reason that some region cannot be fenced now, or "" if all regions can."""
+    if (region := _region_without_majority(view, view.up)) is None:
+        return ""
+    down = ", ".join(sorted(map(view.name_of, view.nodes_in(region).keys() - view.up)))
+    return f"region {view.regions[region].name} has no majority without {down}"
+
+
+def _region_without_majority(view: ClusterView, nodes: Collection[bytes]) -> str | None:
     for region in view.regions.filled:
         for each in view.placement_in(region).preference_lists:
-            if len(view.up.intersection(each.primaries)) < majority(len(each.primaries)):
-                down = ", ".join(sorted(map(view.name_of, view.nodes_in(region).keys() - view.up)))
-                return f"region {view.regions[region].name} has no majority without {down}"
-    return ""
+            if sum(node in nodes for node in each.primaries) < majority(len(each.primaries)):
+                return region
+    return None
 
 
 class HomeTakeover:
@@ -101,11 +107,35 @@ class HomeTakeover:
         if (old := view.regions.deciding) is not None:
             until_s = self._compared_s
             why = await why_undelivered(self._peers, view, old, view.region, until_s=until_s)
+            why = why or await self._why_unwritable(view)
         if not why and self._membership.view.regions is view.regions:
             is_wanted = home.wanted > home.term and home.wanted.region == view.region
             term = home.wanted if is_wanted else home.next_term(view.region)
             await self._decide(HomeState(claims=(term,)))
         return why
+
+    async def _why_unwritable(self, view: ClusterView) -> str:
+        """Return the reason that some majority could not store a claim, or "".
+
+        A claim cannot be withdrawn, so such a majority would stop strong requests in all regions.
+        """
+        asked = FenceReplica(0, 0, view.regions.home_state, view.regions.filled, None, b"")
+        writable: set[bytes] = set()
+        reasons: list[str] = []
+
+        async def probe(node: bytes) -> None:
+            try:
+                await ask(self._peers, view, node, asked, wait_s=REPLY_S)
+                writable.add(node)
+            except DynamoError as error:
+                reasons.append(f"{view.name_of(node)}: {error.message}")
+            if _region_without_majority(view, writable) is None:
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for node in sorted(view.up):
+                nursery.start_soon(probe, node)
+        return "" if nursery.cancel_scope.cancel_called else min(reasons)
 
     async def _decide(self, news: HomeState) -> None:
         await self._membership.state.decide(regions=self._membership.view.regions.with_home(news))
@@ -118,7 +148,9 @@ class HomeTakeover:
         async def fence(item: tuple[str, int]) -> None:
             if self._is_outdated():
                 return
-            if why := await _on_majority(view, *item, partial(self._carry_over, view, *item)):
+            # The last records of a lost home may have reached only the slowest replica.
+            carry_over, is_lost = partial(self._carry_over, view, *item), plan.ballot_min > 0
+            if why := await _on_majority(view, *item, carry_over, waits_for_all=is_lost):
                 reasons.append(why)
             else:
                 self._adopted.add(item)
@@ -188,9 +220,17 @@ class HomeTakeover:
 
 
 async def _on_majority(
-    view: ClusterView, region: str, partition: int, action: Callable[[bytes], Awaitable[None]]
+    view: ClusterView,
+    region: str,
+    partition: int,
+    action: Callable[[bytes], Awaitable[None]],
+    *,
+    waits_for_all: bool = False,
 ) -> str:
-    """Run ``action`` for the live primaries until a majority succeeds. Otherwise return why not."""
+    """Run ``action`` for the live primaries until a majority succeeds. Otherwise return why not.
+
+    The remaining actions are then cancelled, unless ``waits_for_all`` is set.
+    """
     primaries = view.placement_in(region).preference_list(partition).primaries
     needed, reasons = majority(len(primaries)), []
 
@@ -201,7 +241,7 @@ async def _on_majority(
             needed -= 1
         except DynamoError as error:
             reasons.append(f"{view.name_of(node)}: {error.message}")
-        if needed <= 0:
+        if needed <= 0 and not waits_for_all:
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:

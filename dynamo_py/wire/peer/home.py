@@ -42,7 +42,8 @@ class FenceReplica(Request[FencedReplica], frozen=True):
     placement_digest: int
     """The digest of the partition's placement in the receiver's region."""
     home: HomeState
-    """The sender's state, whose latest term is the claim."""
+    """The sender's state, whose latest term is the claim. If it has no claim, the node only stores
+    the state, which shows that its disk would not block a move."""
     regions: list[str]
     """The ids of the regions that are being fenced. The receiver must know the same regions."""
     age_ms: Span | None

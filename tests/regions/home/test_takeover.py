@@ -14,8 +14,9 @@ from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.regions.home import fencing, recent_changes
 from dynamo_py.regions.service import RegionService
 from dynamo_py.strong.proposals import Proposals
-from dynamo_py.wire.client.values import Quorum, Scan
+from dynamo_py.wire.client.values import Put, Quorum, Scan
 from dynamo_py.wire.peer.ballots import GetBallots
+from dynamo_py.wire.peer.replicas import ReplicaPut
 from dynamo_py.wire.region_entries import HomeState, HomeTerm
 from simulated_regions import contents, eventually, in_regions
 
@@ -299,3 +300,85 @@ async def test_a_replica_that_has_missed_two_moves_does_not_vote(sim, eu, us):
     for _ in range(20):
         acked = (await eu.bucket("strong/b").overwrite("k", b"v")).acked
         assert set(acked) == {view.name_of(node.view.me) for node in (coordinator, others[1])}
+
+
+def primaries_of(sim, region, key):
+    view = sim.nodes[sim.numbers_in(region)[0]].view
+    numbers = {node.view.me: k for k, node in sim.nodes.items()}
+    return [numbers[node] for node in view.route(view.partition_of(key)).primaries]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@in_regions()
+async def test_a_write_that_a_read_has_shown_absent_never_appears(sim, eu, us, is_lost):
+    key = b"strong/b\0k"
+    k = primaries_of(sim, "eu", key)[0]
+    await eu.bucket("strong/b").delete("k")
+    sim.split([k], set(sim.nodes) - {k})
+    put = Put(key, b"late", b"", bytes(16), 0, Quorum(), 0)
+    with pytest.raises(DynamoError) as caught:
+        await sim.nodes[k].requests.ask(put, timeout_s=1)
+    assert caught.value.outcome == "unknown"
+    sim.crash(k)
+    sim.heal()
+    await us.admin.set_home("us")
+    await home_is(us, "us")
+    await trio.sleep(5)
+    assert not (await us.bucket("strong/b").get("k")).values
+    if is_lost:
+        await trio.sleep(3)
+        for other in sim.numbers_in("us"):
+            sim.crash(other)
+        await eu.admin.remove_region("us", force=True)
+    else:
+        await eu.admin.set_home("eu")
+    await home_is(eu, "eu")
+    sim.restart(k)
+    await trio.sleep(10)
+    assert not (await eu.bucket("strong/b").get("k")).values
+
+
+@in_regions({"eu": 1, "us": 1}, replicas=1)
+async def test_gets_stop_writing_once_the_old_home_has_no_proposals(sim, eu, us):
+    await us.admin.set_home("us")
+    await home_is(us, "us")
+    await trio.sleep(5)
+    sim.cut("eu")
+    sim.crash(2)
+    sim.restart(2)
+    assert not (await us.bucket("strong/b").get("k")).values
+    node, key = sim.nodes[2], b"strong/b\0k"
+    assert node.proposals.newest(node.view.partition_of(key), key) is None
+
+
+@in_regions()
+async def test_the_heir_collects_a_change_that_only_its_slowest_replica_has(
+    sim, eu, us, without_stream
+):
+    keys = [b"strong/b\0k%d" % at for at in range(20)]
+    await eu.bucket("strong/b").overwrite_many({key[9:]: b"v" for key in keys})
+    for key in keys:
+        partition = sim.nodes[1].view.partition_of(key)
+        record = sim.nodes[primaries_of(sim, "eu", key)[0]].proposals.newest(partition, key)
+        sim.nodes[6].replica.merge([ReplicaPut(partition, key, 0, record)], None)
+    for k in sim.numbers_in("eu"):
+        sim.crash(k)
+    sim.slow(6, delay_s=0.02)
+    await us.admin.remove_region("eu", force=True)
+    await home_is(us, "us")
+    found = await us.bucket("strong/b").get_many([key[9:] for key in keys])
+    assert [len(each.values) for each in found.values()] == [1] * len(keys)
+
+
+@pytest.mark.parametrize(("k", "reserve_bytes"), [(3, 0), (2, 1 << 20)])
+@in_regions(THREE, replicas=1)
+async def test_a_full_disk_delays_a_move_without_stopping_the_home(
+    sim, eu, us, ap, k, reserve_bytes
+):
+    sim.host(k).disk.fill(reserve_bytes=reserve_bytes)
+    await eu.admin.set_home("us")
+    await trio.sleep(5)
+    assert f"n{k}: no room" in (await eu.admin.regions())[1].waiting_for[0]
+    await eu.bucket("strong/b").put("k", b"v")
+    sim.host(k).disk.empty()
+    await home_is(eu, "us")

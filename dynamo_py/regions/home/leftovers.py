@@ -1,0 +1,43 @@
+"""Checks that no node outside the home still holds a proposal from an earlier term.
+
+A takeover fences only majorities. Another node may hold a proposal that the home has never seen,
+and a later move could bring that proposal back. Until this check succeeds, a get therefore proposes
+its result again, as it does while a primary has not promised (`Proposer.plan`).
+"""
+
+from __future__ import annotations
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import DynamoError
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.peer.ballots import AskPromise, GetBallots
+
+REQUESTS_IN_FLIGHT_MAX = 64
+"""Maximum number of partitions that a node is asked about concurrently."""
+
+
+async def has_no_proposals(peers: PeerAsking, view: ClusterView, node: bytes) -> bool:
+    """Return whether ``node`` confirms that it knows the open term, and holds no proposal."""
+    is_clear = True
+
+    async def check(partition: int) -> None:
+        nonlocal is_clear
+        try:
+            # The node replies only once the deletion of its proposals is on disk.
+            asked = AskPromise(partition, 0, 0, view.me)
+            if is_clear and (await ask(peers, view, node, asked)).proposals:
+                is_clear = False
+        except DynamoError:
+            is_clear = False
+
+    try:
+        # Ask for the term first, because a node that has missed the move still accepts proposals.
+        known = (await ask(peers, view, node, GetBallots([]))).home
+    except DynamoError:
+        return False
+    if known.opened != view.regions.home_state.opened:
+        return False
+    await for_each(range(view.ring.partitions), check, at_once=REQUESTS_IN_FLIGHT_MAX)
+    return is_clear
