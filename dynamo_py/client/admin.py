@@ -261,7 +261,8 @@ class Admin:
         """Start changing the number of replicas (N), and return the disk space that this needs.
 
         The nodes move to the new N in the background, in steps of one. ``region`` is required if
-        the cluster has several, and a single replica needs ``force``. ``dry_run`` changes nothing.
+        the cluster has several. ``force`` allows a single replica, or bucket quorums that no longer
+        overlap. ``dry_run`` changes nothing.
 
         Raises `InvalidRequest` or `WrongState`, and changes nothing, if the region has too few
         nodes or a bucket's quorum needs more replicas.

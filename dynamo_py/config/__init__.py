@@ -144,8 +144,8 @@ class SecurityConfig(msgspec.Struct, frozen=True, kw_only=True):
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of one node.
 
-    ``partitions`` and ``replicas`` are fixed when the cluster is founded. A node that joins later
-    uses the values of the founding node.
+    ``partitions`` and ``replicas`` apply only to the node that founds the cluster. The number of
+    partitions is then fixed, and ``dyn-cli cluster replicas`` changes the number of replicas.
     """
 
     name: Annotated[

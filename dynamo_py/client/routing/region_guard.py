@@ -23,9 +23,11 @@ def check_timeout_s(ring: Ring) -> float:
     """Return how long connecting waits for given addresses that the ring does not list.
 
     A silent address delays every new client by this time. The wait is therefore short if a dead
-    node explains the silence, or if the region has the name of a cluster without regions.
+    node explains the silence, and there is no wait in a cluster with one region.
     """
-    may_be_far = ring.region != "main" and all(node.state == "up" for node in ring.nodes)
+    if not ring.has_other_regions:
+        return 0.0
+    may_be_far = all(node.state == "up" for node in ring.nodes)
     return FAR_CHECK_S if may_be_far else NEAR_CHECK_S
 
 

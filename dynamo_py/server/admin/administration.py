@@ -149,6 +149,7 @@ class Administration:
             view.ring.spreads_over_zones,
             self._wall_ms(),
             view.regions[view.region].name,
+            bool(view.remote),
         )
 
     async def _explain(self, asked: Explain) -> Explanation:

@@ -60,6 +60,8 @@ class Ring(Message, frozen=True):
     to strong buckets from it."""
     region: str = "main"
     """The name of the replying node's region. The nodes, the owners and N are this region's."""
+    has_other_regions: bool = False
+    """Whether the cluster has more than one region."""
 
 
 def _visible_ring(user: str, rights: Rights, asked: Message, answer: Ring) -> Ring:

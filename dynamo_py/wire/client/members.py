@@ -259,6 +259,6 @@ class SetReplicas(Request[ReplicasPlan], frozen=True):
     region: str = ""
     """The name of the region. It may be empty if the cluster has only one."""
     force: bool = False
-    """Whether to allow a single replica."""
+    """Whether to allow a single replica, or bucket quorums that no longer overlap."""
     is_dry_run: bool = False
     """Whether to only validate the request and return the plan."""

@@ -19,7 +19,11 @@ if TYPE_CHECKING:
 @command("replicas", timeout_s=CHANGE_S)
 @click.argument("count", metavar="N", type=int)
 @click.option("--region", help="The region to change. Required if the cluster has several.")
-@click.option("--force", is_flag=True, help="Allow a single replica, which has no redundancy.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Allow a single replica, or bucket quorums that no longer overlap.",
+)
 @click.option("--dry-run", is_flag=True, help="Only show the disk space that each node needs.")
 async def replicas(
     store: Store, timeout_s: float, count: int, region: str | None, force: bool, dry_run: bool
