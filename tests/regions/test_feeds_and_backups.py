@@ -9,7 +9,7 @@ from backups import add_increment, back_up, restore
 from dynamo_py import CursorExpired, NodeUnavailable
 from dynamo_py.backup import taking
 from dynamo_py.backup.cuts import held_cut
-from dynamo_py.backup.format import BackupError
+from dynamo_py.backup.format import BackupError, Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.http.changes import feed_response
 from dynamo_py.http.protocol.exchange import HttpRequest
@@ -80,7 +80,7 @@ async def test_an_isolated_minority_backs_up_and_restores(sim, eu, us, place):
         assert not added.increment.copied
         assert (await read_all(us.bucket("strong/s")))[0] == [("k", b"v")]
         await bucket.delete("two")
-        await restore(place, us, replaces=True)
+        await restore(place, us, Scope(buckets=("b",)), replaces=True)  # Strong keys need the home.
     sim.heal()
     await caught_up(sim)
     assert await contents(eu.bucket("b")) == {"one": [b"1"], "two": [b"2"]}

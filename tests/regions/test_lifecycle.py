@@ -91,3 +91,12 @@ async def test_neither_the_home_nor_the_last_region_can_be_removed(sim, eu, us):
     await us.admin.remove_region("eu", force=True)
     with pytest.raises(WrongState, match="us is the last region"):
         await us.admin.remove_region("us", force=True)
+
+
+@pytest.mark.parametrize(("replicas", "problem"), [(1, "cannot meet"), (5, "could miss")])
+@in_regions({"eu": 3})
+async def test_a_new_region_must_suit_the_quorums_of_the_buckets(sim, eu, replicas, problem):
+    await eu.admin.set_bucket("b", r=2, w=2)
+    await sim.wait_converged()
+    with pytest.raises(WrongState, match=problem):
+        await eu.admin.add_region("us", replicas=replicas)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.storage.engine import Space
 from simulated_regions import caught_up, contents, eventually, in_regions, records_in, states
 
 
@@ -143,3 +144,26 @@ async def test_a_leaving_region_delivers_again_what_a_node_has_lost(sim, eu, us,
     await eventually(lambda: 3 not in sim.nodes)
     assert await states(eu) == {"eu": "active"}
     assert len(await contents(eu.bucket("b"))) == 24
+
+
+@pytest.mark.parametrize("loss", ["removed", "damaged"])
+@in_regions({"eu": 1, "us": 2}, replicas=1)
+async def test_a_lost_only_replica_is_degraded_until_another_region_refills_it(sim, eu, us, loss):
+    bucket, keys, host = us.bucket("b"), [f"k{at}" for at in range(12)], sim.host(2)
+    for key in keys:
+        await bucket.put(key, b"v", w="everywhere")
+    sim.cut("us")
+    if loss == "removed":
+        host.retire()
+        await eventually(lambda: len(sim.nodes[3].view.up) == 1)
+        await us.admin.remove("n2", force=True)
+    else:
+        host.crash()
+        host.rows.corrupt(next(at for at in host.rows.current() if at[0] == Space.RECORDS))
+        host.start()
+    await eventually(lambda: any(n.in_sync_replicas.incomplete() for n in sim.nodes.values()))
+    await trio.sleep(5)
+    assert any(node.in_sync_replicas.incomplete() for node in sim.nodes.values())
+    sim.heal()
+    await caught_up(sim)
+    assert await contents(bucket) == {key: [b"v"] for key in keys}

@@ -165,7 +165,8 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             if names:
                 raise WrongState(
                     f"with N={replicas}, reads in {names} could miss acknowledged writes, because"
-                    ' r + w would not exceed N: set r and w to "quorum" first, or use --force'
+                    ' r + w would not exceed N: set r and w to "quorum" first'
+                    " (only `cluster replicas` can accept this, with --force)"
                 )
 
     def changed(

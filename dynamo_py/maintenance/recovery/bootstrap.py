@@ -19,6 +19,8 @@ them are needed, because a single change can give a partition more than one new 
 that is itself bootstrapping is treated like any other source, so this node does not wait for it to
 recover the records that it has lost.
 
+If no other node of this region has the partition, the sources are in another region.
+
 A step up of N is the exception, because it adds exactly one primary. If a source is down, a
 majority of the earlier primaries is enough, provided that they are in sync. Otherwise, one failure
 during a step from 3 to 4 would leave only two replicas that count.
@@ -40,6 +42,7 @@ from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
+from dynamo_py.maintenance.recovery.remote_check import remote_sources
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
@@ -122,6 +125,8 @@ class Bootstrap:
             if view.me in now and view.me not in was:
                 if self._inherits_vote(partition, was, after):
                     self._in_sync_replicas.hold(partition, ())
+                elif all(map(view.members.is_removed, was)):
+                    self._start(partition, (*now, *remote_sources(view, partition)))
                 else:
                     self._start(partition, (*was, *now))
             elif view.me not in now:
@@ -158,7 +163,9 @@ class Bootstrap:
         in_sync_replicas = self._in_sync_replicas
         if in_sync_replicas.is_held(partition) and not in_sync_replicas.sources(partition):
             log.error("damaged record", partition=partition)
-            self._start(partition, self._view().preference_list(partition).primaries)
+            self._wait_for(partition, self._view().preference_list(partition).primaries)
+            # A scan that has found the damage must not start again, or it would never end.
+            self._anti_entropy.tree_builder.trees.damage_found(partition)
 
     def restart_all(self) -> None:
         """Bootstrap all replicas from the other primaries, after the data was rolled back."""
@@ -185,7 +192,7 @@ class Bootstrap:
         if is_handing_over(self._count):
             holders += self._holders.preference_list(partition).primaries
         others = [node for node in holders if node != view.me and not view.members.is_removed(node)]
-        self._in_sync_replicas.hold(partition, others)
+        self._in_sync_replicas.hold(partition, others or remote_sources(view, partition))
         self._work.set()
 
     def notify(self) -> None:

@@ -186,6 +186,7 @@ def _check_replicas(view: ClusterView, replicas: int) -> None:
     if replicas > REPLICAS_MAX:
         raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {replicas}")
     view.buckets.check_replicas(replicas)
+    view.buckets.check_overlap(view.ring.replicas, replicas)
 
 
 def _founders(

@@ -28,7 +28,9 @@ class ScriptedExchanges:
         self.compared: list[tuple[bytes, list[int]]] = []
         self.exchanged: list[tuple[int, bytes]] = []
         self.rebuilt: list[int] = []
-        self.tree_builder = SimpleNamespace(trees=SimpleNamespace(mark_dirty=self.rebuilt.append))
+        self.tree_builder = SimpleNamespace(
+            trees=SimpleNamespace(mark_dirty=self.rebuilt.append, damage_found=self.rebuilt.append)
+        )
         self.at_once = 0
         self.at_once_max = 0
         self.meanwhile = lambda: None
