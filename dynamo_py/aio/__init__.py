@@ -57,6 +57,8 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.runtime.loop.real_clock import clock_and_random
+from dynamo_py.wire.client.members import ReplicasPlan
+from dynamo_py.wire.client.regions import Region
 
 if TYPE_CHECKING:
     import ssl
@@ -91,6 +93,8 @@ __all__ = [
     "PermissionDenied",
     "ProtocolError",
     "QuorumNotMet",
+    "Region",
+    "ReplicasPlan",
     "Scanned",
     "Sibling",
     "SiblingsFound",

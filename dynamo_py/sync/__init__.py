@@ -54,6 +54,8 @@ from dynamo_py.errors import (
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.sync import calls
 from dynamo_py.sync.calls import Admin, Bucket, Changes, Scanned
+from dynamo_py.wire.client.members import ReplicasPlan
+from dynamo_py.wire.client.regions import Region
 
 if TYPE_CHECKING:
     import ssl
@@ -87,6 +89,8 @@ __all__ = [
     "PermissionDenied",
     "ProtocolError",
     "QuorumNotMet",
+    "Region",
+    "ReplicasPlan",
     "Scanned",
     "Sibling",
     "SiblingsFound",

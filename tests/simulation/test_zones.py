@@ -11,7 +11,6 @@ from dynamo_py.client.routing import router as routing
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.ownership_transfer import zone_switch
 from dynamo_py.testing import Simulation
-from dynamo_py.testing import simulation as simulator
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_ZONE_SPREAD
 
@@ -160,7 +159,7 @@ def test_no_read_misses_a_write_while_a_former_primary_is_cut_off(bucket, monkey
         assert (await sim.store.bucket(bucket).get(key)).one() == b"ann"
 
     monkeypatch.setattr(zone_switch, "_are_all_in_sync", never)
-    monkeypatch.setattr(simulator, "is_switch_due", lambda view: False)
+    monkeypatch.setattr("dynamo_py.testing.convergence.is_switch_due", lambda view: False)
     simulation("eeewww").run(main)
 
 
