@@ -26,6 +26,7 @@ from dynamo_py.maintenance.change_log.trimming import LogTrimmer
 from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
 from dynamo_py.maintenance.index_builder import IndexBuilder
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
+from dynamo_py.maintenance.ownership_transfer.departing_logs import DepartingLogs
 from dynamo_py.maintenance.ownership_transfer.leave import Departure
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.ownership_transfer.regrouping import Regrouping
@@ -151,8 +152,9 @@ class Background:
             is_empty=self._is_empty,
             on_replaced=self.cleanup.on_replaced,
         )
+        logs = DepartingLogs(self._copies.change_log, self.anti_entropy)
         self.step_preparation = StepPreparation(
-            self._membership, self.sender, self.receiver, self.bootstrap, self.cleanup
+            self._membership, self.sender, self.receiver, self.bootstrap, self.cleanup, logs
         )
 
     def _view(self) -> ClusterView:

@@ -29,7 +29,6 @@ from dynamo_py.testing.workloads import Workload
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload, write_of
 from dynamo_py.testing.workloads.workload import TIMEOUT_S
 from dynamo_py.wire.keys import routing_key
-from dynamo_py.wire.region_entries import VersionedCount
 
 PAUSE_S = 4.0
 """Mean pause between two visits. A sweep repairs replicas and resolves proposals, so a reader that
@@ -63,8 +62,7 @@ class CheckedReader:
         }
         running = sum(sim.host(k).region == self.region for k in sim.nodes)
         self._logs_min = min(running, sim.hosts[0].config.replicas)
-        """The initial number of logs per partition, minus one for each step down of N."""
-        self._count = VersionedCount(0, sim.hosts[0].config.replicas)
+        """The smallest number of replicas that the region has had since the reader's start."""
         sim.on_disk_change.append(self._observe_replicas)
         self._older_boots = {host: host.older_boots for host in sim.hosts}
         self._cursor: str | None = None
@@ -172,12 +170,7 @@ class CheckedReader:
 
     def _observe_replicas(self, host: Host) -> None:
         if host.node is not None and host.region == self.region:
-            view = host.node.view
-            count = max(self._count, view.regions[view.region].current)
-            if count.version:
-                # A step down drops a replica with its log, and a step up starts an empty log.
-                self._logs_min -= count.replicas < self._count.replicas
-            self._count, self._logs_min = count, min(self._logs_min, view.ring.replicas)
+            self._logs_min = min(self._logs_min, host.node.view.ring.replicas)
 
     def _complete_logs_min(self) -> int:
         """Return how many logs of each partition must have survived since the reader's start."""

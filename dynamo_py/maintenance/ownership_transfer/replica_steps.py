@@ -22,6 +22,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
+from dynamo_py.maintenance.ownership_transfer.departing_logs import DepartingLogs
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.peer_calls import ask
@@ -49,12 +50,14 @@ class StepPreparation:
         receiver: TransferReceiver,
         bootstrap: Bootstrap,
         cleanup: Cleanup,
+        logs: DepartingLogs,
     ) -> None:
         self._membership = membership
         self._sender = sender
         self._receiver = receiver
         self._bootstrap = bootstrap
         self._cleanup = cleanup
+        self._logs = logs
         self.stored_counts: list[VersionedCount] = []
         """The current and the target count that are known to be on this node's disk."""
         view = membership.view
@@ -85,6 +88,7 @@ class StepPreparation:
                 continue
             if not _is_same_step(self._checked, view):
                 self._fetched.clear()
+                self._logs.reset()
             try:
                 self._work = await self._prepare(view)
             except DynamoError as error:
@@ -106,6 +110,8 @@ class StepPreparation:
             return "has tokens to give away"
         if target.replicas > current.replicas and (left := self._copy_ahead(view)):
             return left
+        if target.replicas < current.replicas and (left := await self._copy_logs(view)):
+            return left
         return "has surplus replicas to remove" if await self._cleanup.has_surplus() else ""
 
     def _copy_ahead(self, view: ClusterView) -> str:
@@ -121,6 +127,18 @@ class StepPreparation:
         if not left:
             return ""
         return f"is copying partitions ({len(left)} left)" + (max(left) and f": {max(left)}")
+
+    async def _copy_logs(self, view: ClusterView) -> str:
+        """Copy the change logs that the next step down drops, so that feed cursors stay valid."""
+        after = replica_count.with_replicas(view.placement, view.ring.replicas - 1)
+        mine = after.partitions_of(view.me) & view.placement.partitions_of(view.me)
+        for source in sorted(view.local_nodes.keys() - {view.me}):
+            dropped = view.placement.partitions_of(source) - after.partitions_of(source)
+            for partition in sorted(mine & dropped):
+                if not (view.is_up(source) and _is_same_step(view, self._membership.view)):
+                    return f"has to copy change logs from {view.name_of(source)}"
+                await self._logs.extend(partition, source)
+        return ""
 
     async def _finish_handover(self, view: ClusterView, count: VersionedCount) -> str:
         """Fetch the records and the Paxos state of all primaries from before the step down."""

@@ -216,9 +216,12 @@ class EntryStore:
         self.packed_bytes = max(0, self.packed_bytes - row.size_bytes)
         return True
 
-    def drop_unpacked(self, partition: int) -> None:
-        """Discard the unpacked entries of a partition whose log is about to be replaced."""
-        self._unpacked.pop(partition, None)
+    def drop_unpacked(self, partition: int, *, until: int | None = None) -> None:
+        """Discard a partition's unpacked entries, or only those up to the time ``until``."""
+        entries = self._unpacked.pop(partition, [])
+        if until is not None and (later := _between(entries, until, math.inf)):
+            kept = [*self._unpacked.items(), (partition, later)]
+            self._unpacked = defaultdict(list, sorted(kept, key=lambda each: each[1][0]))
 
     # --- reading ----------------------------------------------------------------------------------
 

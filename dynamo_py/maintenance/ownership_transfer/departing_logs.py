@@ -1,0 +1,157 @@
+"""Hands a departing primary's change log to the remaining primaries, before N is lowered.
+
+In an ownership transfer, the receiver has no log yet (`dynamo_py.maintenance.change_log.handover`).
+A remaining primary does have one, which readers are using. If the departing primary's log starts
+earlier, the remaining primary extends its own log backwards:
+
+1. It exchanges records with the departing primary. That node has then logged every change that
+   this node stored before its own log started.
+2. It replaces any entries from before its own start with the departing primary's entries.
+3. It logs the keys of that node's later entries now, unless they are already in its own log. Such a
+   change may have arrived here before the own log started, and there only afterwards.
+4. When all these entries are on disk, it declares its log complete from the earlier start.
+
+An interrupted attempt leaves the start of the log unchanged, so it cannot cause a gap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dynamo_py.causality.hlc import timestamp_at
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.change_log.rows import PACKED_ENTRIES, Coverage, Entry
+from dynamo_py.wire.peer.change_log import GetLogEntries, LogEntries
+
+SEARCH_MARGIN = timestamp_at(5000)
+"""How far beyond the period of a fetched page the own log is searched for the page's keys. If a key
+is not found, readers receive it once more."""
+
+Period = tuple[int, int]
+
+
+class DepartingLogs:
+    """Extends this node's change logs with the logs that a step down of N would drop."""
+
+    def __init__(self, log: ChangeLog, anti_entropy: AntiEntropy) -> None:
+        self._log, self._entries = log, log.entries
+        self._anti_entropy = anti_entropy
+        self._permit = anti_entropy.throttle.permit
+        self._finished: dict[tuple[int, bytes], Coverage] = {}
+        """The own coverage after each successful `extend`, by partition and source."""
+
+    def reset(self) -> None:
+        """Compare all logs again, because the step or the placement has changed."""
+        self._finished.clear()
+
+    async def extend(self, partition: int, source: bytes) -> None:
+        """Make the partition's log reach back as far as ``source``'s. Raises `DynamoError`."""
+        own = self._log.coverage.get(partition)
+        if own is None:
+            raise NodeUnavailable("a replica is not in sync yet")
+        if self._finished.get((partition, source)) is own:
+            return
+        theirs = await self._page(source, partition, self._log.clock.now())
+        if max(theirs.start, self._entries.trimmed) < own.start:
+            if (await self._anti_entropy.exchange(partition, source)).failed:
+                raise NodeUnavailable("some records could not be copied")
+            await self._clear_before_start(partition, own)
+            start = await self._copy(partition, own, source, theirs)
+            downtimes = await self._shared_downtimes(partition, own, theirs)
+            self._check_unchanged(partition, own)
+            if start < own.start:
+                own = Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes))
+                self._log.cover(partition, own)
+                await flush(self._log)
+        self._finished[partition, source] = own
+
+    async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
+        peers, view = self._anti_entropy.peers, self._anti_entropy.view()
+        return await ask(peers, view, node, GetLogEntries(partition, after))
+
+    def _check_unchanged(self, partition: int, own: Coverage) -> None:
+        if self._log.coverage.get(partition) is not own:
+            raise NodeUnavailable("the change log has been restarted meanwhile")
+
+    async def _clear_before_start(self, partition: int, own: Coverage) -> None:
+        """Delete the entries that an earlier replica or an interrupted attempt has left."""
+        entries, after, deleted = self._entries, b"", 0
+        self._check_unchanged(partition, own)
+        entries.drop_unpacked(partition, until=own.start)
+        while (row := entries.first_row(partition, after)) and row.last <= own.start:
+            entries.delete(row)
+            after, deleted = row.key, deleted + 1
+            if deleted % STEP_ROWS == 0:
+                await flush(self._log)
+                await self._permit()
+                self._check_unchanged(partition, own)
+        if row is not None:  # This row may have entries from both sides of the start.
+            kept = entries.read(partition, own.start, row.last, PACKED_ENTRIES)
+            if not kept.lost and kept.until == row.last and entries.delete(row):
+                entries.pack(partition, kept.entries)
+        await flush(self._log)
+
+    async def _copy(self, partition: int, own: Coverage, source: bytes, theirs: LogEntries) -> int:
+        """Store the source's entries, and return the time after which they are complete."""
+        start = after = max(theirs.start, self._entries.trimmed)
+        packed_until = 0
+        while True:
+            page = await self._page(source, partition, after)
+            if page.downtimes != theirs.downtimes:  # A crash may have undone the exchange.
+                raise NodeUnavailable("the departing primary has restarted meanwhile")
+            earlier = [entry for entry in page.entries if entry[0] <= own.start]
+            unlogged = await self._unlogged(partition, own, page.entries[len(earlier) :])
+            self._check_unchanged(partition, own)
+            if earlier:
+                # Rows must not overlap, and a failed commit can bring cleared entries back.
+                if self._entries.read(partition, packed_until, own.start, 1).entries:
+                    raise NodeUnavailable("the change log has been reloaded meanwhile")
+                self._entries.pack(partition, earlier)
+                packed_until = earlier[-1][0]
+            if unlogged:
+                self._entries.add([(partition, key) for key in unlogged])
+            if earlier or unlogged:
+                await flush(self._log)
+            start, after = max(start, page.start), page.until
+            if not page.has_more:
+                return start
+            await self._permit()
+
+    async def _unlogged(self, partition: int, own: Coverage, later: list[Entry]) -> list[bytes]:
+        """Return the keys of ``later`` that this node has not logged at about the same time."""
+        if not later:
+            return []
+        keys = {key for _, key in later}
+        since, until = max(own.start, later[0][0] - SEARCH_MARGIN), later[-1][0] + SEARCH_MARGIN
+        while keys and since < until:
+            await self._permit()
+            page = self._entries.read(partition, since, until, PACKED_ENTRIES)
+            keys.difference_update(key for _, key in page.entries)
+            since = page.until
+        return sorted(keys)
+
+    async def _shared_downtimes(
+        self, partition: int, own: Coverage, theirs: LogEntries
+    ) -> list[Period]:
+        """Return the parts of the source's downtimes in which no primary's log was running.
+
+        Several primaries may copy the same log. If they all inherited an ordinary outage of its
+        owner, a sweep would mistake that outage for a rollback of a majority.
+        """
+        view = self._anti_entropy.view()
+        downtimes = _overlaps(theirs.downtimes, [(0, own.start)])
+        for node in view.preference_list(partition).primaries:
+            if downtimes and node != view.me:
+                other = await self._page(node, partition, self._log.clock.now())
+                downtimes = _overlaps(downtimes, [(0, other.start), *other.downtimes])
+        return downtimes
+
+
+def _overlaps(first: Sequence[Period], second: Sequence[Period]) -> list[Period]:
+    """Return the periods that are within both a period of ``first`` and one of ``second``."""
+    pairs = {(max(one[0], other[0]), min(one[1], other[1])) for one in first for other in second}
+    return sorted((start, end) for start, end in pairs if start < end)
