@@ -187,6 +187,7 @@ class Connections:
     def on_view(self, view: ClusterView) -> None:
         """Close the connections of nodes and users that the new view shows as removed."""
         before, self._view = self._view, view
+        self.incoming_links.set_far(view.nodes.keys() - view.local_nodes)
         if before is not None and view.remote:
             self._close_dead_remote_links(before, view)
         self.removal.on_view(view)

@@ -102,6 +102,10 @@ class Connection(Protocol):
         """
         ...
 
+    def tolerate_stalls(self) -> None:
+        """Keep the connection open for longer than usual while the other side accepts no data."""
+        ...
+
     def gather(self, size_bytes: int) -> None:
         """Make `receive_each` wait until ``size_bytes`` have arrived, or until the stream ends.
 

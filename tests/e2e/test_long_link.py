@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from bench.regions.cluster import first_region
@@ -36,3 +38,18 @@ async def test_both_sides_of_a_cut_serve_and_restart_and_then_agree():
             for bucket in (eu, us):
                 assert sorted((await bucket.get("k")).values) == [b"eu", b"us"]
                 assert not await bucket.get("gone")
+
+
+@pytest.mark.long
+async def test_a_large_value_crosses_a_slow_proxy():
+    value = Random(1).randbytes(3_000_000)
+    async with first_region("--partitions", "16") as cluster:
+        await cluster.add_us()
+        cluster.link.bytes_per_s.value = 100_000
+        await cluster.eu.bucket("b").put("large", value)
+        async with connect(*cluster.addresses("us")) as us:
+
+            async def has_arrived():
+                return value in (await us.bucket("b").get("large")).values
+
+            await wait_until(has_arrived, "the value has not arrived", within_s=400, poll_s=1)

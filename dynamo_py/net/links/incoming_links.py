@@ -11,7 +11,7 @@ other.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Set
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.trio_link import Link
@@ -22,10 +22,24 @@ class IncomingLinks:
 
     def __init__(self) -> None:
         self._nodes: dict[Link, bytes] = {}
+        self._far: Set[bytes] = frozenset()
 
     def add(self, link: Link, node: bytes) -> None:
         """Add ``link``, on which the handshake of ``node`` has just been accepted."""
         self._nodes[link] = node
+        if node in self._far:
+            link.connection.tolerate_stalls()
+
+    def set_far(self, nodes: Set[bytes]) -> None:
+        """Name the nodes in other regions, which may receive their replies very slowly.
+
+        Outgoing links keep the short timeout, because they detect outages. If one is lost with a
+        large record, the other region pulls that record, which then travels as a reply.
+        """
+        for link, node in self._nodes.items():
+            if node in nodes and node not in self._far:
+                link.connection.tolerate_stalls()
+        self._far = nodes
 
     def remove(self, link: Link) -> None:
         """Remove ``link``, which has been closed. Do nothing if the link is unknown."""

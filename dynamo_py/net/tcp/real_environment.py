@@ -21,6 +21,7 @@ from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import (
     CONNECT_S,
     LOOK_UP_S,
+    STALLED_S,
     Endpoint,
     not_found_in_time,
     places,
@@ -182,6 +183,10 @@ class TcpConnection:
     def unacknowledged_bytes(self) -> int:
         """See `dynamo_py.net.tcp.sockets.unacknowledged_bytes`."""
         return unacknowledged_bytes(self._socket)
+
+    def tolerate_stalls(self) -> None:
+        """See `dynamo_py.net.tcp.sockets.STALLED_S`."""
+        set_tcp_options(self._socket, STALLED_S)
 
     def gather(self, size_bytes: int) -> None:
         """See `dynamo_py.runtime.environment.Connection.gather`."""

@@ -32,6 +32,12 @@ By default, the kernel keeps such a connection for 15 minutes, and waits up to 2
 retransmissions. Nothing would then arrive for up to 2 minutes after a network partition has healed.
 This timeout allows four transmissions on a local network.
 """
+STALLED_S = 60.0
+"""Replaces `UNACKED_S` on connections from other regions.
+
+Linux also applies that timeout while the receiver's buffer is full. A proxy in front of a slow link
+can stay full for many seconds, so a large value would never get through.
+"""
 KEEPALIVE_S = 10
 """The kernel sends a keepalive probe after a connection has received nothing for this long."""
 CLIENT_READ_BYTES = 64 * 1024
@@ -129,14 +135,14 @@ def unacknowledged_bytes(connected: socket.socket) -> int:
         return 0
 
 
-def set_tcp_options(connected: socket.socket) -> None:
+def set_tcp_options(connected: socket.socket, unacked_s: float = UNACKED_S) -> None:
     """Disable Nagle's algorithm, and let the kernel detect if the other host vanishes."""
     options = {
         "TCP_NODELAY": 1,
         "TCP_KEEPIDLE": KEEPALIVE_S,
         "TCP_KEEPALIVE": KEEPALIVE_S,  # The macOS name of TCP_KEEPIDLE.
         "TCP_KEEPINTVL": math.ceil(UNACKED_S),
-        "TCP_USER_TIMEOUT": int(UNACKED_S * 1000),
+        "TCP_USER_TIMEOUT": int(unacked_s * 1000),
     }
     with suppress(OSError):  # The socket does not use TCP, or (on macOS) is already disconnected.
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -228,6 +228,10 @@ class TlsConnection:
         """Return the number of encrypted bytes that have not reached the other host yet."""
         return self._carrier.unacknowledged_bytes() + self._session.unsent_bytes
 
+    def tolerate_stalls(self) -> None:
+        """See `dynamo_py.runtime.environment.Connection.tolerate_stalls`."""
+        self._carrier.tolerate_stalls()
+
     def gather(self, size_bytes: int) -> None:
         """See `dynamo_py.runtime.environment.Connection.gather`. The size counts encrypted
         bytes."""
@@ -327,6 +331,10 @@ class AcceptedConnection:
         self.send_now = connection.send_now
         self.send_later = connection.send_later
         self.unacknowledged_bytes = connection.unacknowledged_bytes
+
+    def tolerate_stalls(self) -> None:
+        """See `dynamo_py.runtime.environment.Connection.tolerate_stalls`."""
+        self._carrier.tolerate_stalls()
 
     def gather(self, size_bytes: int) -> None:
         """See `dynamo_py.runtime.environment.Connection.gather`. The size counts encrypted

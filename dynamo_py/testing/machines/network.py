@@ -670,6 +670,9 @@ class SimulatedConnection:
         """Return the number of bytes in flight."""
         return sum(len(s.what) for s in self.pipe.in_flight if isinstance(s.what, bytes))
 
+    def tolerate_stalls(self) -> None:
+        """Do nothing, because simulated networks have no buffering proxies."""
+
     def gather(self, size_bytes: int) -> None:
         """Ignore the request to wait for more bytes. Input is reported as soon as it arrives."""
 
