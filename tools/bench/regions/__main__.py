@@ -14,8 +14,10 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import count
+from pathlib import Path
 from random import Random
 from statistics import median, quantiles
+from tempfile import TemporaryDirectory
 
 import click
 import trio
@@ -30,7 +32,8 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import run_alone
 
 VALUE = Random(1).randbytes(1000)
-TURNS, TURN_S, KEYS = 9, 0.4, 500
+TURNS, TURN_S, KEYS = 21, 0.4, 500
+MEMORY_DISK = "/dev/shm" if Path("/dev/shm").is_dir() else None
 REST_S = 21.0
 SLOW_BYTES_PER_S, SLOW_TURNS, SLOW_TURN_S, RATE_PER_S = 100_000, 5, 5.0, 1000
 CATCH_UP_RATE_PER_S = 200
@@ -111,8 +114,17 @@ async def _in_turns(
 
 
 async def latency() -> None:
-    """Compare lone requests in a cluster of two regions with those in a single region."""
+    """Compare lone requests in a cluster of two regions with those in a single region.
+
+    ``us`` keeps its data in memory, because its syncs would delay those of ``eu`` on a shared disk.
+    """
+    with TemporaryDirectory(prefix="dynamo-", dir=MEMORY_DISK) as directory:
+        await _compare_latency(Path(directory))
+
+
+async def _compare_latency(us_data: Path) -> None:
     async with first_region() as single, first_region() as cluster:
+        cluster.data["us"] = us_data
         await cluster.add_us()
         cluster.deprioritize_us()
         stores = (single.eu, cluster.eu)

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -38,6 +38,8 @@ class TwoRegions:
         self._base = free_base_port(len(self._regions))
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self.link = LongLink()
+        self.data = dict.fromkeys(self._regions, directory)
+        """For each region, the parent of its nodes' data directories."""
 
     def _port(self, node: int, offset: int) -> int:
         return self._base + PORT_STEP * node + offset
@@ -60,7 +62,7 @@ class TwoRegions:
         redirects = {self._address(each, PEER): self._address(each, RELAY) for each in remote}
         command = [
             *(sys.executable, "-m", "bench.regions.node", json.dumps(redirects), "node", "run"),
-            *("--name", f"n{node}", "--region", region, "--data", str(self._directory / str(node))),
+            *("--name", f"n{node}", "--region", region, "--data", f"{self.data[region]}/{node}"),
             *("--listen", self._address(node, CLIENT), "--peer-listen", self._address(node, PEER)),
             *self._options,
             *(("--seed", self._address(0, PEER)) if node else ()),
@@ -71,7 +73,11 @@ class TwoRegions:
     def deprioritize_us(self) -> None:
         """Give ``us`` only spare CPU time, because a real region has machines of its own."""
         for node in self.nodes_in("us"):
-            os.setpriority(os.PRIO_PROCESS, self._processes[node].pid, 19)
+            pid = self._processes[node].pid
+            # On Linux, each thread has its own priority.
+            for each in [int(task.name) for task in Path(f"/proc/{pid}/task").glob("*")] or [pid]:
+                with suppress(ProcessLookupError):
+                    os.setpriority(os.PRIO_PROCESS, each, 19)
 
     def kill(self, node: int) -> None:
         """Kill a node's process."""
