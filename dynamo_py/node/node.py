@@ -272,6 +272,7 @@ class Node:
             self.membership,
             self.background.anti_entropy,
             self.in_sync_replicas,
+            self.copies.change_log,
             self.supervisor,
             interval_s=lambda: self.config.exchange_interval_s,
             rollback_detection=self.background.rollback_detection,

@@ -24,6 +24,10 @@ class RegionBacklog:
         """The partitions that have to be compared."""
         return self._missed.keys()
 
+    def missed_since_s(self, partition: int) -> float:
+        """Return the time of the first write that one of `partitions` may be missing."""
+        return self._missed[partition][0]
+
     def miss(self, partition: int, first_s: float, last_s: float) -> None:
         """Record that the region may be missing records that were stored in this period."""
         known = self._missed.get(partition, (first_s, last_s))

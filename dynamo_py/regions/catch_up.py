@@ -3,7 +3,8 @@
 There are two kinds of round:
 
 - A *repair* covers the partitions in the backlog. A partition leaves the backlog when a majority of
-  its remote primaries has everything that this node had at the start of the round.
+  its remote primaries has everything that this node had at the start of the round. Before it,
+  this node offers the keys that its change log names (`missed_writes`).
 - A *check* runs every ``exchange_interval_s``, and covers the partitions whose first live primary
   is this node. It finds the differences that no node knows about, such as a delivered hint.
   If it fails, the partition enters the backlog, and so counts towards the lag.
@@ -14,8 +15,9 @@ Both compare Merkle tree roots first, and send `PullPartition` only for the part
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -26,6 +28,8 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.peer_calls import ask, while_up
 from dynamo_py.regions.backlog import RegionBacklog
+from dynamo_py.regions.missed_writes import Digests, MissedWrites
+from dynamo_py.regions.pulls import Pulls
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.peer.regions import PullPartition
 
@@ -42,6 +46,11 @@ PEERS_MAX = 8
 """Maximum number of remote nodes that are compared concurrently."""
 POSTPONED_INTERVALS_MAX = 12
 """Maximum number of intervals for which a check waits while this node is pulling."""
+LISTS_PAUSE_S = 2.0
+"""A repair waits until no list of missed writes has arrived for this long. While this node lacks
+those writes, the trees differ, and comparing them would scan both replicas."""
+LISTS_WAIT_S_MAX = 60.0
+"""Maximum duration of that wait."""
 
 
 class CatchUp:
@@ -52,16 +61,18 @@ class CatchUp:
         region: str,
         backlog: RegionBacklog,
         anti_entropy: AntiEntropy,
+        missed_writes: MissedWrites,
+        pulls: Pulls,
         *,
         interval_s: Callable[[], float],
-        is_pulling: Callable[[], bool],
     ) -> None:
         self._region = region
         self._backlog = backlog
         self._anti_entropy = anti_entropy
         self._view = anti_entropy.view
         self._interval_s = interval_s
-        self._is_pulling = is_pulling
+        self._missed_writes = missed_writes
+        self._pulls = pulls
         self._pause_s = POLL_S
         self._has_pull_failed = False
 
@@ -70,6 +81,7 @@ class CatchUp:
         checked_s = trio.current_time()
         while True:
             await trio.sleep(self._pause_s)
+            await self._offer_missed_writes(self._view())
             view = self._view()
             if not view.is_reachable(self._region):
                 checked_s, self._pause_s = trio.current_time(), POLL_S
@@ -79,7 +91,7 @@ class CatchUp:
             is_stuck = not await self._repair(view) and self._has_pull_failed
             self._pause_s = min(2 * self._pause_s, POLL_S_MAX) if is_stuck else POLL_S
             # While this node is catching up, a check would scan its replicas without any result.
-            intervals = POSTPONED_INTERVALS_MAX if self._is_pulling() else 1
+            intervals = POSTPONED_INTERVALS_MAX if self._pulls.is_busy else 1
             if trio.current_time() >= checked_s + intervals * self._interval_s():
                 await self._check(self._view())
                 checked_s = trio.current_time()
@@ -109,6 +121,28 @@ class CatchUp:
                 self._backlog.confirm(partition, started_s)
         return any(count >= required for count in holders.values())
 
+    async def _offer_missed_writes(self, view: ClusterView) -> None:
+        started_s = trio.current_time()
+        peers = {
+            partition: node
+            for partition in sorted(self._backlog.partitions)
+            if self._missed_writes.is_worthwhile(partition)
+            for node in self._primaries_up(view, partition)[:1]
+        }
+
+        async def offer(partition: int) -> None:
+            period_s = self._backlog.missed_since_s(partition), started_s
+            send = partial(self._request_pull, peers[partition], partition)
+            with suppress(DynamoError):
+                await self._missed_writes.offer(partition, period_s, send)
+
+        if not peers:
+            return
+        await self._for_differing(peers, offer)
+        with trio.move_on_after(LISTS_WAIT_S_MAX):
+            while (until_s := self._pulls.listed_at_s + LISTS_PAUSE_S) > trio.current_time():  # noqa: ASYNC110
+                await trio.sleep_until(until_s)
+
     async def _check(self, view: ClusterView) -> None:
         started_s = trio.current_time()
         peers = {
@@ -129,17 +163,13 @@ class CatchUp:
 
     async def _offer(self, peers: Mapping[int, bytes]) -> tuple[list[int], list[int]]:
         """Offer each partition to a node. Return the stored partitions and the unfinished pulls."""
-        by_node: defaultdict[bytes, list[int]] = defaultdict(list)
-        for partition, node in peers.items():
-            by_node[node].append(partition)
         stored: list[int] = []
         busy: list[int] = []
 
         async def pull(partition: int) -> None:
-            view, node, started_s = self._view(), peers[partition], trio.current_time()
-            asked = PullPartition(partition, view.placement_of(node).digest(partition), view.me)
+            started_s = trio.current_time()
             try:
-                await ask(self._anti_entropy.peers, view, node, asked, wait_s=PULL_S)
+                await self._request_pull(peers[partition], partition, [])
                 stored.append(partition)
             except DynamoError:
                 if trio.current_time() - started_s > PULL_S / 2:
@@ -147,12 +177,29 @@ class CatchUp:
                 else:
                     self._has_pull_failed = True
 
+        equal = await self._for_differing(peers, pull)
+        return equal + stored, busy
+
+    async def _request_pull(self, node: bytes, partition: int, only: Digests) -> None:
+        view = self._view()
+        asked = PullPartition(partition, view.placement_of(node).digest(partition), view.me, only)
+        await ask(self._anti_entropy.peers, view, node, asked, wait_s=PULL_S)
+
+    async def _for_differing(
+        self, peers: Mapping[int, bytes], work: Callable[[int], Awaitable[None]]
+    ) -> list[int]:
+        """Run ``work`` for each partition that differs on its node. Return the equal partitions."""
+        by_node: defaultdict[bytes, list[int]] = defaultdict(list)
+        for partition, node in peers.items():
+            by_node[node].append(partition)
+        equal: list[int] = []
+
         async def compare(node: bytes) -> None:
             with suppress(DynamoError):
                 async with while_up(self._view, node):
                     roots = await self._anti_entropy.compare_roots(node, by_node[node])
-                    stored.extend(roots.equal)
-                    await for_each(roots.differing, pull, at_once=REQUESTS_MAX)
+                    equal.extend(roots.equal)
+                    await for_each(roots.differing, work, at_once=REQUESTS_MAX)
 
         await for_each(sorted(by_node), compare, at_once=PEERS_MAX)
-        return stored, busy
+        return equal

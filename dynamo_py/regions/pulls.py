@@ -7,14 +7,16 @@ the later pulls find nothing to do.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
-from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
 from dynamo_py.maintenance.peer_calls import while_up
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.regions.missed_writes import read_digests
 from dynamo_py.regions.relay import Relay, check_source
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.runtime.loop.signal import Signal
@@ -43,6 +45,8 @@ class Pulls:
         self._work = Signal()
         self.rows_max = ROWS_MIN
         """See `Puller.rows_max`."""
+        self.listed_at_s = -math.inf
+        """The time at which another region last listed records that this node lacked."""
 
     @property
     def is_busy(self) -> bool:
@@ -72,7 +76,7 @@ class Pulls:
         try:
             self._check(asked)
             async with while_up(self._view, asked.source):
-                outcome = await self._anti_entropy.pull(asked.partition, asked.source, self)
+                outcome = await self._pull(asked)
             self._check(asked)
             if outcome.failed:
                 answer = NodeUnavailable("some records could not be read")
@@ -82,6 +86,19 @@ class Pulls:
             self._running.remove(asked.partition)
             self._work.set()
         reply(answer)
+
+    async def _pull(self, asked: PullPartition) -> ExchangeOutcome:
+        anti_entropy, partition = self._anti_entropy, asked.partition
+        if not asked.only:
+            return await anti_entropy.pull(partition, asked.source, self)
+        await anti_entropy.tree_builder.wait_built(partition)
+        if not anti_entropy.tree_builder.trees.size(partition)[0]:
+            return ExchangeOutcome()  # An empty replica copies whole pages, which is cheaper.
+        own = set(await read_digests(anti_entropy, partition, (key for key, _ in asked.only)))
+        keys = [key for key, digest in asked.only if (key, digest) not in own]
+        if keys:
+            self.listed_at_s = trio.current_time()
+        return await anti_entropy.pull_keys(partition, asked.source, self, keys)
 
     def _check(self, asked: PullPartition) -> None:
         if self._view().placement.digest(asked.partition) != asked.placement_digest:

@@ -20,9 +20,11 @@ from dynamo_py.regions.backlog import RegionBacklog
 from dynamo_py.regions.catch_up import CatchUp
 from dynamo_py.regions.everywhere import MajorityWrite
 from dynamo_py.regions.lifecycle import RegionLifecycle
+from dynamo_py.regions.missed_writes import MissedWrites
 from dynamo_py.regions.pulls import Pulls
 from dynamo_py.regions.relay import Relay
 from dynamo_py.regions.streaming import RegionStream
+from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.regions import (
@@ -56,6 +58,7 @@ class RegionService:
         membership: Membership,
         anti_entropy: AntiEntropy,
         in_sync_replicas: InSyncReplicas,
+        change_log: ChangeLog,
         supervisor: Supervisor,
         *,
         interval_s: Callable[[], float],
@@ -65,6 +68,7 @@ class RegionService:
         self._anti_entropy = anti_entropy
         self._peers, self._view = anti_entropy.peers, anti_entropy.view
         self._in_sync_replicas = in_sync_replicas
+        self._change_log = change_log
         self._supervise = supervisor.supervise
         self._interval_s = interval_s
         self._confirmed = rollback_detection.confirmed
@@ -136,8 +140,9 @@ class RegionService:
             region,
             remote.backlog,
             self._anti_entropy,
+            MissedWrites(self._change_log, self._anti_entropy),
+            self._pulls,
             interval_s=self._interval_s,
-            is_pulling=lambda: self._pulls.is_busy,
         )
         with remote.scope:
             await self._confirmed.wait()

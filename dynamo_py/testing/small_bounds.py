@@ -34,6 +34,7 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "maintenance.ownership_transfer.cleanup": {"REMOVED_ROWS": 3},
     "maintenance.recovery.discard": {"PAGE_ROWS": 3},
     "maintenance.tombstones.collector": {"KEYS_MAX": 2},
+    "regions.missed_writes": {"SCANNED_RECORDS_MAX": 1, "PAGE_ENTRIES": 2, "STEP_KEYS_MAX": 1},
     "replica.trees.hash_tree": {"STEP_BYTES": 1024},
     "replica.change_log.entries": {"JOURNAL_BYTES_MAX": 2000, "JOURNAL_SLOTS": 32, "READ_ROWS": 2},
     "replica.change_log.rows": {"PACKED_ENTRIES": 2},

@@ -264,10 +264,19 @@ class AntiEntropy:
         """Like `exchange`, but for a peer in another region, to which nothing is sent."""
         return await self._run(partition, _Exchange(self, partition, peer, True, False, puller))
 
-    async def _run(self, partition: int, exchange: _Exchange) -> ExchangeOutcome:
+    async def pull_keys(
+        self, partition: int, peer: bytes, puller: Puller, keys: Sequence[bytes]
+    ) -> ExchangeOutcome:
+        """Like `pull`, but fetch only these keys, without comparing the replicas."""
+        exchange = _Exchange(self, partition, peer, True, False, puller)
+        return await self._run(partition, exchange, keys)
+
+    async def _run(
+        self, partition: int, exchange: _Exchange, keys: Sequence[bytes] | None = None
+    ) -> ExchangeOutcome:
         try:
             with self.peers.in_flight.work_on(partition):
-                await exchange.run()
+                await (exchange.run() if keys is None else exchange.fetch(keys))
         finally:
             self._exchanges += 1
             self.fetched += exchange.outcome.fetched
@@ -506,9 +515,7 @@ class _Exchange:
     async def _repair(self, rows: list[LeafRow], unknown_there: list[bytes]) -> None:
         plan = plan_repair(rows, unknown_there, self._readable_record)
         self.outcome.differences += plan.keys
-        fetch = plan.fetch if self._is_fetching else ()
-        for first in range(0, len(fetch), FETCH_KEYS_MAX):
-            await self._fetch(list(fetch[first : first + FETCH_KEYS_MAX]))
+        await self.fetch(plan.fetch if self._is_fetching else ())
         if not self._view.is_primary(self._partition, self._peer):
             # A former primary needs no records, and a node of another region pulls them itself.
             return
@@ -524,6 +531,11 @@ class _Exchange:
             return self._replica.get(self._partition, key)
         except Damaged:
             return None
+
+    async def fetch(self, keys: Sequence[bytes]) -> None:
+        """Merge the peer's records with these keys, and wait until they are committed."""
+        for first in range(0, len(keys), FETCH_KEYS_MAX):
+            await self._fetch(list(keys[first : first + FETCH_KEYS_MAX]))
 
     async def _fetch(self, keys: list[bytes]) -> None:
         while keys:

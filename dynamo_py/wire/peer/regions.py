@@ -47,6 +47,9 @@ class PullPartition(Request[Done], frozen=True):
     """The digest of the partition's placement in the receiver's region."""
     source: NodeId
     """The id of the sender."""
+    only: list[tuple[RoutingKey, Counter]] = []
+    """Routing keys, each with the digest of the sender's record. If there are any, the request and
+    its reply cover only these records."""
 
 
 @message(184, since=3)

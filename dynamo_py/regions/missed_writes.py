@@ -1,0 +1,89 @@
+"""Uses the change log to name the records that another region has missed.
+
+If many leaves of two Merkle trees differ, finding the records means scanning both replicas. The
+change log has the keys that changed during an outage, so their cost depends only on their number.
+This is only a shortcut. The trees are still compared afterwards, so the log may have gaps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+
+import trio
+
+from dynamo_py.causality.hlc import timestamp_at
+from dynamo_py.errors import Damaged
+from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.trees.hash_tree import digest_of
+
+SCANNED_RECORDS_MAX = 256
+"""A replica with at most this many records is cheap to scan, so its log is not read."""
+EARLIER_S = 10.0
+"""How far the list reaches back before the first known miss. A failed neighbour's unsent writes are
+older than the news of its failure."""
+PAGE_ENTRIES = 500
+"""Approximate number of log entries per request."""
+STEP_KEYS_MAX, STEP_BYTES_MAX = 200, 1024 * 1024
+"""Limits on the records that are read per throttle permit."""
+
+Digests = list[tuple[bytes, int]]
+"""Routing keys, each with the digest of its record."""
+
+
+class MissedWrites:
+    """Lists this node's changes for one other region. No change is listed twice."""
+
+    def __init__(self, log: ChangeLog, anti_entropy: AntiEntropy) -> None:
+        self._log = log
+        self._anti_entropy = anti_entropy
+        self._trees = anti_entropy.tree_builder.trees
+        self._listed_until: dict[int, int] = {}
+
+    def is_worthwhile(self, partition: int) -> bool:
+        """Return whether reading the partition's log can be cheaper than scanning its replica."""
+        return self._trees.size(partition)[0] > SCANNED_RECORDS_MAX
+
+    async def offer(
+        self,
+        partition: int,
+        period_s: tuple[float, float],
+        send: Callable[[Digests], Awaitable[None]],
+    ) -> None:
+        """Call ``send`` with pages of the keys that changed in a period on trio's clock.
+
+        It stops after as many entries as the replica has records, because a scan is then cheaper.
+        """
+        since, until = self._timestamp(period_s[0] - EARLIER_S), self._timestamp(period_s[1])
+        since = max(since, self._listed_until.get(partition, 0))
+        entries_left = self._trees.size(partition)[0]
+        while since < until and entries_left > 0:
+            await self._anti_entropy.throttle.permit()
+            page = self._log.entries.read(partition, since, until, PAGE_ENTRIES)
+            keys = sorted({key for _, key in page.entries})
+            if digests := await read_digests(self._anti_entropy, partition, keys):
+                await send(digests)
+            entries_left -= len(page.entries)
+            since = self._listed_until[partition] = page.until
+        self._listed_until[partition] = max(since, until)
+
+    def _timestamp(self, time_s: float) -> int:
+        age_ms = int((trio.current_time() - time_s) * 1000)
+        return self._log.clock.now() - timestamp_at(age_ms)
+
+
+async def read_digests(anti_entropy: AntiEntropy, partition: int, keys: Iterable[bytes]) -> Digests:
+    """Return the digests of this node's readable records with these keys, as background work."""
+    found: Digests = []
+    step_keys = step_bytes = 0
+    for key in keys:
+        if step_keys >= STEP_KEYS_MAX or step_bytes >= STEP_BYTES_MAX:
+            await anti_entropy.throttle.permit()
+            step_keys = step_bytes = 0
+        step_keys += 1
+        with suppress(Damaged):
+            if record := anti_entropy.replica.get(partition, key):
+                found.append((key, digest_of(key, record)))
+                step_bytes += len(record)
+    return found
