@@ -19,7 +19,7 @@ them are needed, because a single change can give a partition more than one new 
 that is itself bootstrapping is treated like any other source, so this node does not wait for it to
 recover the records that it has lost.
 
-If no other node of this region has the partition, the sources are in another region.
+If this region has lost the partition, the replica also has sources in the other regions (`refill`).
 
 A step up of N is the exception, because it adds exactly one primary. If a source is down, a
 majority of the earlier primaries is enough, provided that they are in sync. Otherwise, one failure
@@ -42,7 +42,12 @@ from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
-from dynamo_py.maintenance.recovery.remote_check import remote_sources
+from dynamo_py.maintenance.recovery.refill import (
+    Refill,
+    has_lost_majority,
+    is_remote,
+    remote_sources,
+)
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
@@ -76,6 +81,7 @@ class Bootstrap:
         self._receiver = receiver
         self._proposals = proposals
         self._logs = logs
+        self._refill = Refill(in_sync_replicas, anti_entropy)
         self._work = Signal()
         view = self._view()
         self._count = view.regions[view.region].current
@@ -122,21 +128,21 @@ class Bootstrap:
             if old is new:
                 continue
             was, now = old.primaries, new.primaries
+            remote = remote_sources(view, partition) if has_lost_majority(view, was) else []
             if view.me in now and view.me not in was:
                 if self._inherits_vote(partition, was, after):
                     self._in_sync_replicas.hold(partition, ())
-                elif all(map(view.members.is_removed, was)):
-                    self._start(partition, (*now, *remote_sources(view, partition)))
                 else:
-                    self._start(partition, (*was, *now))
+                    self._start(partition, (*was, *now, *remote))
             elif view.me not in now:
                 self._in_sync_replicas.drop(partition)
             elif is_step_down and len(now) == len(was) - 1 and set(now) < set(was):
                 continue  # Old and new majorities overlap, so the replica stays in sync.
             elif must_catch_up(len(was), len(now)):
-                self._wait_for(partition, (*was, *now, *self._in_sync_replicas.sources(partition)))
+                sources = self._in_sync_replicas.sources(partition)
+                self._wait_for(partition, (*was, *now, *sources, *remote), is_intact=not sources)
             else:
-                self._add_sources(partition, [node for node in now if node not in was])
+                self._add_sources(partition, [node for node in now if node not in was] + remote)
 
     def _inherits_vote(self, partition: int, was: tuple[bytes, ...], after: Placement) -> bool:
         """Return whether this node replaces a primary that has handed over its complete replica."""
@@ -185,18 +191,31 @@ class Bootstrap:
         self._wait_for(partition, holders)
         self._anti_entropy.tree_builder.trees.mark_dirty(partition)
 
-    def _wait_for(self, partition: int, holders: tuple[bytes, ...]) -> None:
-        """Mark the replica as not in sync until it has had an exchange with each of ``holders``."""
+    def _wait_for(
+        self, partition: int, holders: tuple[bytes, ...], *, is_intact: bool = False
+    ) -> None:
+        """Mark the replica as not in sync until it has had an exchange with each of ``holders``.
+
+        If none of them is left, it waits for the other regions instead, unless it ``is_intact``.
+        """
         view = self._view()
         self._added_by_step.pop(partition, None)
         if is_handing_over(self._count):
             holders += self._holders.preference_list(partition).primaries
-        others = [node for node in holders if node != view.me and not view.members.is_removed(node)]
-        self._in_sync_replicas.hold(partition, others or remote_sources(view, partition))
+        others = [node for node in holders if node != view.me and not self._is_gone(node)]
+        if not (others or is_intact):
+            others = remote_sources(view, partition)
+        self._in_sync_replicas.hold(partition, others)
         self._work.set()
+
+    def _is_gone(self, source: bytes) -> bool:
+        """Return whether to stop waiting for a source. A remote one waits for its successor."""
+        view = self._view()
+        return view.members.is_removed(source) and not is_remote(view, source)
 
     def notify(self) -> None:
         """Wake the loop, because a replica may have new sources or a source may be reachable."""
+        self._refill.update_sources()
         self._work.set()
 
     def is_bootstrapping(self, partition: int) -> bool:
@@ -207,6 +226,7 @@ class Bootstrap:
     async def run(self) -> None:
         """Bootstrap replicas from the sources that are up, and wait for more, until cancelled."""
         while True:
+            self._refill.update_sources()
             await self._drop_removed_sources()
             for source in self._reachable_sources():
                 try:
@@ -263,10 +283,9 @@ class Bootstrap:
 
     async def _drop_removed_sources(self) -> None:
         """Stop waiting for sources that have been removed from the cluster."""
-        view = self._view()
         for partition in self._in_sync_replicas.incomplete():
             for source in self._in_sync_replicas.sources(partition):
-                if view.members.is_removed(source):
+                if self._is_gone(source):
                     log.info("source removed", partition=partition, source=source.hex())
                     await self._record_exchanged(
                         source, {partition: self._in_sync_replicas.sources(partition)}
@@ -312,7 +331,10 @@ class Bootstrap:
 
         async def exchange(partition: int) -> None:
             try:
-                await self._anti_entropy.exchange(partition, source)
+                if is_remote(self._view(), source):
+                    await self._refill.pull(partition, source)
+                else:
+                    await self._anti_entropy.exchange(partition, source)
                 await on_fetched([partition])
             except DynamoError as error:
                 log.debug("not exchanged", partition=partition, reason=error.message)

@@ -185,16 +185,3 @@ class RemoteCheck:
             row = None if state is None else msgspec.msgpack.encode(state, order="deterministic")
             await commit(self._store, (RowChange(Space.META, 0, _KEY, row),), durable=True)
             self._stored = state
-
-
-def remote_sources(view: ClusterView, partition: int) -> list[bytes]:
-    """Return a majority of the primaries in another region, preferring nodes that are up."""
-    regions = [region for region in view.remote if view.regions.is_open(region)]
-    # If none is open, a leaving region may have the only copy.
-    regions = regions or [region for region in view.remote if region in view.regions.filled]
-    if not (regions and view.regions.is_open(view.region)):
-        return []
-    primaries = (
-        view.remote[max(regions, key=view.is_reachable)].preference_list(partition).primaries
-    )
-    return sorted(primaries, key=lambda node: node not in view.up)[: majority(len(primaries))]

@@ -41,7 +41,8 @@ from dynamo_py.cluster.view import ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.recovery.progress import OwnProgress
-from dynamo_py.maintenance.recovery.remote_check import RemoteCheck, remote_sources
+from dynamo_py.maintenance.recovery.refill import remote_sources
+from dynamo_py.maintenance.recovery.remote_check import RemoteCheck
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas

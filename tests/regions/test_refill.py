@@ -1,0 +1,144 @@
+"""A region that has lost its replicas of a partition refills them from the other regions."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+import trio
+
+from dynamo_py import DynamoError
+from dynamo_py.storage.engine import Space
+from simulated_regions import caught_up, eventually, in_regions, records_in
+
+KEYS = [f"k{at}" for at in range(16)]
+NO_CHECKS = {"exchange_interval_s": 3600}
+"""Regular comparisons would soon hide a replica that is in sync too early."""
+
+
+async def fill(sim, store):
+    for key in KEYS:
+        await store.bucket("b").put(key, b"v", w="everywhere")
+    await caught_up(sim)
+
+
+async def read_all(store):
+    """Return whether no read is degraded. Assert that only degraded reads miss a value."""
+    count = 0
+    for key in KEYS:
+        with suppress(DynamoError):
+            found = await store.bucket("b").get(key)
+            assert found.values or found.degraded, key
+            count += not found.degraded
+    return count == len(KEYS)
+
+
+def wipe(host):
+    host.crash()
+    host.disk.wipe()
+    host.start()
+
+
+def damage(host):
+    host.crash()
+    host.rows.corrupt(next(at for at in host.rows.current() if at[0] == Space.RECORDS))
+    host.start()
+
+
+async def until_refilling(host):
+    await eventually(lambda: host.node and host.node.in_sync_replicas.incomplete())
+    await trio.sleep(3)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+@in_regions({"eu": 1, "us": 2, "ap": 1}, replicas=1, **NO_CHECKS)
+async def test_a_third_region_stands_in_for_a_lost_source(sim, eu, us, ap, is_removed):
+    await fill(sim, us)
+    sim.cut("us")
+    wipe(sim.host(2))
+    await until_refilling(sim.host(2))
+    sim.host(1).retire()
+    if is_removed:
+        await us.admin.remove_region("eu", force=True)
+        await trio.sleep(2)
+        assert not await read_all(us)
+    sim.heal()
+    await eventually(lambda: read_all(us))
+
+
+@in_regions({"eu": 1, "us": 2}, replicas=1, **NO_CHECKS)
+async def test_a_refill_follows_the_ring_of_the_other_region(sim, eu, us):
+    await fill(sim, us)
+    sim.cut("us")
+    wipe(sim.host(2))
+    await until_refilling(sim.host(2))
+    sim.add(region="eu")
+    await trio.sleep(20)
+    sim.heal()
+    await eventually(lambda: read_all(us))
+
+
+@in_regions({"eu": 1, "us": 1, "ap": 1}, replicas=1, **NO_CHECKS)
+async def test_two_empty_regions_refill_from_the_third(sim, eu, us, ap):
+    await fill(sim, us)
+    wipe(sim.host(1))
+    wipe(sim.host(2))
+    await eventually(lambda: read_all(us))
+    await eventually(lambda: read_all(eu))
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@in_regions({"eu": 2, "us": 4}, replicas=2, **NO_CHECKS)
+async def test_lost_primaries_can_be_removed_one_by_one(sim, eu, us, is_replaced):
+    await fill(sim, us)
+    view = sim.nodes[3].view
+    lost = [view.name_of(node) for node in view.preference_list(0).primaries]
+    for name in lost:
+        sim.host(int(name[1:])).retire()
+    await trio.sleep(10)
+    for name in lost:
+        if is_replaced:
+            new = sim.add(region="us", is_staged=True)
+            await trio.sleep(3)
+            await us.admin.replace(name, f"n{new}", force=True)
+        else:
+            await us.admin.remove(name, force=True)
+        await trio.sleep(3)
+    await eventually(lambda: read_all(us))
+
+
+@in_regions({"eu": 2, "us": 2}, replicas=2)
+async def test_an_isolated_survivor_that_has_every_write_stays_in_sync(sim, eu, us):
+    await fill(sim, us)
+    sim.cut("us")
+    sim.host(3).retire()
+    await eventually(lambda: len(sim.nodes[4].view.up) == 1)
+    await us.admin.remove("n3", force=True)
+    await trio.sleep(3)
+    assert await read_all(us)
+
+
+@in_regions({"eu": 2, "us": 1}, replicas=1, forget_after_s=1)
+async def test_a_refill_does_not_spread_the_records_of_an_old_snapshot(sim, eu, us):
+    await fill(sim, us)
+    for at in range(32):
+        await eu.bucket("gone").put(f"k{at}", b"v", w="everywhere")
+    await trio.sleep(2)
+    old = sim.host(3)
+    old.copy_disk()
+    for at in range(32):
+        await eu.bucket("gone").delete(f"k{at}")
+    await eventually(lambda: records_in(sim, "eu") == records_in(sim, "us") == len(KEYS))
+    sim.cut("us")
+    old.crash()
+    old.roll_back(old.copies[-1])
+    old.start()
+    await trio.sleep(1)
+    damage(sim.host(1))
+    await until_refilling(sim.host(1))
+    sim.crash(2)  # Without a majority of eu, the snapshot cannot be checked.
+    sim.heal()
+    await trio.sleep(15)
+    sim.restart(2)
+    await eventually(lambda: "is an old copy" in str(old.exit_error))
+    assert not [at for at in range(32) if (await eu.bucket("gone").get(f"k{at}")).values]
