@@ -105,6 +105,20 @@ async def test_an_empty_node_does_not_spread_the_old_records_of_its_neighbour(si
     assert records_in(sim, "eu") == 0
 
 
+@in_regions(forget_after_s=1)
+async def test_a_snapshot_is_discarded_even_if_its_neighbours_have_lost_their_disks(sim, eu, us):
+    await copy_disks_with_a_key(sim, eu)
+    await purge_the_key(sim, eu)
+    sim.crash(6)
+    for host in sim.hosts[3:5]:
+        restart(host, is_wiped=True)
+    await trio.sleep(15)
+    restart(sim.host(6), is_wiped=False)
+    await caught_up(sim)
+    assert len(sim.nodes) == 6
+    assert records_in(sim, "eu") == records_in(sim, "us") == 0
+
+
 @in_regions({"eu": 1}, replicas=1, forget_after_s=1)
 async def test_a_snapshot_from_before_the_second_region_is_checked_too(sim, eu):
     await copy_disks_with_a_key(sim, eu)

@@ -137,6 +137,12 @@ class RemoteCheck:
                 )
             await trio.sleep(RETRY_S)
 
+    async def wait_for_watermark(self) -> int:
+        """Return this node's watermark in the other regions, once enough nodes have answered."""
+        while (watermark := await self._ask(self._view())) is None:  # noqa: ASYNC110
+            await trio.sleep(RETRY_S)
+        return watermark
+
     async def _pass(self, watermark: int) -> None:
         if watermark >= self._progress.now:  # A new directory has to count on from it.
             commits = Commits()

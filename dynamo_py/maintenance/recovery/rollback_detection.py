@@ -23,7 +23,9 @@ directory's ownership table is out of date too, so the node first asks a majorit
 With the old table, it might consider itself the only holder of partitions that it has since given
 away, and keep them.
 
-Only the members of this node's region are asked. `remote_check` asks the other regions later.
+Only the members of this node's region are asked. `remote_check` asks the other regions later. If
+all neighbours are bootstrapping, they may have lost their watermarks together with their disks, and
+are about to copy this directory. The node then waits briefly for the other regions before step 3.
 
 Progress is reported at most once a second, so a rollback of only the last few seconds before the
 process ended may go undetected.
@@ -61,6 +63,8 @@ RETRY_S = 0.2
 """Pause before a member that has not answered is asked again."""
 STRAGGLERS_S = 3.0
 """How long to wait for the remaining members that are up, after a majority has answered."""
+REMOTE_S = 3.0
+"""How long to wait for the other regions if the neighbours may have lost their watermarks."""
 
 log = get_logger(__name__)
 
@@ -101,6 +105,7 @@ class RollbackDetection:
         """The (member, request type) pairs that are waiting for a reply."""
         self._answered = trio.Event()
         self._reported: int | None = None
+        self._remote_watermark = 0
         self._was_blank = not in_sync_replicas.held()
         self.remote_check = RemoteCheck(progress, peers, lambda: membership.view)
         # If the last start did not finish its check, the check is needed even if the other members
@@ -152,7 +157,7 @@ class RollbackDetection:
     def _highest(self, kind: type[Progress | Watermark]) -> int:
         """Return the highest progress of this node that any reply of type ``kind`` reports."""
         found = (each.sequence for each in self._answers.values() if isinstance(each, kind))
-        return max(found, default=0)
+        return max((*found, self._remote_watermark if kind is Watermark else 0))
 
     def _questions(self) -> list[Message]:
         """Return the requests that each member has to answer."""
@@ -166,6 +171,10 @@ class RollbackDetection:
         with trio.move_on_after(STRAGGLERS_S):
             while any(self._may_answer(seen.node) for seen in self._neighbours):
                 await self._ask()
+        filling = [each.filling for each in self._answers.values() if isinstance(each, Progress)]
+        if self._view.remote and filling and all(filling) and not self._was_blank:
+            with trio.move_on_after(REMOTE_S):
+                self._remote_watermark = await self.remote_check.wait_for_watermark()
         # The last replies may have shown that the ownership tables are needed too.
         await self._ask_majority()
 
