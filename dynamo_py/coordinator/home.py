@@ -64,6 +64,9 @@ class HomeForwarding:
         self.requests_max = requests_max
         self._waiting = 0
         self._suspect_until_s: dict[bytes, float] = {}
+        self._is_cut_off = False
+        """Whether a request has failed to reach the home, and no request has succeeded since.
+        Requests then try each primary only once, so that their clients can ask another node."""
 
     @property
     def is_here(self) -> bool:
@@ -89,7 +92,7 @@ class HomeForwarding:
             while (left_s := deadline - self._monotonic()) > (POLL_S if reason else 0):
                 node = self._next_node(partition, tried, is_forwarded)
                 if node is None:
-                    if no_majority:
+                    if no_majority or (tried and self._is_cut_off):
                         break
                     tried.clear()
                     await trio.sleep(POLL_S)
@@ -100,7 +103,7 @@ class HomeForwarding:
                     sent = repeated(sent, silent, self._monotonic() - began_s)
                 self._peers.ask(self._view(), node, sent, wait_s=wait_s, on_reply=reply)
                 try:
-                    return await reply.wait()
+                    answer = await reply.wait()
                 except (NodeUnavailable, DeadlineExceeded, StorageError, QuorumNotMet) as error:
                     if isinstance(error, QuorumNotMet):
                         if len(error.acked) >= error.required:
@@ -112,11 +115,15 @@ class HomeForwarding:
                     self._peers.in_flight.record_reply(node, error)
                     silent += error.outcome == "unknown"
                     reason = f" ({error.message})"
+                else:
+                    self._is_cut_off = False
+                    return answer
             if no_majority:
                 raise no_majority
             if deadline - began_s < BLAME_S_MIN:
                 text = "too little time was left for a request to the home region of strong buckets"
                 raise DeadlineExceeded(text, outcome="not_applied")
+            self._is_cut_off = self._view().regions.deciding is not None
             raise home_unavailable(self._view(), reason=reason)
         except DynamoError as error:
             raise with_final_outcome(

@@ -30,6 +30,8 @@ from dynamo_py.wire.region_entries import HomeState, HomeTerm
 
 RETRY_S = 0.2
 """Pause before a step of a takeover is repeated."""
+STANDBY_S = 5.0
+"""Delay before a second node joins an unfinished takeover. It doubles for each further node."""
 CHECK_S = 1.0
 """Interval at which a node checks for ballots to announce, and for proposals to drop."""
 UNANNOUNCED_BALLOTS_MAX = 32
@@ -103,12 +105,8 @@ class HomeService:
 
     async def _run(self) -> None:
         while True:
-            takeover = HomeTakeover(self._membership, self._peers)
-            while self._has_to_take_over(view := self._membership.view):
-                if why := await takeover.advance():
-                    self.blocked = {view.region: why}
-                    await trio.sleep(RETRY_S)
-            self.blocked = {}
+            await self._take_over()
+            view = self._membership.view
             if view.regions.deciding == view.region:
                 await self._announce(view)
             elif view.regions.deciding is not None:
@@ -117,6 +115,29 @@ class HomeService:
                     self._proposals.drop(partition)
             with trio.move_on_after(CHECK_S):
                 await self._membership.changed.wait()
+
+    async def _take_over(self) -> None:
+        """Return once no takeover is due, and run its steps whenever it is this node's turn.
+
+        The first node may be up but unable to finish, for example because its disk is full. The
+        other nodes therefore join one by one. A claim restarts their delays.
+        """
+        takeover: HomeTakeover | None = None
+        term, since_s = self._membership.view.regions.home_state.term, trio.current_time()
+        while self._has_to_take_over(view := self._membership.view):
+            if term != view.regions.home_state.term:
+                term, since_s = view.regions.home_state.term, trio.current_time()
+            rank = sum(node < view.me for node in view.local_up)
+            is_turn = (trio.current_time() - since_s) / STANDBY_S >= 2**rank - 1
+            if is_turn or (takeover and takeover.claimed == term):
+                takeover = takeover or HomeTakeover(self._membership, self._peers)
+                if not (why := await takeover.advance()):
+                    continue
+                self.blocked = {view.region: why}
+            else:
+                takeover, self.blocked = None, {}
+            await trio.sleep(RETRY_S)
+        self.blocked = {}
 
     async def _check_leftovers(self) -> None:
         """Mark each term of this region as cleared, once all other regions' nodes confirm it."""
@@ -144,7 +165,6 @@ class HomeService:
         return (
             regions.next_home == view.region != regions.deciding
             and all(region in regions for region in regions.possible_homes)
-            and min(view.local_up, default=None) == view.me
             and not self._in_sync_replicas.is_suspended
         )
 

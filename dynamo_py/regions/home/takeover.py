@@ -24,7 +24,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
 from dynamo_py.maintenance.peer_calls import ask, wait_reply
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
@@ -42,6 +42,8 @@ REPLY_S = 10.0
 """Timeout for each request."""
 TRANSIT_S = 1.0
 """Added to the age of the comparison, because the receiver counts it from the request's arrival."""
+FRESH_S = 5.0
+"""Maximum age of the comparison at the claim. It doubles with each repetition, so the move ends."""
 ANY_AGE_MS = 1 << 50
 """An age that covers all changes which a node remembers."""
 
@@ -90,6 +92,9 @@ class HomeTakeover:
         self._peers = peers
         self._compared_s = trio.current_time()
         """Older records arrive through a comparison, and newer records in the fenced pages."""
+        self._fresh_s = FRESH_S
+        self.claimed: HomeTerm | None = None
+        """The last term that this node has claimed."""
         self._plan = _plan_of(membership.view.regions)
         self._adopted: set[tuple[str, int]] = set()
         """The region and the number of each partition that is finished under this plan."""
@@ -107,12 +112,21 @@ class HomeTakeover:
         if (old := view.regions.deciding) is not None:
             until_s = self._compared_s
             why = await why_undelivered(self._peers, view, old, view.region, until_s=until_s)
-            why = why or await self._why_unwritable(view)
+            why = why or await self._why_unwritable(view) or self._why_stale()
         if not why and self._membership.view.regions is view.regions:
             is_wanted = home.wanted > home.term and home.wanted.region == view.region
             term = home.wanted if is_wanted else home.next_term(view.region)
-            await self._decide(HomeState(claims=(term,)))
+            if not (why := await self._decide(HomeState(claims=(term,)))):
+                self.claimed = term
         return why
+
+    def _why_stale(self) -> str:
+        """Repeat an old comparison, because clients wait while all later changes are copied."""
+        now_s = trio.current_time()
+        if now_s - self._compared_s <= self._fresh_s:
+            return ""
+        self._compared_s, self._fresh_s = now_s, 2 * self._fresh_s
+        return "the partitions are being compared once more"
 
     async def _why_unwritable(self, view: ClusterView) -> str:
         """Return the reason that some majority could not store a claim, or "".
@@ -137,8 +151,14 @@ class HomeTakeover:
                 nursery.start_soon(probe, node)
         return "" if nursery.cancel_scope.cancel_called else min(reasons)
 
-    async def _decide(self, news: HomeState) -> None:
-        await self._membership.state.decide(regions=self._membership.view.regions.with_home(news))
+    async def _decide(self, news: HomeState) -> str:
+        """Add ``news`` to the cluster state. Return the reason that this has failed, or ""."""
+        view = self._membership.view
+        try:
+            await self._membership.state.decide(regions=view.regions.with_home(news))
+        except StorageError as error:
+            return f"{view.name_of(view.me)}: {error.message}"
+        return ""
 
     async def _take_over(self, view: ClusterView) -> str:
         plan, reasons = _plan_of(view.regions), []
@@ -164,7 +184,8 @@ class HomeTakeover:
             return min(reasons)
         term = view.regions.home_state.term
         loss = HomeLoss(term) if plan.ballot_min else HomeLoss()
-        await self._decide(HomeState(term, ballot=plan.ballot_min, loss=loss))
+        if why := await self._decide(HomeState(term, ballot=plan.ballot_min, loss=loss)):
+            return why
         log.info("home moved", region=view.regions[view.region].name)
         return ""
 

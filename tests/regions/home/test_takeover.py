@@ -382,3 +382,47 @@ async def test_a_full_disk_delays_a_move_without_stopping_the_home(
     await eu.bucket("strong/b").put("k", b"v")
     sim.host(k).disk.empty()
     await home_is(eu, "us")
+
+
+def first_node_in(sim, region):
+    return min(sim.numbers_in(region), key=lambda k: sim.nodes[k].view.me)
+
+
+@in_regions()
+async def test_another_node_finishes_a_move_if_the_first_cannot_reach_the_old_home(sim, eu, us):
+    await eu.bucket("strong/b").put("k", b"v")
+    await eu.admin.set_home("us")
+    await claimed(sim)
+    sim.split([first_node_in(sim, "us")], sim.numbers_in("eu"))
+    assert (await us.bucket("strong/b").get("k", timeout=10)).one() == b"v"
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@in_regions()
+async def test_another_node_takes_over_if_the_first_has_a_full_disk(sim, eu, us, is_lost):
+    await eu.bucket("strong/b").put("k", b"v", w="everywhere")
+    k = first_node_in(sim, "us")
+    if is_lost:
+        for lost in sim.numbers_in("eu"):
+            sim.crash(lost)
+    sim.host(k).disk.fill(reserve_bytes=0)
+    await (us.admin.remove_region("eu", force=True) if is_lost else eu.admin.set_home("us"))
+    await trio.sleep(3)
+    assert f"n{k}: no room" in (await us.admin.regions())[-1].waiting_for[-1]
+    await home_is(us, "us")
+    assert (await us.bucket("strong/b").get("k")).one() == b"v"
+
+
+@in_regions(THREE, replicas=1)
+async def test_clients_do_not_wait_for_the_changes_made_while_a_move_was_blocked(
+    sim, eu, us, ap, monkeypatch
+):
+    monkeypatch.setattr(fencing, "PAGE_BYTES_MAX", 1)
+    sim.host(3).disk.fill(reserve_bytes=0)
+    await eu.admin.set_home("us")
+    await eu.bucket("strong/b").overwrite_many({f"k{at}": b"v" for at in range(100)})
+    await trio.sleep(10)
+    sim.host(3).disk.empty()
+    await claimed(sim)
+    with trio.fail_after(0.5):
+        assert (await us.bucket("strong/b").get("k0")).one() == b"v"
