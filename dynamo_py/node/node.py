@@ -43,6 +43,7 @@ from dynamo_py.node.client_service import ClientService
 from dynamo_py.node.connections import Connections
 from dynamo_py.node.coordinators import Coordinators
 from dynamo_py.node.peer_service import PeerService, replica_requests
+from dynamo_py.node.region_wait import RegionWait
 from dynamo_py.node.reports import NodeReports
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.log import get_logger, set_logging
@@ -65,7 +66,7 @@ from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.cluster import Status
-from dynamo_py.wire.handshake import PEER
+from dynamo_py.wire.handshake import CLIENT, PEER
 from dynamo_py.wire.levels import LEVEL_WITH_INDEX, LEVEL_WITH_LARGE_TABLE
 from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
@@ -193,17 +194,19 @@ class Node:
         before = self._storage.cluster_id
         voter = Voter(self.committer, self._storage.node_id, self.config.name)
         vote = one_by_one(partial(voter.handle, nursery))
+        region_wait = RegionWait(self.config.region, self.ports.listening.get(CLIENT), nursery)
         peers = FoundingContext(
             self.links,
             voter,
             self.ports,
             accept=lambda: self.connections.listen(nursery, PEER, vote),
-            on_wait=self._on_wait,
+            on_wait=partial(self._on_wait, region_wait),
             seeds=self._seeds,
         )
         state = await initial_cluster_state(
             self.config, self._storage, self.committer, peers, self.environment.random
         )
+        region_wait.end()
         with trio.move_on_after(SEEDS_WAIT_S):
             await self._seeds.refresh()
         # Peers that had no cluster at the handshake may have joined a different cluster since then.
@@ -474,8 +477,9 @@ class Node:
             self.background.commit_failed()
         return not (self.has_cluster and self.membership.is_placing)
 
-    def _on_wait(self, reason: str) -> None:
+    def _on_wait(self, region_wait: RegionWait, reason: str) -> None:
         self._why_waiting = f"this node waits for a seed: {reason}"
+        region_wait.on_wait(reason)
 
     def set_memory_shortage(self, reason: str) -> None:
         """Enter or leave low-memory mode, in which the node saves memory and rejects new requests.
