@@ -46,8 +46,7 @@ def _text(regions: list[Region]) -> Iterator[str | TextTable]:
             each.name,
             each.state,
             f"{len(each.nodes) - len(each.down)} of {len(each.nodes)}",
-            " → ".join(map(str, dict.fromkeys((each.replicas, each.target_replicas)))),
-            f"{each.lag_seconds:.1f} s",
+            *_replicas_and_lag(each),
             ", ".join(["home"] * each.is_home + ["local"] * each.is_local),
         )
         for each in regions
@@ -57,6 +56,13 @@ def _text(regions: list[Region]) -> Iterator[str | TextTable]:
         if each.down:
             yield f"{each.name}: cannot reach {', '.join(each.down)}"
         yield from (f"{each.name}: {reason}" for reason in each.waiting_for)
+
+
+def _replicas_and_lag(region: Region) -> tuple[str, str]:
+    if region.state == "waiting":  # It has no data, so a lag of 0 would mislead.
+        return "-", "-"
+    counts = dict.fromkeys((region.replicas, region.target_replicas))
+    return " → ".join(map(str, counts)), f"{region.lag_seconds:.1f} s"
 
 
 @region_commands.command("add")
