@@ -23,8 +23,11 @@ class InSync:
     polling stops. Differences in writes from the last 5 s are ignored.
     """
 
-    def __init__(self, partitions: Collection[int] | None = None) -> None:
-        """Check only ``partitions``, or all partitions if it is None."""
+    def __init__(
+        self, partitions: Collection[int] | None = None, *, ignored: Collection[str] = ()
+    ) -> None:
+        """Check only ``partitions``, or all if it is None. Leave out the ``ignored`` nodes."""
+        self._ignored = ignored
         self._partitions = partitions
         self._asked_s: float | None = None
         self.report: Sync | None = None
@@ -37,6 +40,7 @@ class InSync:
     async def pending(self, store: Store, status: Status) -> list[str]:
         """Poll the cluster and return the reasons why the condition does not hold yet, if any."""
         import trio
+        from msgspec.structs import replace
 
         is_due = self._asked_s is None or any(not pair.problem for pair in self.left)
         now_s = trio.current_time()
@@ -46,7 +50,12 @@ class InSync:
         # than `elapsed_s` certainly happened after the first poll. Comparisons from around the time
         # of the first poll are ambiguous, so those pairs are compared again.
         self.elapsed_s = now_s - self._asked_s
-        self.report = await store.admin.sync(compare=is_due)
+        report = await store.admin.sync(compare=is_due)
+        self.report = replace(
+            report,
+            pairs=[pair for pair in report.pairs if pair.node not in self._ignored],
+            silent=[name for name in report.silent if name not in self._ignored],
+        )
         only = self._partitions
         wanted = [p for p in self.report.pairs if only is None or p.partition in only]
         self.pairs, age_ms = len(wanted), self.elapsed_s * 1000

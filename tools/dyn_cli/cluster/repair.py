@@ -23,7 +23,7 @@ from dyn_cli.framework.output import Answer, counted
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.cluster import PairSync, Status
+    from dynamo_py.wire.client.cluster import NodeStatus, PairSync, Status
 
 CHECK_S = 10.0
 """How long `check` waits by default for differing replicas to become equal."""
@@ -73,6 +73,7 @@ def check(settings: Settings, node: str | None) -> Answer:
 
     The command compares all replicas, and waits up to 10 s (or --timeout) for differing replicas to
     become equal. The exit status is 1 if some still differ, or if NODE should not be stopped.
+    With NODE, only its region is checked.
 
     \b
     Example:
@@ -89,29 +90,44 @@ def check(settings: Settings, node: str | None) -> Answer:
 async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     import trio
 
-    condition = InSync()
     deadline_s = trio.current_time() + timeout_s
+    status = await store.admin.status()
+    # Quorums count within a region, so other regions neither need the node nor cover for it.
+    region = "" if node is None else _region_of(node, status)
+    remote = {seen.name for seen in status.nodes if region and seen.region != region}
+    condition = InSync(ignored=remote)
     while True:
-        status = await store.admin.status()
         pending = await condition.pending(store, status)
         if not pending or trio.current_time() >= deadline_s:
             break
         await trio.sleep(POLL_S)
-    names = [seen.name for seen in status.nodes]
-    if node is not None and node not in names:
-        raise AnswerIsNo(f"the cluster has no node {node!r}: its nodes are {', '.join(names)}")
+        status = await store.admin.status()
     assert condition.report is not None
     pairs, left = condition.report.pairs, condition.left
-    reasons = [] if node is None else _reasons(node, status, pairs, left)
+    regions = await store.admin.regions() if remote else []
+    replicas = next((each.replicas for each in regions if each.name == region), status.replicas)
+    nodes = [seen for seen in status.nodes if seen.region == region]
+    reasons = [] if node is None else _reasons(node, nodes, replicas, pairs, left)
     return Checked(not pending, left, condition.report.silent, node, reasons)
 
 
+def _region_of(node: str, status: Status) -> str:
+    regions = {seen.name: seen.region for seen in status.nodes}
+    if node not in regions:
+        raise AnswerIsNo(f"the cluster has no node {node!r}: its nodes are {', '.join(regions)}")
+    return regions[node]
+
+
 def _reasons(
-    node: str, status: Status, pairs: Sequence[PairSync], left: Sequence[PairSync]
+    node: str,
+    nodes: Sequence[NodeStatus],
+    replicas: int,
+    pairs: Sequence[PairSync],
+    left: Sequence[PairSync],
 ) -> list[str]:
-    """Return the reasons why ``node`` should not be stopped, if any."""
+    """Return the reasons why ``node`` should not be stopped, given its region's nodes and N."""
     reasons = []
-    for seen in status.nodes:
+    for seen in nodes:
         if seen.name != node and seen.state != "up":
             reasons.append(f"{seen.name} is already {seen.state}")
         if seen.name != node and seen.incomplete > 0:
@@ -126,9 +142,13 @@ def _reasons(
     primaries: defaultdict[int, set[str]] = defaultdict(set)
     for pair in pairs:
         primaries[pair.partition] |= {pair.node, pair.peer}
-    required = status.replicas // 2 + 1
+    required = replicas // 2 + 1
     is_short = any(node in each and len(each) <= required for each in primaries.values())
-    if is_short or sum(seen.tokens > 0 for seen in status.nodes) <= required:
+    owners = [seen.name for seen in nodes if seen.tokens > 0]
+    if replicas == 1:  # There are no pairs that would show the node's partitions.
+        if node in owners:
+            reasons.append(f"{node} has the only replica of some keys")
+    elif is_short or len(owners) <= required:
         reasons.append(f"some keys would have fewer than {required} replicas to answer")
     return reasons
 

@@ -10,6 +10,7 @@ import trio
 
 from dyn_cli.main import run
 from dynamo_py.wire.client.cluster import NodeStatus, PairSync, Status, Sync
+from dynamo_py.wire.client.regions import Region
 
 
 class FakeCluster:
@@ -23,6 +24,9 @@ class FakeCluster:
         self.states = {"n1": "up", "n2": "up", "n3": "up"}
         self.hints = dict.fromkeys(self.states, 0)
         self.incomplete = dict.fromkeys(self.states, 0)
+        self.replicas = 3
+        self.remote: list[NodeStatus] = []
+        self.remote_replicas = 1
         self.hurried_at: float | None = None
         for partition in (0, 1):
             for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n3")):
@@ -37,7 +41,15 @@ class FakeCluster:
             )
             for name, state in self.states.items()
         ]  # fmt: skip
-        return Status("dev", 7, "ab", True, nodes, [], 2, 3)
+        return Status("dev", 7, "ab", True, nodes + self.remote, [], 2, self.replicas)
+
+    async def regions(self):
+        await trio.lowlevel.checkpoint()
+        return [Region("us", "active", [], replicas=self.remote_replicas)]
+
+    def add_remote(self, name, state="up"):
+        node = NodeStatus(name, "00", "h:1", "", 1, "member", state, 1, 0, 0, 0, region="us")
+        self.remote.append(node)
 
     async def sync(self, *, compare=False, **named):
         await trio.lowlevel.checkpoint()
@@ -163,6 +175,31 @@ def test_a_node_should_not_be_stopped_for_each_of_these_reasons(cluster, capsys,
     spoil(cluster)
     assert run(["check", "n1"]) == 1
     assert f"  {reason}" in capsys.readouterr().out.splitlines()
+
+
+def test_a_node_with_the_only_replica_should_not_be_stopped(cluster, capsys):
+    cluster.replicas, cluster.compared_at = 1, {}
+    assert run(["check", "n1"]) == 1
+    assert "n1 has the only replica of some keys" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("replicas", "reason"), [(1, "only replica"), (5, "fewer than 3")])
+def test_check_counts_the_nodes_and_replicas_of_the_nodes_region(cluster, capsys, replicas, reason):
+    cluster.remote_replicas = replicas
+    for name in ("n4", "n5", "n6"):
+        cluster.add_remote(name)
+    assert run(["check", "n4"]) == 1
+    assert reason in capsys.readouterr().out
+
+
+def test_a_node_can_be_stopped_during_an_outage_in_another_region(cluster):
+    cluster.add_remote("n4")
+    cluster.add_remote("n5", "down")
+    cluster.silent = ["n5"]
+    cluster.compared_at[0, "n4", "n5"] = -5.0
+    cluster.problems[0, "n4", "n5"] = "n5 is down"
+    assert run(["check", "n1"]) == 0
+    assert run(["check"]) == 1
 
 
 def test_check_of_an_unknown_node_is_status_1(cluster):
