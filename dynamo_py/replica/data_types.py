@@ -68,8 +68,10 @@ def changed(
         # The per-actor parts may be combined, so the change must be newer than all of them.
         seen = max(state.seen_times.values(), default=0)
     now = later(timestamp, seen)
-    value = encode_state(state.changed(decode_change(change), actor, now))
-    if len(value) > STATE_BYTES_MAX:
+    operation = decode_change(change)
+    value = encode_state(state.changed(operation, actor, now))
+    # A merge can exceed the limit, so a change that only removes must always be possible.
+    if len(value) > STATE_BYTES_MAX and operation.names:
         raise InvalidRequest(
             f"a {data_type} has at most {STATE_BYTES_MAX} bytes, and this change would make"
             f" {len(value)}: spread it over several keys"

@@ -180,6 +180,13 @@ def test_too_large_a_set_is_refused(node, monkeypatch):
     assert node.replica.get(P, KEY) is None
 
 
+def test_members_can_be_removed_from_a_set_that_is_too_large(node, monkeypatch):
+    change(node, Operation(added={"": (b"x" * 100, b"y")}), "set")
+    monkeypatch.setattr(data_types, "STATE_BYTES_MAX", 100)
+    stored = change(node, Operation(removed={"": (b"y",)}), "set")
+    assert merged_state(stored.record.siblings, "set").members() == {b"x" * 100}
+
+
 def test_a_client_that_read_a_set_while_the_clock_was_ahead_removes_nothing_added_later(node):
     node.now_ms += 86_400_000
     read = change(node, Operation(added={"": (b"a",)}), "set")
