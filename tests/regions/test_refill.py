@@ -142,3 +142,28 @@ async def test_a_refill_does_not_spread_the_records_of_an_old_snapshot(sim, eu, 
     sim.restart(2)
     await eventually(lambda: "is an old copy" in str(old.exit_error))
     assert not [at for at in range(32) if (await eu.bucket("gone").get(f"k{at}")).values]
+
+
+@pytest.mark.parametrize("pause_s", [0, 10])
+@in_regions(**NO_CHECKS)
+async def test_a_survivor_that_is_behind_does_not_replace_two_lost_disks(sim, eu, us, pause_s):
+    sim.host(1).crash()
+    for key in KEYS:
+        for bucket in ("b", "strong/b"):
+            await eu.bucket(bucket).put(key, b"v", w="everywhere")
+    await trio.sleep(15)
+    sim.cut("us")
+    for number in (2, 3):
+        sim.host(number).crash()
+    sim.host(1).start()
+    for number in (2, 3):
+        wipe(sim.host(number))
+        await trio.sleep(pause_s)
+    await trio.sleep(10)
+    assert not await read_all(eu)
+    with pytest.raises(DynamoError):
+        await eu.bucket("strong/b").get(KEYS[0])
+    sim.heal()
+    await eventually(lambda: read_all(eu))
+    for key in KEYS:
+        assert (await eu.bucket("strong/b").get(key)).one() == b"v"

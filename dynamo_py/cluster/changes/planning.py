@@ -81,7 +81,7 @@ def plan_of(
 
 
 def combined(plans: Sequence[Plan]) -> Plan:
-    """Combine the plans of several regions. The zone stats are those of the least spread region."""
+    """Combine the plans of several regions. Report the worst spread over zones among them."""
     return msgspec.structs.replace(
         min(plans, key=lambda plan: plan.spread),
         nodes=[node for plan in plans for node in plan.nodes],

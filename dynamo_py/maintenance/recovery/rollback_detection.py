@@ -41,6 +41,7 @@ import trio
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.refill import remote_sources
@@ -277,7 +278,7 @@ class RollbackDetection:
                 recorded=recorded,
             )
             self._restart_bootstrap()
-        if self._was_blank:
+        if self._was_blank or recorded > found:
             self._fill_remotely(self._in_sync_replicas.held())
         if self._is_too_old:
             discarded = await self._discard(self._fill_remotely(await self._sole_replicas()))
@@ -293,15 +294,17 @@ class RollbackDetection:
         self._in_sync_replicas.resume()
 
     def _fill_remotely(self, partitions: Collection[int]) -> list[int]:
-        """Add sources in another region to each replica that has no complete local source.
+        """Add sources in another region to each partition that may have lost a local majority.
 
-        Return the other partitions. Without this, a region that has lost all its disks would
-        consider its empty replicas in sync.
+        Return the other partitions. The remaining minority may have missed acknowledged writes, so
+        copying it is not enough. A silent neighbour counts as lost, because it may return empty.
         """
         replicas, others = self._in_sync_replicas, []
         for partition in partitions:
             local, remote = replicas.sources(partition), remote_sources(self._view, partition)
-            if remote and not any(self._has_complete_replica(node, partition) for node in local):
+            count = len(self._view.preference_list(partition).primaries)
+            complete = sum(self._has_complete_replica(node, partition) for node in local)
+            if remote and count - complete >= majority(count):
                 replicas.hold(partition, (*local, *remote))
             else:
                 others.append(partition)
