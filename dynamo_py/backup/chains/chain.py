@@ -11,7 +11,8 @@ of the previous link, so an increment cannot be applied to another backup by mis
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -118,6 +119,26 @@ def read_chain(place: BackupPlace) -> Chain:
             what = f"unusable ({error.message})" if MANIFEST in folder.names() else "missing"
             return Chain(links, FileFault(f"{folder_of(number)}/{MANIFEST}", what, {}))
     return Chain(links)
+
+
+def stray_links(place: BackupPlace, chains: Collection[Chain]) -> list[ChainLink]:
+    """Return the readable states in the subfolders of ``place`` that are not part of ``chains``.
+
+    These are renamed backups, and the increments that follow a lost manifest.
+    """
+    known = {str(link.place) for chain in chains for link in chain.links}
+    folders = [(name, place.child(name)) for name in place.folders()]
+    for parent in [folder for name, folder in folders if not INCREMENT.fullmatch(name)]:
+        with suppress(PermissionError):  # For example, lost+found.
+            names = filter(INCREMENT.fullmatch, parent.folders())
+            folders += [(name, parent.child(name)) for name in names]
+    links = []
+    for name, folder in folders:
+        if str(folder) not in known:
+            number = int(found[1]) if (found := INCREMENT.fullmatch(name)) else 0
+            with suppress(BackupError, PermissionError):  # The folder need not be a backup.
+                links.append(ChainLink(number, folder, read_manifest(folder)))
+    return links
 
 
 def is_unfinished(folder: BackupPlace) -> bool:

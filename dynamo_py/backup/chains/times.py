@@ -66,8 +66,8 @@ def state_at(
     fault = next(filter(None, faults), None) if time < at else None
     for path in _unreadable_manifests(backups, chain):
         warn(
-            f"{path} cannot be read, so any revocations and fencing tokens in that backup and in"
-            " the increments after it are ignored: review the users and rights after the restore"
+            f"{path} cannot be read, so any revocations and fencing tokens in that backup are"
+            " ignored: review the users and rights after the restore"
         )
     return Chain(chain.links[: link.number + 1], fault)
 
@@ -108,6 +108,16 @@ def links_in_order(chains: Sequence[Chain]) -> list[ChainLink]:
         for period in periods
         for state in heapq.merge(*map(_reads_of_users, period), key=lambda each: each.time)
     ]
+
+
+def may_follow(link: ChainLink, chosen: ChainLink) -> bool:
+    """Return whether ``link`` may be newer than ``chosen``, comparing times of the same clock.
+
+    The time of a cut comes from the cluster. The other times come from the backup's machine.
+    """
+    if link.manifest.cut and chosen.manifest.cut:
+        return _time_of(link) >= _time_of(chosen)
+    return _parsed(link.manifest.ended, link) >= _start_of(chosen)
 
 
 def _fault_before(

@@ -20,9 +20,9 @@ from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note, table_text
 from dyn_cli.framework.terminal import progress_line
-from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain
+from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain, stray_links
 from dynamo_py.backup.chains.merging import MergedChain
-from dynamo_py.backup.chains.times import links_in_order, state_at
+from dynamo_py.backup.chains.times import links_in_order, may_follow, state_at
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
@@ -61,7 +61,7 @@ class _ChosenState(NamedTuple):
     manifest: Manifest
     """The chain's last manifest, with the highest token bound of any state."""
     later: list[ChainLink]
-    """The later states of the same cluster, oldest first."""
+    """The states of the same cluster that may be later."""
 
 
 def run_restore(
@@ -102,6 +102,8 @@ def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
     """Choose the state to restore. Fencing tokens and revocations also depend on later states."""
     if at is None:
         chains = [chain := read_chain(place)]
+        if chain.fault:
+            note(f"{chain.fault.file} cannot be read, so any revocations in it are unknown")
     else:
         backups = backups_in(place, note)
         chains = [each for each in backups if isinstance(each, Chain)]
@@ -110,10 +112,19 @@ def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
     links = links_in_order(
         [each for each in chains if each.last.manifest.cluster_id == manifest.cluster_id]
     )
+    later = links[links.index(chain.last) + 1 :]
+    if at is not None or chain.fault:
+        # If the clocks of the cluster and the machine differ, a newer chain can sort too early.
+        position = [each.links[0] for each in chains].index(chain.links[0])
+        newer = [link for each in chains[position + 1 :] for link in each.links]
+        for link in (*newer, *stray_links(place, chains)):
+            if link.manifest.cluster_id == manifest.cluster_id and link not in later:
+                links.append(link)
+                if may_follow(link, chain.last):
+                    later.append(link)
     bounds = [bound for link in links if (bound := link.manifest.token_bound) is not None]
     if bounds and manifest.token_bound is None:
         note("this state does not record the fencing tokens, so another backup's bound is used")
-    later = links[links.index(chain.last) + 1 :]
     return _ChosenState(chain, replace(manifest, token_bound=max(bounds, default=None)), later)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from shutil import copytree, rmtree
 from unittest.mock import AsyncMock
@@ -291,3 +291,64 @@ def test_a_resumed_backup_and_an_overlapping_increment_both_revoke(dyn_cli, monk
     for time in (first["time"], increment["time"], ended):
         assert dyn_cli("restore", CHAIN, "--at", time, "--merge").status == 0
         assert restored.call_args.args[1] == [ann]
+
+
+@pytest.fixture
+def access(monkeypatch) -> list[AccessEntry]:
+    """The cluster's current users, which a test can change."""
+    entries = [AccessEntry("ann", 0, "user", b"", 1), AccessEntry("bob", 0, "user", b"", 3)]
+    saved = AsyncMock(side_effect=lambda *_: (SavedSettings([], list(entries)), False))
+    monkeypatch.setattr(settings, "saved_settings", saved)
+    return entries
+
+
+@pytest.fixture
+def restored_users(dyn_cli, monkeypatch):
+    """Runs a restore, and returns the names of the users that it sends to the cluster."""
+    restored = AsyncMock(return_value=UsersReport([], [], []))
+    monkeypatch.setattr(settings, "restore_users", restored)
+
+    def restore(*options):
+        ran = dyn_cli("restore", CHAIN, "--merge", *options)
+        assert ran.status == 0, ran.err
+        return [entry.user for entry in restored.call_args.args[1]]
+
+    return restore
+
+
+def test_revocations_count_in_a_renamed_backup(dyn_cli, access, restored_users):
+    first = dyn_cli("backup", CHAIN, "--keep=9", "--json").document
+    bob = access.pop()
+    Path(dyn_cli("backup", CHAIN, "--keep=9", "--json").document["folder"]).rename(CHAIN / "kept")
+    (CHAIN / "notes").mkdir()
+    assert restored_users("--at", first["time"]) == ["ann"]
+    access.append(bob._replace(version=9))
+    last = dyn_cli("backup", CHAIN, "--keep=9", "--json").document
+    assert restored_users("--at", last["time"]) == ["ann", "bob"]
+
+
+def test_revocations_count_after_a_lost_increment(dyn_cli, access, restored_users):
+    first, _ = (dyn_cli("backup", CHAIN, "--incremental", "--json").document for _ in range(2))
+    access.pop()
+    dyn_cli("backup", CHAIN, "--incremental")
+    rmtree(FIRST)
+    assert restored_users("--skip-damaged") == restored_users("--at", first["time"]) == ["ann"]
+    assert "revocations" in dyn_cli("restore", CHAIN, "--dry-run", "--skip-damaged").err
+
+
+def test_revocations_count_in_an_increment_of_a_lost_backup(dyn_cli, access, restored_users):
+    old, new = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    access.pop()
+    dyn_cli("backup", old["folder"], "--incremental")
+    Path(old["folder"], MANIFEST).unlink()
+    assert restored_users("--at", new["time"]) == ["ann"]
+
+
+def test_revocations_count_if_the_clock_of_the_cluster_is_ahead(dyn_cli, access, restored_users):
+    first = dyn_cli("backup", CHAIN, "--keep=9", "--json").document
+    access.pop()
+    second = dyn_cli("backup", CHAIN, "--keep=9", "--json").document
+    ahead = (datetime.now(UTC) + timedelta(minutes=5)).isoformat()
+    edit_manifest(Path(first["folder"]), cut=ahead)
+    edit_manifest(Path(second["folder"]), cut="", cut_problem="the replicas restarted")
+    assert restored_users("--at", ahead) == ["ann"]
