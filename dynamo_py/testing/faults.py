@@ -90,6 +90,8 @@ class FaultInjector:
     progress to other nodes."""
     admins: Mapping[str, Admin] = field(default_factory=dict)
     """The admin client in each region other than the first."""
+    lost_regions: list[str] = field(default_factory=list)
+    """The regions that are cut off or destroyed for the rest of the run."""
 
     def admin_in(self, region: str) -> Admin:
         """Return the region's admin client, or the first region's if it has none."""
@@ -601,7 +603,8 @@ def join(injector: FaultInjector) -> Course:
         if sum(host.region == region for host in injector.hosts) < REGION_NODES_MAX:
             yield f"join: n{injector.sim.add(region=region)} in {region}"
     elif len(injector.hosts) < NODES_MAX:
-        yield f"join: n{injector.sim.add()}"
+        survivor = injector.regions[0] if injector.lost_regions else None
+        yield f"join: n{injector.sim.add(region=survivor)}"
 
 
 @fault("leave", ended="")
@@ -636,7 +639,7 @@ def replace_node(injector: FaultInjector) -> Course:
     host = injector.running(injector.victims_staying)
     injector.declare_dead(host)
     text = injector.crash(host)
-    region = host.region if len(injector.regions) > 1 else None
+    region = host.region if len(injector.regions) > 1 or injector.lost_regions else None
     successor = f"n{injector.sim.add(is_staged=True, region=region)}"
     injector.command(lambda admin: admin.replace(host.name, successor), host.region)
     yield f"replace, by {successor}: {text}"

@@ -24,8 +24,10 @@ ROWS_MAX = 1000
 class FinalState:
     """Reads keys directly from all running nodes of a simulation."""
 
-    def __init__(self, sim: Simulation) -> None:
+    def __init__(self, sim: Simulation, region: str | None = None) -> None:
+        """Strong keys are read in ``region``, which defaults to the first region."""
         self._sim = sim
+        self._region = region
 
     async def read(self, bucket: str, key: str) -> Fetched:
         """Return a key's siblings, merged from all running nodes, with the values as bytes.
@@ -35,7 +37,7 @@ class FinalState:
         """
         if bucket.startswith(STRONG):
             # Use a new client, because all nodes may have moved while an existing client was idle.
-            async with self._sim.client("final") as store:
+            async with self._sim.client("final", region=self._region) as store:
                 return await store.bucket(bucket, codec="raw").get(key)
         nodes = list(self._sim.nodes.values())
         records = [record for node in nodes if (record := _held(node, routing_key(bucket, key)))]
@@ -69,7 +71,7 @@ def replicas_of(sim: Simulation) -> list[Replicas]:
         Replicas(
             partition,
             {
-                nodes[primary].config.name: _rows(nodes[primary], partition)
+                nodes[primary].config.name: records_of(nodes[primary], partition)
                 for placement in (view.placement, *view.remote.values())
                 for primary in placement.preference_list(partition).primaries
                 if primary in nodes
@@ -121,7 +123,8 @@ def _nodes_in(sim: Simulation, region: str | None) -> list[Node]:
     return [node for k, node in sim.nodes.items() if k in numbers]
 
 
-def _rows(node: Node, partition: int) -> dict[bytes, bytes]:
+def records_of(node: Node, partition: int) -> dict[bytes, bytes]:
+    """Return a node's records of a partition, by key."""
     rows: dict[bytes, bytes] = {}
     start: bytes | None = b""
     while start is not None:

@@ -3,7 +3,7 @@ are checked.
 
 1. The seed selects the conditions: latencies, zones, and perhaps regions or a scenario.
 2. Clients run a mix of workloads and read the change feed, while faults start and end. In some
-   runs, an operator changes the topology meanwhile.
+   runs, an operator changes the topology meanwhile, or a region is lost.
 3. All faults end, and the cluster has 30 s to converge and repair itself.
 4. The workloads and the feed's readers check their results against the final data on the nodes.
 
@@ -23,7 +23,8 @@ import trio
 
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.runtime.lifetimes import for_each, in_parallel
+from dynamo_py.strong.lock_embargo import DRIFT, TTL_S_MIN
 from dynamo_py.testing.checkers import ALWAYS, WITHIN_BOUNDS
 from dynamo_py.testing.checkers.cluster import (
     check_all_is_decided,
@@ -50,6 +51,7 @@ from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.monitors.ownership import OwnershipMonitor
 from dynamo_py.testing.monitors.reads import ReadMonitor
 from dynamo_py.testing.monitors.reserve import ReserveMonitor
+from dynamo_py.testing.region_loss import RegionLoss
 from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation
@@ -84,6 +86,8 @@ SETTLE_S = 6.0
 """Time after the last fault by which all earlier operations have finished."""
 HEALED_S = 30.0
 """Maximum time after the last fault until the nodes must agree and the replicas must be equal."""
+AFTER_LOSS_S = 3.0
+"""Duration of each period of requests that follows the removal of a lost region."""
 POLL_S = 0.5
 SHOWN_MAX = 5
 """Maximum number of violations that one check adds to the report."""
@@ -171,7 +175,9 @@ def _topology(
         name = FIXED
     if name == REGIONS and conditions.scenario:
         raise InvalidRequest("a scenario needs a cluster without regions: choose another topology")
-    return draw_topology(run.seed, name)
+    topology = draw_topology(run.seed, name)
+    # Only the presets lose a region. The removal needs a client in the surviving region.
+    return topology if run.clients and is_mix else replace(topology, loss=None)
 
 
 def _simulation(
@@ -236,11 +242,17 @@ class _Execution:
     timeline: list[tuple[float, str]] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
     monitors: list[Monitor] = field(default_factory=list)
+    loss: RegionLoss | None = None
 
     @property
     def is_bounded(self) -> bool:
         """Whether the faults stay within what the store promises to survive."""
         return self.run.faults != UNBOUNDED
+
+    @property
+    def _survivor(self) -> str | None:
+        """The region of the feed's readers and of the final reads, if the run loses a region."""
+        return self.topology.loss.survivor if self.topology.loss else None
 
     async def run_all(self) -> Report:
         if self.sim.hosts[0].config.expect:
@@ -252,8 +264,7 @@ class _Execution:
             self._record_event(f"zones: {' '.join(self.conditions.zones)}")
         if self.topology.regions:
             self._record_event(str(self.topology))
-        absent = CheckedReader(self.sim, "absent feed reader", ())
-        await absent.start_now(self.sim.store)
+        absent = await self._absent_reader()
         if not await self._play_scenario():
             return self._report()
         self.workloads += [workload for _, workload in self.mix]
@@ -262,23 +273,41 @@ class _Execution:
         regions = list(self.topology.regions) or [self.sim.hosts[0].region]
         placed = {f"c{k}": regions[k % len(regions)] for k in range(1, self.run.clients + 1)}
         checked = self.workloads if self.is_bounded else ()
-        follower = CheckedReader(self.sim, "feed reader", checked, placed.get("c1"))
+        follower = CheckedReader(
+            self.sim, "feed reader", checked, self._survivor or placed.get("c1")
+        )
         duration_s = self.conditions.duration_s
         async with AsyncExitStack() as stack:
             clients = [await self._client(name, region, stack) for name, region in placed.items()]
             end_s = self.sim.now + duration_s
             tasks = [partial(self._run_client, client, end_s) for client in clients]
-            store = clients[0].store if clients else self.sim.store
+            store = next((c.store for c in clients if c.region == follower.region), self.sim.store)
             tasks.append(partial(follower.follow, store, duration_s))
-            tasks += [partial(each.run, duration_s) for each in self._disturbances(clients)]
+            injector = self._injector(clients)
+            tasks += [partial(each.run, duration_s) for each in self._disturbances(injector)]
+            if loss := self.topology.loss:
+                self.loss = RegionLoss(
+                    loss, injector, self._record_event, is_bounded=self.is_bounded
+                )
+                tasks.append(partial(self._lose_region, self.loss))
             if self.topology.adds_third and clients:
                 tasks.append(partial(self._run_late_client, end_s))
             left = iter(tasks)
             await in_parallel(lambda: next(left)(), len(tasks))
+            await self._run_after_loss(clients)
             await self._heal()
             await self._check_workloads()
             await self._check_feeds(follower, absent)
         return self._report()
+
+    async def _absent_reader(self) -> CheckedReader:
+        reader = CheckedReader(self.sim, "absent feed reader", (), self._survivor)
+        if self._survivor is None:
+            await reader.start_now(self.sim.store)
+        else:
+            async with self.sim.client("absent", region=self._survivor) as store:
+                await reader.start_now(store)
+        return reader
 
     async def _play_scenario(self) -> bool:
         """Play the scenario, if there is one. Return False if it could not be completed."""
@@ -346,12 +375,29 @@ class _Execution:
             if next_s >= end_s:
                 return
             await trio.sleep_until(next_s)
-            await choose_workload(self.mix, client.random).step(client)
+            workload = choose_workload(self.mix, client.random)
+            await (self.loss.step(workload, client) if self.loss else workload.step(client))
+
+    async def _run_after_loss(self, clients: Sequence[Client]) -> None:
+        """Run the clients after a forced removal, and again when a new home grants locks."""
+        if self.loss is None:
+            return
+        for pause_s in (0.0, TTL_S_MIN * (1 + DRIFT)) if self.loss.was_home else (0.0,):
+            await trio.sleep(pause_s)
+            run = partial(self._run_client, end_s=self.sim.now + AFTER_LOSS_S)
+            await for_each(clients, run, at_once=len(clients))
 
     # --- faults -----------------------------------------------------------------------------------
 
-    def _disturbances(self, clients: Sequence[Client]) -> list[FaultSchedule | TopologyOperator]:
-        injector = self._injector(clients)
+    async def _lose_region(self, loss: RegionLoss) -> None:
+        with trio.move_on_after(self.conditions.duration_s + HEALED_S) as scope:
+            await loss.run(self.conditions.duration_s)
+        if scope.cancelled_caught:
+            self.violations.append(
+                f"{HEALED_S:g} s after the end of all faults: the region was not {loss.pending}"
+            )
+
+    def _disturbances(self, injector: FaultInjector) -> list[FaultSchedule | TopologyOperator]:
         found: list[FaultSchedule | TopologyOperator] = []
         if kinds := [kind for kind in self.kinds if kind in KINDS]:
             found.append(FaultSchedule(injector, kinds, note=self._record_event))
@@ -432,7 +478,7 @@ class _Execution:
             self.violations.append("no node has come up again")
             return
         checkers = WITHIN_BOUNDS if self.is_bounded else ALWAYS
-        final = FinalState(self.sim)
+        final = FinalState(self.sim, self._survivor)
         for workload in self.workloads:
             try:
                 await workload.read_final(final.read)

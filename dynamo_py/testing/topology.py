@@ -32,6 +32,19 @@ FAR_S = (0.01, 0.04, 0.04, 0.075)
 REPLICAS_MAX = 5
 PAUSE_S_MAX = 10.0
 """Maximum pause between two changes of N. The home moves half as often."""
+LOSS_SHARE = 0.25
+"""The probability that a run with regions loses one of its first two regions."""
+
+
+@dataclass(frozen=True, slots=True)
+class LossPlan:
+    """A region that is lost and then removed by force (`dynamo_py.testing.region_loss`)."""
+
+    region: str
+    survivor: str
+    """A region that exists throughout the run."""
+    is_destroyed: bool
+    """Whether the region's nodes stop for good. Otherwise they keep running behind a cut."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +57,7 @@ class Topology:
     far_s: float = 0.0
     adds_third: bool = False
     removes_third: bool = False
+    loss: LossPlan | None = None
 
     def __str__(self) -> str:
         sizes = ", ".join(f"{count} nodes in {name}" for name, count in self.regions.items())
@@ -61,7 +75,11 @@ def draw_topology(seed: int, name: str) -> Topology:
     (third,) = generator.choices(("absent", "stays", "added", "removed"), (7, 1, 1, 1))
     if third in ("stays", "removed"):
         regions[THIRD] = THIRD_NODES
-    return Topology(True, regions, generator.choice(FAR_S), third == "added", third == "removed")
+    far_s, loss = generator.choice(FAR_S), None
+    if generator.random() < LOSS_SHARE:
+        lost, survivor = generator.sample(("eu", "us"), 2)
+        loss = LossPlan(lost, survivor, is_destroyed=generator.choice((False, True)))
+    return Topology(True, regions, far_s, third == "added", third == "removed", loss)
 
 
 class TopologyOperator:
@@ -76,9 +94,13 @@ class TopologyOperator:
         self._sim = injector.sim
         self._note = note
         self._random = self._sim.streams.named("operator")
-        self._regions = list(topology.regions) or [self._sim.hosts[0].region]
+        self._initial = list(topology.regions) or [self._sim.hosts[0].region]
         if topology.removes_third:
-            self._regions.remove(THIRD)
+            self._initial.remove(THIRD)
+
+    @property
+    def _regions(self) -> list[str]:
+        return [each for each in self._initial if each not in self._injector.lost_regions]
 
     async def run(self, duration_s: float) -> None:
         """Send commands for ``duration_s``. The changes that they start may take longer."""
@@ -111,7 +133,10 @@ class TopologyOperator:
         home = self._regions[0]
         while True:
             await trio.sleep(self._random.uniform(0, 2 * PAUSE_S_MAX))
-            region = self._random.choice([each for each in self._regions if each != home])
+            others = [each for each in self._regions if each != home]
+            if not others:
+                return
+            region = self._random.choice(others)
             if await self._send(f"home: {region}", partial(Admin.set_home, name=region)):
                 home = region
 
