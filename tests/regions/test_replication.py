@@ -152,3 +152,17 @@ async def test_a_hung_gateway_holds_the_stream_up_only_until_it_is_known_to_be_d
         await eu.bucket("b").put(f"k{number}", bytes(10_000))
     await eventually(lambda: all(len(sim.nodes[k].view.up) == 5 for k in (1, 2, 3)))
     await eventually(lambda: records_in(sim, "us") == 200, 5)
+
+
+@in_regions()
+async def test_the_later_change_of_a_bucket_wins_after_a_cut(sim, eu, us):
+    await eu.admin.set_bucket("b", ttl=5)
+    await trio.sleep(3)
+    sim.cut("us")
+    for bucket in ("other", "b"):
+        await us.admin.set_bucket(bucket, r=1)
+    await trio.sleep(10)
+    await eu.admin.set_bucket("b", ttl=None)
+    sim.heal()
+    await eventually(lambda: len({node.view.buckets.digest for node in sim.nodes.values()}) == 1)
+    assert sim.nodes[4].view.buckets.properties_of("b").ttl_ms == 0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 
 from dynamo_py.cluster.changes.replica_count import check_releases, smallest_count
@@ -20,7 +22,8 @@ log = get_logger(__name__)
 class BucketRequests:
     """Handles `GetBuckets` and `SetBucket` on one node."""
 
-    def __init__(self, membership: Membership) -> None:
+    def __init__(self, membership: Membership, wall_ms: Callable[[], int]) -> None:
+        self._wall_ms = wall_ms
         self._membership = membership
         self._state = membership.state
         self._lock = trio.Lock()
@@ -57,6 +60,9 @@ class BucketRequests:
             replicas = smallest_count(self._membership.view)
             entry = known.changed(change, replicas=replicas, within=within)
             if entry != known.get(change.bucket) and entry.version:
+                if self._membership.view.remote:
+                    # After a long cut, the later change should win, not the busier region.
+                    entry = entry._replace(version=max(entry.version, self._wall_ms()))
                 await self._state.decide(buckets=[entry])
                 log.info("properties of a bucket set", bucket=entry.bucket, version=entry.version)
             return Buckets([entry])

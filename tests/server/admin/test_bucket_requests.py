@@ -49,10 +49,11 @@ async def requests(state, autojump_clock) -> BucketRequests:
     view = SimpleNamespace(
         names_below=lambda level: [],
         regions=ONE_REGION,
+        remote={},
         placement_in=lambda region: state.placement,
     )
     membership = SimpleNamespace(state=state, view=view, purge_deleted=trio.lowlevel.checkpoint)
-    return BucketRequests(cast(Any, membership))
+    return BucketRequests(cast(Any, membership), lambda: 0)
 
 
 async def test_two_changes_at_once_both_last(requests, state, autojump_clock):
