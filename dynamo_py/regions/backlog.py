@@ -45,6 +45,10 @@ class RegionBacklog:
         self._confirmed_s.pop(partition, None)
         self.miss(partition, now_s, now_s)
 
+    def postpone(self, now_s: float) -> None:
+        """Keep the missed partitions, but count their lag from now."""
+        self._missed = dict.fromkeys(self._missed, (now_s, now_s))
+
     def require(self, partition: int, until_s: float) -> bool:
         """Return whether the partition is confirmed up to a time. If not, have it compared."""
         is_confirmed = self._confirmed_s.get(partition, -math.inf) > until_s

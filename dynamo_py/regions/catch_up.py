@@ -21,6 +21,7 @@ from functools import partial
 
 import trio
 
+from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.planning import is_first_primary_up
 from dynamo_py.coordinator.replicas.quorum import majority
@@ -78,6 +79,11 @@ class CatchUp:
 
     async def run(self) -> None:
         """Run the rounds when they are due, until cancelled."""
+        # A filling region has no writes of its own. Offering its incomplete replicas would only
+        # make the other region scan all of its data.
+        while (view := self._view()).regions[view.region].state == FILLING:
+            await trio.sleep(POLL_S)
+            self._backlog.postpone(trio.current_time())
         checked_s = trio.current_time()
         while True:
             await trio.sleep(self._pause_s)

@@ -507,7 +507,8 @@ class _Exchange:
                     f"node {self._peer_name}"
                 )
             unknown_there = [key for key in unknown_there if key <= theirs.reached]
-        await self._repair(theirs.rows, unknown_there)
+        # A pull sends nothing, so it does not have to read the records that the peer lacks.
+        await self._repair(theirs.rows, [] if self._puller else unknown_there)
         return end if theirs.reached is None else theirs.reached
 
     # --- repairing ------------------------------------------------------------------------------
