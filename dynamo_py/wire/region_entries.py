@@ -95,3 +95,8 @@ class RegionEntry(NamedTuple):
     """The N that an operator has asked for. ``current`` moves towards it in steps of one."""
     home: HomeState = HomeState()
     """The home of strong buckets. Only the first region's entry holds it, even once removed."""
+    reopened: int = 0
+    """How often a removal was cancelled. The state of the entry with the higher number wins a
+    merge, unless the other state is ``removed``."""
+    is_partial: bool = False
+    """Whether its removal started before it was filled. Such a removal cannot be cancelled."""

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dynamo_py import NodeUnavailable, WrongState
+from dynamo_py.regions.pulls import Pulls
 from simulated_regions import caught_up, contents, eventually, in_regions, states
 
 VALUES = {f"k{at}": [b"%d" % at] for at in range(40)}
@@ -100,3 +101,59 @@ async def test_a_new_region_must_suit_the_quorums_of_the_buckets(sim, eu, replic
     await sim.wait_converged()
     with pytest.raises(WrongState, match=problem):
         await eu.admin.add_region("us", replicas=replicas)
+
+
+@in_regions()
+async def test_a_region_cannot_start_to_leave_while_its_heir_is_down(sim, eu, us):
+    sim.cut("us")
+    await trio.sleep(30)
+    with pytest.raises(WrongState, match="region eu has no majority"):
+        await us.admin.remove_region("us")
+    assert not (await us.bucket("b").put("k", b"v")).degraded
+
+
+@in_regions()
+async def test_a_leaving_region_stays_if_the_other_region_is_lost(sim, eu, us):
+    await fill(eu)
+    await eu.bucket("strong/b").put("k", b"v")
+    await caught_up(sim)
+    await us.admin.remove_region("us")
+    for number in sim.numbers_in("eu"):
+        sim.host(number).retire()
+    await trio.sleep(30)
+    assert await states(us) == {"eu": "active", "us": "leaving"}
+    await us.admin.remove_region("eu", force=True)
+    assert await states(us) == {"us": "active"}
+    assert await contents(us.bucket("b")) == VALUES
+    assert (await us.bucket("strong/b").get("k")).one() == b"v"
+
+
+@in_regions({"eu": 3})
+async def test_a_region_that_was_never_filled_cannot_stay_as_the_last(sim, eu):
+    await fill(eu)
+    await start_nodes(sim, "us")
+    await eu.admin.add_region("us")
+    await eventually(lambda: [len(node.view.up) for node in sim.nodes.values()] == [6] * 6)
+    await eu.admin.remove_region("us")
+    sim.cut("us")
+    async with sim.client("phone", region="us") as us:
+        with pytest.raises(WrongState, match="last region that has all data"):
+            await us.admin.remove_region("eu", force=True)
+
+
+@in_regions({"eu": 3})
+async def test_a_filling_region_causes_neither_scans_nor_lag_in_its_source(sim, eu, monkeypatch):
+    await fill(eu)
+    await start_nodes(sim, "us")
+    pullers = set()
+
+    async def never_finish(pulls, asked):
+        pullers.add(pulls._view().region)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(Pulls, "_pull", never_finish)
+    await eu.admin.add_region("us")
+    await trio.sleep(20)
+    source, new = await eu.admin.regions()
+    assert pullers == {"us#1"}
+    assert source.lag_seconds < 1 < 15 < new.lag_seconds

@@ -24,6 +24,8 @@ def test_the_order_of_merges_does_not_matter(seed):
             [
                 US._replace(
                     state=random.choice([ACTIVE, LEAVING, REMOVED]),
+                    reopened=random.randrange(2),
+                    is_partial=random.random() < 0.2,
                     target=VersionedCount(random.randrange(2), random.randint(1, 5)),
                 )
             ],

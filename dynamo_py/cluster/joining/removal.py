@@ -77,8 +77,8 @@ class Removal:
 
         If this node itself is removed, wake up `run`.
         """
-        if view.regions[view.region].state == LEAVING:
-            self._is_region_leaving = any(map(view.is_reachable, view.remote))
+        if (state := view.regions[view.region].state) != REMOVED:
+            self._is_region_leaving = state == LEAVING and any(map(view.is_reachable, view.remote))
         if view.members is self._members:
             return
         self._members, self._cluster = view.members, view.cluster

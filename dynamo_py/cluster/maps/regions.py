@@ -1,6 +1,8 @@
 """The region map, which lists the cluster's regions with their state and number of replicas.
 
-    filling -> active -> leaving -> removed        (a region can skip states, but never go back)
+    filling -> active -> leaving -> removed
+
+A region can skip states. It goes back only from leaving to active, if the others are lost.
 
 Every cluster has a first region. Its entry is implicit until it is named or changed, so a cluster
 that uses neither regions nor a new N has the same state and digests as in earlier releases.
@@ -135,9 +137,12 @@ class RegionMap:
 
 
 def _merged(one: RegionEntry, other: RegionEntry) -> RegionEntry:
+    later = max(one, other, key=lambda e: (e.state == REMOVED, e.reopened, _STATES.index(e.state)))
     return one._replace(
         rank=max(one.rank, other.rank),
-        state=max(one.state, other.state, key=_STATES.index),
+        state=later.state,
+        is_partial=one.is_partial or other.is_partial,
+        reopened=max(one.reopened, other.reopened),
         current=max(one.current, other.current),
         target=max(one.target, other.target),
         home=one.home.merged(other.home),

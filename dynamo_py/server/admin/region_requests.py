@@ -12,7 +12,7 @@ from dynamo_py import ring
 from dynamo_py.cluster.changes.staging import claimants
 from dynamo_py.cluster.joining.joining import member_entry
 from dynamo_py.cluster.maps.members import MemberMap
-from dynamo_py.cluster.maps.regions import ACTIVE, LEAVING, REMOVED
+from dynamo_py.cluster.maps.regions import ACTIVE, FILLING, LEAVING, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import REPLICAS_MAX
@@ -126,10 +126,12 @@ class RegionRequests:
         if regions.uses_of(name) and not regions.named(name):
             return []
         entry = regions.require(name)
-        if not any(regions.is_open(each.id) for each in regions.present if each is not entry):
+        others = [each for each in regions.present if each is not entry]
+        reopened = _reopened(others) if asked.force else []
+        if not (reopened or any(regions.is_open(each.id) for each in others)):
             raise WrongState(f"{name} is the last region that has all data, and cannot be removed")
         if asked.force:
-            return await self._remove_by_force(view, entry)
+            return await self._remove_by_force(view, entry, reopened)
         if entry.id == regions.home:
             raise WrongState(
                 f"{name} is the home region of strong buckets: move the home with `dyn-cli region"
@@ -149,17 +151,27 @@ class RegionRequests:
                 f"region {name} cannot hand its data over without {', '.join(down)}: start them, or"
                 " use --force to give up the writes that no other region has"
             )
-        await state.decide(regions=[entry._replace(state=LEAVING)])
+        if why := why_no_majorities(view):
+            raise WrongState(
+                f"region {name} cannot hand its data over, because {why}: start them, or remove"
+                " that region with --force if it is lost"
+            )
+        await state.decide(
+            regions=[entry._replace(state=LEAVING, is_partial=entry.state == FILLING)]
+        )
         return [f"region {name} rejects clients, and leaves once the other regions have its data"]
 
-    async def _remove_by_force(self, view: ClusterView, entry: RegionEntry) -> list[str]:
+    async def _remove_by_force(
+        self, view: ClusterView, entry: RegionEntry, reopened: list[RegionEntry]
+    ) -> list[str]:
         if entry.id == view.region:
             raise WrongState(
                 f"this node belongs to {entry.name}, and --force is for a lost region: connect to a"
                 " node of a region that stays"
             )
-        await self._membership.state.decide(regions=[entry._replace(state=REMOVED)])
+        await self._membership.state.decide(regions=[entry._replace(state=REMOVED), *reopened])
         done = [f"region {entry.name} is removed; writes that reached no other region are lost"]
+        done += [f"region {each.name} stays, and serves clients again" for each in reopened]
         if entry.id in view.regions.possible_homes:
             regions = self._membership.view.regions
             done.append(
@@ -169,6 +181,14 @@ class RegionRequests:
                 " stopped"
             )
         return done
+
+
+def _reopened(remaining: list[RegionEntry]) -> list[RegionEntry]:
+    """Return the entries that cancel the pending removals, if no region would be active."""
+    if any(each.state == ACTIVE for each in remaining):
+        return []
+    leaving = [each for each in remaining if each.state == LEAVING and not each.is_partial]
+    return [each._replace(state=ACTIVE, reopened=each.reopened + 1) for each in leaving]
 
 
 def _check_repeated(entry: RegionEntry, asked: AddRegion) -> None:
