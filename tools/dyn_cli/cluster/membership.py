@@ -135,8 +135,11 @@ async def _print_loss(store: Store, *nodes: str) -> None:
     from dynamo_py.errors import DynamoError
 
     try:
-        for line in loss_lines(await store.admin.loss(*nodes)):
+        lines = loss_lines(await store.admin.loss(*nodes))
+        for line in lines:
             note(line)
+        if lines and len({seen.region for seen in (await store.admin.status()).nodes}) > 1:
+            note("writes that have reached another region are copied back from there")
     except DynamoError as error:
         note(f"what may be lost is not known: {error.message}")
 
