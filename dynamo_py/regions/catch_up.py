@@ -50,7 +50,7 @@ POSTPONED_INTERVALS_MAX = 12
 LISTS_PAUSE_S = 2.0
 """A repair waits until no list of missed writes has arrived for this long. While this node lacks
 those writes, the trees differ, and comparing them would scan both replicas."""
-LISTS_WAIT_S_MAX = 60.0
+LISTS_WAIT_S_MAX = 120.0
 """Maximum duration of that wait."""
 
 

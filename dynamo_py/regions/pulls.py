@@ -30,6 +30,10 @@ ROWS_MIN, ROWS_MAX = 4, 500
 """Bounds on the number of records per request, which adapts to the link."""
 SLOW_S = 1.0
 """Time for one request beyond which the link counts as congested."""
+SLOW_STORE_S = 0.3
+"""Time to store one batch beyond which this region counts as busy, and requests fewer records."""
+BUSY_ROWS = 64
+"""The number of records per request that a busy region goes down to."""
 
 
 class Pulls:
@@ -45,13 +49,19 @@ class Pulls:
         self._work = Signal()
         self.rows_max = ROWS_MIN
         """See `Puller.rows_max`."""
-        self.listed_at_s = -math.inf
-        """The time at which another region last listed records that this node lacked."""
+        self._listed_count = 0
+        """Number of running pulls of listed keys."""
+        self._listed_ended_s = -math.inf
 
     @property
     def is_busy(self) -> bool:
         """Whether any pull is running."""
         return bool(self._running)
+
+    @property
+    def listed_at_s(self) -> float:
+        """The last time at which this node was fetching keys that another region had listed."""
+        return trio.current_time() if self._listed_count else self._listed_ended_s
 
     def answer(self, asked: PullPartition, reply: OnReply) -> None:
         """Queue a pull, and reply when it has finished."""
@@ -96,9 +106,14 @@ class Pulls:
             return ExchangeOutcome()  # An empty replica copies whole pages, which is cheaper.
         own = set(await read_digests(anti_entropy, partition, (key for key, _ in asked.only)))
         keys = [key for key, digest in asked.only if (key, digest) not in own]
-        if keys:
-            self.listed_at_s = trio.current_time()
-        return await anti_entropy.pull_keys(partition, asked.source, self, keys)
+        if not keys:
+            return ExchangeOutcome()
+        self._listed_count += 1
+        try:
+            return await anti_entropy.pull_keys(partition, asked.source, self, keys)
+        finally:
+            self._listed_count -= 1
+            self._listed_ended_s = trio.current_time()
 
     def _check(self, asked: PullPartition) -> None:
         if self._view().placement.digest(asked.partition) != asked.placement_digest:
@@ -110,12 +125,22 @@ class Pulls:
         self.rows_max = max(ROWS_MIN, min(rows, ROWS_MAX))
 
     def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
-        """Report this node's commit once a majority has replied, so that it sets the pace."""
+        """Report this node's commit once all live primaries have replied, so they set the pace.
+
+        Otherwise records would queue in front of the gossip to the slowest primary. It would then
+        appear to be down, miss the records, and fetch them over the long link again.
+        """
         results: list[StorageError | None] = []
+        started_s = trio.current_time()
 
         def on_result(error: StorageError | None) -> None:
             results.append(error)
             if len(results) > 1:
+                self._on_stored(started_s)
                 on_commit(results[0] or results[1])
 
-        self._relay.store(puts, on_result, lambda missed: on_result(None))
+        self._relay.store(puts, on_result, lambda missed: on_result(None), waits_for_all=True)
+
+    def _on_stored(self, started_s: float) -> None:
+        if trio.current_time() - started_s > SLOW_STORE_S:
+            self.rows_max = min(self.rows_max, max(BUSY_ROWS, self.rows_max // 2))

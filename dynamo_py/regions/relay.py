@@ -86,15 +86,21 @@ class Relay:
             reply(RegionAcks(sorted(foreign)))
 
     def store(
-        self, puts: Sequence[ReplicaPut], on_commit: OnCommit, on_done: Callable[[set[int]], None]
+        self,
+        puts: Sequence[ReplicaPut],
+        on_commit: OnCommit,
+        on_done: Callable[[set[int]], None],
+        *,
+        waits_for_all: bool = False,
     ) -> None:
         """Merge the records, and pass them on. Raises like `Replica.merge`.
 
         ``on_commit`` reports this node's own commit. ``on_done`` is called with the partitions
-        whose records have not reached a majority.
+        whose records have not reached a majority, or all primaries if it ``waits_for_all``.
         """
         view = self._view()
-        tally = _Majorities(majority(len(view.route(puts[0].partition).primaries)), on_done)
+        count = len(view.route(puts[0].partition).primaries)
+        tally = _Majorities(count if waits_for_all else majority(count), on_done)
         # The second pending reply is a placeholder that lasts until all requests have been sent.
         tally.left, tally.pending = {put.key: put.partition for put in puts}, 2
 

@@ -100,6 +100,11 @@ SETTLE_S = 0.1
 """Time after which a write that was in flight has reached all responsive replicas."""
 LARGE_SETTLE_S = 2.0
 """Replaces `SETTLE_S` for replicas that may contain large values."""
+REMOTE_SETTLE_S = (0.1, 0.4, 1.5)
+"""Successive pauses that replace `SETTLE_S` between regions, where a busy link delays writes for
+longer. Waiting is cheaper than scanning both replicas for a write that is on its way."""
+REMOTE_SETTLING_MAX = LEAVES // 8
+"""Maximum number of differing leaves that writes in flight between regions may explain."""
 SETTLED_MS = 5000
 """Age beyond which a record that differs between replicas is *overdue*. Its write can no longer be
 in flight, so a replica has really missed it."""
@@ -373,7 +378,11 @@ class _Exchange:
     async def _repair_below(self, inner: list[int], roots: tuple[int, int | None]) -> None:
         """Repair the leaves that differ below these inner nodes."""
         leaves = await self._differing_children(1, inner)
-        if leaves and len(leaves) <= FANOUT and self._is_settling:
+        if (
+            leaves
+            and len(leaves) <= (REMOTE_SETTLING_MAX if self._puller else FANOUT)
+            and self._is_settling
+        ):
             leaves = await self._still_differing(leaves, roots)
         if leaves:
             await self._repair_leaves(leaves)
@@ -404,12 +413,16 @@ class _Exchange:
 
     async def _still_differing(self, leaves: list[int], roots: tuple[int, int | None]) -> list[int]:
         """Return the leaves that still differ after the writes in flight have arrived."""
-        await trio.sleep(SETTLE_S)
-        if await self._roots() == roots:
-            return leaves
-        inner = sorted({leaf // FANOUT for leaf in leaves})
-        again = await self._differing_children(1, inner)
-        return [leaf for leaf in leaves if leaf in again]
+        for pause_s in REMOTE_SETTLE_S if self._puller else (SETTLE_S,):
+            await trio.sleep(pause_s)
+            before, roots = roots, await self._roots()
+            if roots == before:
+                continue
+            inner = sorted({leaf // FANOUT for leaf in leaves})
+            again = set(await self._differing_children(1, inner))
+            if not (leaves := [leaf for leaf in leaves if leaf in again]):
+                break
+        return leaves
 
     async def _repair_ranges(self, roots: tuple[int, int | None]) -> None:
         """Repair each key range that differs separately, so that no replica is read in full."""

@@ -80,6 +80,9 @@ POLL_S = 1.0
 """Interval between checks for candidate keys while no key is due for collection."""
 RETRY_S = 2.0
 """Delay before the collection of a blocked key is retried."""
+BEHIND_KEYS, BEHIND_S = 50, 10.0
+"""With several regions, a batch in which this many keys are blocked causes this pause. A region is
+probably catching up, and collecting would compete with it for the link."""
 PARTITIONS_PER_STEP = 16
 """Number of partitions checked between two trio checkpoints (up to 3,000 candidates, in 0.5 ms)."""
 SCAN_ROWS = 200
@@ -240,6 +243,8 @@ class TombstoneCollector:
             self._candidates.postpone(
                 partition, key, until_ms=until_ms, blocked_by=blocked_by.get(key, "")
             )
+        if view.remote and len(blocked_by) >= BEHIND_KEYS:
+            await trio.sleep(min(BEHIND_S, self._after_ms / 1000))
         return collected > 0
 
     def _collect_locally(self, partition: int, keys: Iterable[bytes]) -> int:
