@@ -7,7 +7,10 @@ memory, because a starting node treats all its partitions as missed.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Container
+from collections.abc import Collection, Container, Iterable
+
+CATCH_UP_S_MAX = 600.0
+"""Maximum time for which catching up after an outage has priority over tombstone collection."""
 
 
 class RegionBacklog:
@@ -18,6 +21,7 @@ class RegionBacklog:
         """The times of the first and the last write that each partition may be missing."""
         self._confirmed_s: dict[int, float] = {}
         self._unreachable_s = math.inf
+        self._returned_s = -math.inf
 
     @property
     def partitions(self) -> Collection[int]:
@@ -60,9 +64,20 @@ class RegionBacklog:
         """Drop all other partitions, whose primaries are responsible for them."""
         self._missed = {at: times for at, times in self._missed.items() if at in partitions}
 
-    def set_reachable(self, now_s: float, *, is_reachable: bool) -> None:
-        """Record whether any node of the region is up."""
-        self._unreachable_s = math.inf if is_reachable else min(self._unreachable_s, now_s)
+    def set_unreachable(self, now_s: float) -> None:
+        """Record that no node of the region is up."""
+        self._unreachable_s = min(self._unreachable_s, now_s)
+
+    def set_reachable(self, now_s: float, partitions: Iterable[int]) -> None:
+        """Record that a node of the region is up. After an outage, ``partitions`` are missed."""
+        if self._unreachable_s < math.inf:
+            for partition in partitions:
+                self.miss(partition, self._unreachable_s, now_s)
+            self._unreachable_s, self._returned_s = math.inf, now_s
+
+    def is_catching_up(self, now_s: float) -> bool:
+        """Return whether the region has recently returned, and may lack writes from before."""
+        return now_s < self._returned_s + CATCH_UP_S_MAX and self.behind_since_s < self._returned_s
 
     @property
     def behind_since_s(self) -> float:

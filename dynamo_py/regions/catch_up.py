@@ -144,7 +144,10 @@ class CatchUp:
 
         if not peers:
             return
-        await self._for_differing(peers, offer)
+        # All primaries have the same keys to list, so each starts with different partitions.
+        for is_first in (True, False):
+            turn = {at: n for at, n in peers.items() if is_first_primary_up(view, at) == is_first}
+            await self._for_differing(turn, offer)
         with trio.move_on_after(LISTS_WAIT_S_MAX):
             while (until_s := self._pulls.listed_at_s + LISTS_PAUSE_S) > trio.current_time():  # noqa: ASYNC110
                 await trio.sleep_until(until_s)

@@ -20,9 +20,9 @@ from dynamo_py.replica.trees.hash_tree import digest_of
 
 SCANNED_RECORDS_MAX = 256
 """A replica with at most this many records is cheap to scan, so its log is not read."""
-EARLIER_S = 10.0
-"""How far the list reaches back before the first known miss. A failed neighbour's unsent writes are
-older than the news of its failure."""
+EARLIER_S = 15.0
+"""How far the list reaches back before the first known miss. Writes are already being missed while
+the failure of a node or a link has yet to be detected."""
 PAGE_ENTRIES = 500
 """Approximate number of log entries per request."""
 STEP_KEYS_MAX, STEP_BYTES_MAX = 200, 1024 * 1024

@@ -11,6 +11,7 @@ import trio
 from dynamo_py.cluster.joining.waiting_nodes import WaitingNodes
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.planning import is_first_primary_up
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
@@ -101,7 +102,12 @@ class RegionService:
         for region in view.remote:
             backlog, stream, _ = self._remotes.get(region) or self._add_remote(region)
             stream.on_view(view)
-            backlog.set_reachable(trio.current_time(), is_reachable=view.is_reachable(region))
+            if view.is_reachable(region):
+                # The first primaries share the work, whichever nodes have coordinated the writes.
+                first = filter(partial(is_first_primary_up, view), range(view.ring.partitions))
+                backlog.set_reachable(trio.current_time(), first)
+            else:
+                backlog.set_unreachable(trio.current_time())
         before, self._before = self._before, view
         if view.remote:
             self._inherit_backlogs(before, view)
@@ -196,6 +202,12 @@ class RegionService:
         until_s = trio.current_time() - asked.age_ms / 1000
         is_delivered = partial(remote.backlog.require, until_s=until_s)
         reply(Delivered(view.placement.whole_digest, list(filter(is_delivered, in_sync))))
+
+    def is_catching_up(self) -> bool:
+        """Return whether this node is sending the writes that a region missed in an outage."""
+        return any(
+            remote.backlog.is_catching_up(trio.current_time()) for remote in self._remotes.values()
+        )
 
     def _lags_s(self) -> dict[str, float]:
         return {

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from dynamo_py.regions.backlog import RegionBacklog
+from dynamo_py.regions.backlog import CATCH_UP_S_MAX, RegionBacklog
 from dynamo_py.regions.window import SendWindow
 
 
@@ -55,3 +55,17 @@ def test_the_window_fills_a_link_without_a_long_queue(bytes_per_s, round_trip_s)
             delays_s.append(now_s - sent_s - round_trip_s)
     assert delivered > 0.7 * bytes_per_s * 60
     assert max(delays_s) < 1
+
+
+def test_catching_up_has_priority_only_until_it_ends_or_takes_too_long():
+    backlog = RegionBacklog()
+    backlog.set_reachable(1, [7])
+    assert not backlog.partitions
+    backlog.set_unreachable(10)
+    backlog.set_reachable(70, [7])
+    assert backlog.behind_since_s == 10
+    assert backlog.is_catching_up(71)
+    assert not backlog.is_catching_up(71 + CATCH_UP_S_MAX)
+    backlog.miss(8, 72, 72)
+    backlog.confirm(7, 71)
+    assert not backlog.is_catching_up(73)

@@ -80,9 +80,6 @@ POLL_S = 1.0
 """Interval between checks for candidate keys while no key is due for collection."""
 RETRY_S = 2.0
 """Delay before the collection of a blocked key is retried."""
-BEHIND_KEYS, BEHIND_S = 50, 10.0
-"""With several regions, a batch in which this many keys are blocked causes this pause. A region is
-probably catching up, and collecting would compete with it for the link."""
 PARTITIONS_PER_STEP = 16
 """Number of partitions checked between two trio checkpoints (up to 3,000 candidates, in 0.5 ms)."""
 SCAN_ROWS = 200
@@ -154,10 +151,15 @@ class TombstoneCollector:
         self._random = random_
         self._set_pace(after_s)
         self._scan_wanted = trio.Event()
+        self._pauses: list[Callable[[], bool]] = []
         self.dropped = 0
         """Number of keys that this collector has purged since the node started."""
         self.trimmed = 0
         """Number of keys whose records this collector has trimmed since the node started."""
+
+    def pause_while(self, condition: Callable[[], bool]) -> None:
+        """Start no batch while ``condition`` holds, so that more urgent work goes first."""
+        self._pauses.append(condition)
 
     def set_age(self, after_s: float) -> None:
         """Collect tombstones once they are ``after_s`` seconds old."""
@@ -205,6 +207,8 @@ class TombstoneCollector:
         for number, partition in enumerate(partitions, 1):
             if not number % PARTITIONS_PER_STEP:
                 await trio.lowlevel.checkpoint()
+            if any(is_paused() for is_paused in self._pauses):
+                break
             view = self._view()
             if self._is_collector(view, partition):
                 keys = self._candidates.due(partition, KEYS_MAX)
@@ -243,8 +247,6 @@ class TombstoneCollector:
             self._candidates.postpone(
                 partition, key, until_ms=until_ms, blocked_by=blocked_by.get(key, "")
             )
-        if view.remote and len(blocked_by) >= BEHIND_KEYS:
-            await trio.sleep(min(BEHIND_S, self._after_ms / 1000))
         return collected > 0
 
     def _collect_locally(self, partition: int, keys: Iterable[bytes]) -> int:
