@@ -1,7 +1,7 @@
 """Adds an increment to a finished backup. These are the steps, in order:
 
 1. Check that the chain is intact, and that it has this cluster and scope.
-2. Record the current position in the change logs, and then take a cut.
+2. Record the current position in the change logs, take a cut, and then read the settings.
 3. Without a cut, wait for replicas that lack acknowledged writes, because their logs lack them too.
 4. Read the logs from the previous link's position, and save each listed key as of the cut.
 5. Copy the partitions whose logs do not reach back that far.
@@ -45,7 +45,7 @@ from dynamo_py.backup.format import (
 from dynamo_py.backup.places import BackupPlace, write
 from dynamo_py.backup.reading import settings_of
 from dynamo_py.backup.sending import PAUSE_S
-from dynamo_py.backup.taking import BackupRun, RecordCopier, SavedPage, SavePage
+from dynamo_py.backup.taking import BackupRun, ReadSettings, RecordCopier, SavedPage, SavePage
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
 from dynamo_py.causality import EMPTY, decode_record
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
@@ -60,7 +60,9 @@ PAST_MOST_KEYS = b"\xff" * 8
 """The start of a scan that is only sent to learn whether its replicas are in sync."""
 
 
-async def take_increment(run: BackupRun, place: BackupPlace, settings: SavedSettings) -> Manifest:
+async def take_increment(
+    run: BackupRun, place: BackupPlace, read_settings: ReadSettings
+) -> Manifest:
     """Save the changes since the last link of the chain in ``place``, and return the new manifest.
 
     Raises `BackupError` without changing anything if the chain is damaged, or is of another cluster
@@ -71,19 +73,21 @@ async def take_increment(run: BackupRun, place: BackupPlace, settings: SavedSett
     with place.writing():
         chain = await trio.to_thread.run_sync(_checked_chain, run, place)
         run = run._replace(scope=chain.last.manifest.scope)  # It may order the buckets differently.
-        reason = await trio.to_thread.run_sync(_reason_to_copy_all, chain, settings)
         description = run.description(CHAIN_FORMAT)
         positions = await current_positions(requests, run.scope, wait_s=run.wait_s, needs_logs=True)
-        if are_of_different_regions(chain.last.manifest.positions, positions):
-            reason = "the previous backup was taken in another region"
         folder = place.child(folder_of(len(chain.links)))
         with folder.writing(), closing(KeyTable()) as saved:
             files = await trio.to_thread.run_sync(
-                UnfinishedBackup, folder, description, settings, requests.write_id()
+                UnfinishedBackup, folder, description, requests.write_id()
             )
             # Created first, so that an unsuccessful wait for a cut counts towards its timeout.
             probes = RecordPages(requests, wait_s=run.wait_s, is_background=False)
             async with held_cut(requests, run.scope.prefixes, wait_s=run.wait_s) as cut:
+                settings = await read_settings()
+                await trio.to_thread.run_sync(files.store_settings, settings)
+                reason = await trio.to_thread.run_sync(_reason_to_copy_all, chain, settings)
+                if are_of_different_regions(chain.last.manifest.positions, positions):
+                    reason = "the previous backup was taken in another region"
                 copier = RecordCopier(run, files, cut)
                 copier.is_degraded = not cut.id and await _wait_for_replicas(run, probes)
                 previous = {} if reason else chain.last.manifest.positions

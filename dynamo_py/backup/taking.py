@@ -82,6 +82,9 @@ class SavedPage(NamedTuple):
 
 
 SavePage = Callable[[SavedPage], Awaitable[None]]
+ReadSettings = Callable[[], Awaitable[SavedSettings]]
+"""Reads the current bucket properties and users. A backup calls it after taking its cut, so that it
+saves no access that was revoked before the cut."""
 
 
 class UnreadPartitions(Exception):
@@ -119,7 +122,7 @@ class BackupRun(NamedTuple):
 
 
 async def take_full(
-    run: BackupRun, place: BackupPlace, settings: SavedSettings, *, starts_chain: bool = False
+    run: BackupRun, place: BackupPlace, read_settings: ReadSettings, *, starts_chain: bool = False
 ) -> Manifest:
     """Take or resume a full backup, and return its manifest. Raises `UnreadPartitions`.
 
@@ -135,9 +138,7 @@ async def take_full(
     with place.writing():
         if finished := await trio.to_thread.run_sync(recover_finished, place, wanted):
             return finished
-        files = await trio.to_thread.run_sync(
-            UnfinishedBackup, place, wanted, settings, requests.write_id()
-        )
+        files = await trio.to_thread.run_sync(UnfinishedBackup, place, wanted, requests.write_id())
         if not wanted.positions:
             await check_resumable(requests, run.scope, files.description.positions)
         adopted = []
@@ -150,6 +151,7 @@ async def take_full(
             if adopted
             else held_cut(requests, run.scope.prefixes, wait_s=run.wait_s)
         ) as cut:
+            await trio.to_thread.run_sync(files.store_settings, await read_settings())
             copier = RecordCopier(run, files, cut)
             for receipt in adopted:
                 copier.count(receipt)

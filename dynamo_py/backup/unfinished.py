@@ -1,11 +1,10 @@
 """Manages the files of a backup in progress. A run of the backup command takes these steps:
 
-1. It claims the folder (see `dynamo_py.backup.claims`), and stores `unfinished.json` and the
-   settings.
+1. It claims the folder (see `dynamo_py.backup.claims`), and stores `unfinished.json`.
 2. It adopts the files of earlier, interrupted runs. Each `Receipt` contains the checksum of the
    previous receipt, so the receipts form a chain. The run follows the chain for as long as the
    files are intact, and reads the remaining keys from the cluster again.
-3. It stores records files, each followed by its receipt.
+3. It stores the settings, and then the records files, each followed by its receipt.
 4. It stores a *commit marker* file, checks that it still holds the claim, and stores the manifest
    with a conditional write.
 5. It removes the files that the manifest does not list, if it has permission to delete.
@@ -90,9 +89,10 @@ class UnfinishedBackup:
     The methods raise `BackupError` if another run has taken over the folder.
     """
 
-    def __init__(
-        self, place: BackupPlace, wanted: Unfinished, settings: SavedSettings, run_id: bytes
-    ) -> None:
+    settings: BackupFile
+    """The settings file, once `store_settings` has been called."""
+
+    def __init__(self, place: BackupPlace, wanted: Unfinished, run_id: bytes) -> None:
         """Start a backup in an empty folder, or take over an unfinished backup of the same cluster
         and scope."""
         self._place = place
@@ -111,18 +111,20 @@ class UnfinishedBackup:
                 with suppress(FileExistsError):
                     write(place, UNFINISHED, document(wanted))
             self.description = _read_description(place, wanted)
-            self.settings = self._store_settings(document(settings))
         self.files: list[BackupFile] = []
         """The records files that have been stored or adopted so far."""
         self._previous = _checksum(self.description)
         self._successors = _read_receipts(place, self._claim.names, self._previous)
 
-    def _store_settings(self, content: bytes) -> BackupFile:
+    def store_settings(self, settings: SavedSettings) -> None:
+        """Store the settings file, or reuse an earlier run's file that has the same content."""
+        content = document(settings)
         file = BackupFile(SETTINGS, len(content), hashlib.sha256(content).hexdigest())
-        if SETTINGS not in self._claim.names or not is_intact(self._place, file):
-            file.name = f"settings{self._claim.suffix}.json"
-            write(self._place, file.name, content)
-        return file
+        with self._writing():
+            if SETTINGS not in self._claim.names or not is_intact(self._place, file):
+                file.name = f"settings{self._claim.suffix}.json"
+                write(self._place, file.name, content)
+        self.settings = file
 
     def adopt_next(self) -> Receipt | None:
         """Reuse the next records file that an earlier run wrote, and return its receipt.

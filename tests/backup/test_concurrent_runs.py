@@ -77,9 +77,10 @@ def take(place, run: int, *, stop_at: int | None = None) -> None:
     if recover_finished(place, WANTED):
         return
     settings = SavedSettings([BucketSettings("b", {"ttl": run // 2})])
-    backup, done = UnfinishedBackup(place, WANTED, settings, bytes([run] * 4)), {}
+    backup, done = UnfinishedBackup(place, WANTED, bytes([run] * 4)), {}
     while receipt := backup.adopt_next():
         done |= receipt.read
+    backup.store_settings(settings)
     while left := [number for number in range(RANGES) if number not in done]:
         if len(backup.files) == stop_at:
             return

@@ -36,7 +36,7 @@ def chain(*hours, problem="", fault=None, cluster="id"):
 @pytest.mark.parametrize(
     ("chains", "hours"),
     [
-        ([chain(1, 6), chain(5, problem="not a cut")], [1, 5, 5, 6]),
+        ([chain(1, 6), chain(5, problem="not a cut")], [1, 5, 6, 5]),
         ([chain(1, 6), chain(5, problem=WAS_RESUMED)], [1, 5, 6, 5]),
         ([chain(20), chain(1, 6), chain(5)], [20, 1, 5, 6]),  # The clock was corrected.
     ],

@@ -20,9 +20,11 @@ WAIT_S = 20.0
 
 
 async def back_up(place, store, scope=ALL, on_progress=lambda taken: None, take=take_full):
-    settings, _ = await saved_settings(store._requests, scope)
+    async def read_settings():
+        return (await saved_settings(store._requests, scope))[0]
+
     run = BackupRun(store._requests, scope, "0", lambda: "now", WAIT_S, on_progress)
-    return await take(run, place, settings)
+    return await take(run, place, read_settings)
 
 
 async def add_increment(place, store, scope=ALL, **named):

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from dynamo_py.backup.chains.chain import Chain, ChainLink
-from dynamo_py.backup.format import WAS_RESUMED, BackupError
+from dynamo_py.backup.format import BackupError
 from dynamo_py.backup.reading import FileFault
 
 LISTED_TIMES_MAX = 20
@@ -110,11 +110,24 @@ def links_in_order(chains: Sequence[Chain]) -> list[ChainLink]:
     ]
 
 
+def comparable_links(chains: Sequence[Chain], chosen: Chain) -> list[ChainLink]:
+    """Return the states of the other chains that `may_follow` can compare with ``chosen``.
+
+    This excludes an older chain with a later start, because the clock has been set back since.
+    """
+    base = chosen.links[0]
+    position = [each.links[0] for each in chains].index(base)
+    older = [each for each in chains[:position] if _start_of(each.links[0]) <= _start_of(base)]
+    return [link for each in (*older, *chains[position + 1 :]) for link in each.links]
+
+
 def may_follow(link: ChainLink, chosen: ChainLink) -> bool:
     """Return whether ``link`` may be newer than ``chosen``, comparing times of the same clock.
 
     The time of a cut comes from the cluster. The other times come from the backup's machine.
     """
+    if _start_of(link) > _parsed(chosen.manifest.ended, chosen):
+        return True  # The cluster's clock may have been set back between the two cuts.
     if link.manifest.cut and chosen.manifest.cut:
         return _time_of(link) >= _time_of(chosen)
     return _parsed(link.manifest.ended, link) >= _start_of(chosen)
@@ -145,13 +158,14 @@ def _start_of(link: ChainLink) -> datetime:
 def _reads_of_users(chain: Chain) -> Iterator[_State]:
     """Yield the bounds of the time at which each link read the users.
 
-    A backup reads them whenever it starts or resumes, but does not record when it resumed.
+    A backup without a cut reads them when it resumes or stops waiting for a cut. It records neither
+    of these times.
     """
     for link in chain.links:
         if link.manifest.cut:
             yield _State(_time_of(link), chain, link)
             continue
-        latest = _time_of(link) if link.manifest.cut_problem == WAS_RESUMED else _start_of(link)
+        latest = _time_of(link)
         yield _State(_start_of(link), chain, link)
         yield _State(latest + timedelta(seconds=1), chain, link)  # These times are rounded down.
 

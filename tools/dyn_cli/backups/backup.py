@@ -24,7 +24,7 @@ from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
 
 if TYPE_CHECKING:
-    from dynamo_py.backup.format import Manifest, Scope
+    from dynamo_py.backup.format import Manifest, SavedSettings, Scope
     from dynamo_py.backup.places import BackupPlace
     from dynamo_py.backup.taking import BackupProgress, BackupRun
     from dynamo_py.client.bucket import Store
@@ -225,16 +225,19 @@ async def _take(run: BackupRun, place: BackupPlace, is_incremental: bool) -> Man
     from dynamo_py.backup.retention import NAME
     from dynamo_py.backup.taking import take_full
 
-    saved, lacks_users = await saved_settings(run.requests, run.scope)
+    async def read_settings() -> SavedSettings:
+        saved, lacks_users = await saved_settings(run.requests, run.scope)
+        if lacks_users:
+            note("users and rights are not in it: only an admin of everything may read them")
+        return saved
+
     names = await trio.to_thread.run_sync(place.names) if is_incremental else []
     if MANIFEST in names:
-        manifest = await take_increment(run, place, saved)
+        manifest = await take_increment(run, place, read_settings)
     elif any(map(NAME.fullmatch, names)):
         raise Refused(f"{place} has a series of backups: pass --keep N to add to the newest one")
     else:
-        manifest = await take_full(run, place, saved, starts_chain=is_incremental)
-    if lacks_users:
-        note("users and rights are not in it: only an admin of everything may read them")
+        manifest = await take_full(run, place, read_settings, starts_chain=is_incremental)
     if manifest.token_bound is None:
         note(
             "the backup does not record the fencing tokens: that needs release 0.4 and a majority"

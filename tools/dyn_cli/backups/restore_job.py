@@ -22,7 +22,7 @@ from dyn_cli.framework.output import Answer, counted, note, table_text
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain, stray_links
 from dynamo_py.backup.chains.merging import MergedChain
-from dynamo_py.backup.chains.times import links_in_order, may_follow, state_at
+from dynamo_py.backup.chains.times import comparable_links, links_in_order, may_follow, state_at
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
@@ -114,10 +114,8 @@ def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
     )
     later = links[links.index(chain.last) + 1 :]
     if at is not None or chain.fault:
-        # If the clocks of the cluster and the machine differ, a newer chain can sort too early.
-        position = [each.links[0] for each in chains].index(chain.links[0])
-        newer = [link for each in chains[position + 1 :] for link in each.links]
-        for link in (*newer, *stray_links(place, chains)):
+        # If the clocks of the cluster and the machine differ, a newer state can sort too early.
+        for link in (*comparable_links(chains, chain), *stray_links(place, chains)):
             if link.manifest.cluster_id == manifest.cluster_id and link not in later:
                 links.append(link)
                 if may_follow(link, chain.last):

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from dyn_cli.framework.failures import ExitStatus
+from dynamo_py.backup import cuts
 from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.format import (
     CHAIN_FORMAT,
@@ -351,4 +352,40 @@ def test_revocations_count_if_the_clock_of_the_cluster_is_ahead(dyn_cli, access,
     ahead = (datetime.now(UTC) + timedelta(minutes=5)).isoformat()
     edit_manifest(Path(first["folder"]), cut=ahead)
     edit_manifest(Path(second["folder"]), cut="", cut_problem="the replicas restarted")
+    assert restored_users("--at", ahead) == ["ann"]
+
+
+@pytest.mark.parametrize("is_increment", [False, True])
+def test_a_backup_lacks_the_access_that_was_revoked_while_it_waited_for_its_cut(
+    dyn_cli, access, restored_users, monkeypatch, is_increment
+):
+    async def revoke_and_take(*arguments, take=cuts._take):
+        access.pop()
+        return await take(*arguments)
+
+    if is_increment:
+        dyn_cli("backup", CHAIN, "--incremental")
+    monkeypatch.setattr(cuts, "_take", revoke_and_take)
+    assert dyn_cli("backup", CHAIN, "--incremental", "--json").document["cut"]
+    assert restored_users() == ["ann"]
+
+
+def test_revocations_count_in_an_older_chain_if_the_clocks_differ(dyn_cli, access, restored_users):
+    old, new = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    access.pop()
+    dyn_cli("backup", old["folder"], "--incremental")
+    ahead = (datetime.now(UTC) + timedelta(minutes=5)).isoformat()
+    edit_manifest(Path(new["folder"]), cut=ahead)
+    edit_manifest(Path(old["folder"], FIRST.name), cut="", cut_problem="the replicas restarted")
+    assert restored_users("--at", ahead) == ["ann"]
+
+
+def test_revocations_count_after_the_clock_of_the_cluster_was_set_back(
+    dyn_cli, access, restored_users
+):
+    first = dyn_cli("backup", CHAIN, "--keep=9", "--json").document
+    access.pop()
+    dyn_cli("backup", CHAIN, "--keep=9")
+    ago, ahead = ((datetime.now(UTC) + timedelta(minutes=n)).isoformat() for n in (-5, 5))
+    edit_manifest(Path(first["folder"]), began=ago, ended=ago, cut=ahead)
     assert restored_users("--at", ahead) == ["ann"]
