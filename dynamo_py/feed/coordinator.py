@@ -225,16 +225,23 @@ class _PageReader:
         return await self._rounds.ask(requests, ChangedKeys)
 
     def _judge(self, lists: dict[bytes, ChangedKeys]) -> None:
-        asked = self._asked
+        asked, sweep = self._asked, self._sweep
         self._lists, self._states, self._deferred, self._expired = lists, {}, set(), set()
         for node, listed in self._lists.items():
-            if listed.restored > asked.position.since > 0 and not asked.for_backup:
+            # The reader may have skipped all nodes that know of the restore.
+            if asked.position.since and listed.restored > sweep.oldest and not asked.for_backup:
                 raise cursor_expired("a backup has been restored to its keys since")
             self._states |= {(partition, node): LogState.LATE for partition in listed.late}
             self._states |= {(partition, node): LogState.TRIMMED for partition in listed.trimmed}
             self._states |= {(partition, node): LogState.UNKNOWN for partition in listed.unfit}
         for partition in self._partitions if self._states or self._rounds.silent else ():
-            verdict = verdict_of(list(self._logs(partition).values()), is_strict=asked.for_backup)
+            logs = self._logs(partition)
+            candidates = (node for node, log in logs.items() if log is not LogState.LATE)
+            verdict = verdict_of(
+                list(logs.values()),
+                is_strict=asked.for_backup,
+                has_witness=sweep.has_witness(partition, candidates),
+            )
             if verdict is not Verdict.READ:
                 (self._deferred if verdict is Verdict.DEFER else self._expired).add(partition)
 

@@ -63,7 +63,8 @@ class LogRequests:
         }
 
     def _time(self, asked: GetLogTime, reply: OnReply) -> None:
-        reply(LogTime(self._log.clock.now()))
+        restores = list(self._log.restores.items()) if asked.with_restores else []
+        reply(LogTime(self._log.clock.now(), restores))
 
     def _expire_cursors(self, asked: ExpireCursors, reply: OnReply) -> None:
         self._log.mark_restored(asked.prefix, lambda error: reply(error or Done()))
@@ -212,7 +213,9 @@ class LogRequests:
         start = max(coverage.start, log.entries.trimmed)
         page = log.entries.read(asked.partition, max(asked.after, start), now, SORTED_ENTRIES)
         start, downtimes = max(start, page.lost), log.downtimes_of(coverage)
-        reply(LogEntries(page.entries, page.until, page.until < now, start, downtimes))
+        has_more = page.until < now
+        restores = [] if has_more else list(log.restores.items())
+        reply(LogEntries(page.entries, page.until, has_more, start, downtimes, restores))
 
     def _reply_when_committed(self, answer: Message, reply: OnReply) -> None:
         """Delay a reply until the records in it can no longer be lost in a crash."""

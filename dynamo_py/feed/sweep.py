@@ -37,12 +37,15 @@ class Verdict(Enum):
     EXPIRED = auto()
 
 
-def verdict_of(states: Sequence[LogState], *, is_strict: bool) -> Verdict:
+def verdict_of(states: Sequence[LogState], *, is_strict: bool, has_witness: bool) -> Verdict:
     """Decide whether a partition can be read, given the state of each primary's log.
 
     The complete logs should overlap every majority, because they then list every acknowledged
     write. If all other replicas are new, one complete log is enough, because repair brings every
     change to its replica eventually. A backup cannot wait for that, so it sets ``is_strict``.
+
+    That one log must be a *witness*: the reader must not have advanced without it. Otherwise, the
+    reader may have seen states that only the other replicas had, and that they have lost.
     """
     count, quorum = Counter(states), majority(len(states))
     complete, unknown = count[LogState.COMPLETE], count[LogState.UNKNOWN]
@@ -51,7 +54,7 @@ def verdict_of(states: Sequence[LogState], *, is_strict: bool) -> Verdict:
         return Verdict.READ
     if is_strict and len(states) - unknown >= quorum:
         return Verdict.EXPIRED  # Copying the partition is better than waiting for another log.
-    required = overlapping if is_strict or count[LogState.TRIMMED] else 1
+    required = overlapping if is_strict or count[LogState.TRIMMED] or not has_witness else 1
     if complete + unknown < required:
         return Verdict.EXPIRED
     return Verdict.DEFER if unknown else Verdict.READ
@@ -111,6 +114,7 @@ class _OpenBacklog:
             partition: since for since, each in backlog.partitions for partition in _members(each)
         }
         self.unscanned = set(_members(backlog.unscanned))
+        self.unwitnessed = set(_members(backlog.unwitnessed))
 
     def encoded(self) -> Backlog:
         # Resuming from an earlier time is safe, so the latest times are merged if there are many.
@@ -120,7 +124,8 @@ class _OpenBacklog:
             by_time[min(since, latest)].append(partition)
         partitions = tuple((since, _bitmap(each)) for since, each in sorted(by_time.items()))
         nodes, promises = (tuple(sorted(each.items())) for each in (self.nodes, self.promises))
-        return Backlog(nodes, partitions, _bitmap(self.unscanned), promises)
+        unscanned, unwitnessed = _bitmap(self.unscanned), _bitmap(self.unwitnessed)
+        return Backlog(nodes, partitions, unscanned, promises, unwitnessed)
 
 
 class Sweep:
@@ -153,7 +158,17 @@ class Sweep:
         """Return whether the previous sweep has left the node's log to this sweep."""
         return node in self._backlog.nodes
 
-    def defer(self, partition: int, answered: Iterable[bytes]) -> None:
+    def has_witness(self, partition: int, nodes: Iterable[bytes]) -> bool:
+        """Return whether one of ``nodes`` took part when the partition was last read."""
+        if partition in self._backlog.unwitnessed:
+            return False
+        deferred_at = self._backlog.partitions.get(partition)
+        return any(
+            not self.was_skipped(node) or self.since(partition, node) == deferred_at
+            for node in nodes
+        )
+
+    def defer(self, partition: int, answered: Sequence[bytes]) -> None:
         """Leave a partition to the next sweep. ``answered`` are its primaries with a usable log."""
         times = [self.since(partition, node) for node in answered if node not in self._next.nodes]
         own = self._backlog.partitions.get(partition, self.position.since)
@@ -162,6 +177,11 @@ class Sweep:
         )
         if partition in self.unscanned:
             self._next.unscanned.add(partition)
+        # The next sweep no longer knows which of the nodes that have answered were skipped.
+        if partition in self._backlog.unwitnessed or (
+            answered and not self.has_witness(partition, answered)
+        ):
+            self._next.unwitnessed.add(partition)
 
     def record_read(self, partition: int, silent: Iterable[bytes]) -> None:
         """Record that a partition is being read without the primaries in ``silent``."""

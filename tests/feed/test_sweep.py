@@ -19,14 +19,18 @@ def test_a_backup_reads_a_partition_only_if_every_majority_has_a_complete_log(co
         majorities = list(combinations(states, majority(count)))
         is_covered = all(LogState.COMPLETE in each for each in majorities)
         has_majority = any(LogState.UNKNOWN not in each for each in majorities)
-        assert (verdict_of(states, is_strict=True) is Verdict.READ) == (is_covered and has_majority)
+        verdict = verdict_of(states, is_strict=True, has_witness=True)
+        assert (verdict is Verdict.READ) == (is_covered and has_majority)
 
 
 @pytest.mark.parametrize("count", range(1, 6))
-def test_a_feed_waits_only_if_the_missing_nodes_could_make_the_partition_readable(count):
+@pytest.mark.parametrize("witness", [False, True])
+def test_a_feed_waits_only_if_the_missing_nodes_could_make_the_partition_readable(count, witness):
     for states in product(LogState, repeat=count):
         best = [LogState.COMPLETE if each is LogState.UNKNOWN else each for each in states]
-        verdict, at_best = (verdict_of(each, is_strict=False) for each in (states, best))
+        verdict, at_best = (
+            verdict_of(each, is_strict=False, has_witness=witness) for each in (states, best)
+        )
         assert at_best is (Verdict.EXPIRED if verdict is Verdict.EXPIRED else Verdict.READ)
         assert verdict is not Verdict.READ or LogState.COMPLETE in states
 

@@ -28,6 +28,22 @@ from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime
 Permit = Callable[[], Awaitable[object]]
 
 
+async def inherit_clock_and_restores(
+    log: ChangeLog, peers: PeerAsking, view: ClusterView, source: bytes
+) -> None:
+    """Advance the log's clock to ``source``'s, and copy that node's restore marks.
+
+    The marks keep cursors expired after ``source`` has left. Raises `DynamoError`.
+    """
+    try:
+        reply = await ask(peers, view, source, GetLogTime(with_restores=True))
+    except ProtocolError:
+        return  # The source runs a release without a log.
+    log.clock.observe(reply.now)
+    if source in view.local_nodes:  # Each region has its own cursors.
+        log.add_restores(reply.restores)
+
+
 class _Copied(msgspec.Struct):
     """The period of a giver's log that is stored on this node."""
 
@@ -52,16 +68,12 @@ class LogHandover:
         """One lock per partition, because two givers can transfer the same partition."""
 
     async def follow_clock(self, source: bytes) -> None:
-        """Advance the log's clock to a bootstrap source's clock.
+        """Advance the log's clock to a source's clock, and copy the source's restore marks.
 
         A new log then starts after all cursors that the source has issued, so it never claims to
         cover one of them.
         """
-        try:
-            reply = await ask(self._peers, self._view(), source, GetLogTime())
-        except ProtocolError:
-            return  # The source runs a release without a log.
-        self._log.clock.observe(reply.now)
+        await inherit_clock_and_restores(self._log, self._peers, self._view(), source)
 
     async def copy(self, partition: int, giver: bytes) -> None:
         """Fetch the entries that ``giver`` has so far. Raises `DynamoError`."""
@@ -134,6 +146,7 @@ class LogHandover:
             asked = GetLogEntries(partition, copied.until)
             page = await ask(self._peers, self._view(), copied.giver, asked)
             self._log.clock.observe(page.until)
+            self._log.add_restores(page.restores)
             if page.entries:
                 self._store(partition, page.entries)
                 await flush(self._log)

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.change_log.handover import inherit_clock_and_restores
 from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.change_log.log import ChangeLog
@@ -55,6 +56,8 @@ class DepartingLogs:
             raise NodeUnavailable("a replica is not in sync yet")
         if self._finished.get((partition, source)) is own:
             return
+        peers, view = self._anti_entropy.peers, self._anti_entropy.view()
+        await inherit_clock_and_restores(self._log, peers, view, source)
         theirs = await self._page(source, partition, self._log.clock.now())
         if max(theirs.start, self._entries.trimmed) < own.start:
             if (await self._anti_entropy.exchange(partition, source)).failed:

@@ -11,7 +11,8 @@ next start, and the logs of all partitions start again. See docs/design/change-f
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from operator import itemgetter
 
 from dynamo_py.causality import decode_outline
 from dynamo_py.errors import StorageError
@@ -59,7 +60,8 @@ class ChangeLog:
         """The coverage of each partition that is being logged. Do not change it directly."""
         self._ever_logged = set(self.coverage)
         restores = dict(rows.scan_rows(store, with_prefix(RESTORES), 1)).get(RESTORES)
-        self._restores = rows.decode_restores(restores) if restores else {}
+        self.restores = rows.decode_restores(restores) if restores else {}
+        """The time of the last restore, by prefix. Do not change it directly."""
         downtimes = dict(rows.scan_rows(store, with_prefix(DOWNTIMES), 1)).get(DOWNTIMES)
         self._downtimes = rows.decode_downtimes(downtimes) if downtimes else []
         if not self.entries.load(sequence=store.sequence):
@@ -70,6 +72,8 @@ class ChangeLog:
         """Recover from a failed commit, which may have lost any of the log's latest rows."""
         is_complete = self.entries.load(sequence=None)
         self.entries.queue(DOWNTIMES, rows.encode(self._downtimes))
+        if self.restores:
+            self.entries.queue(RESTORES, rows.encode(self.restores))
         for partition in sorted(self._ever_logged):
             coverage = self.coverage.get(partition)
             if coverage is not None and not is_complete:
@@ -172,19 +176,22 @@ class ChangeLog:
 
     def mark_restored(self, prefix: bytes, on_commit: OnCommit) -> None:
         """Record that a backup is being restored to the keys with ``prefix``."""
-        prefix = prefix[:RESTORED_PREFIX_BYTES_MAX]
-        self._restores.pop(prefix, None)
-        self._restores[prefix] = self.clock.now()
-        if len(self._restores) > RESTORES_MAX:
-            del self._restores[next(iter(self._restores))]
-        self.entries.queue(RESTORES, rows.encode(self._restores))
+        self.add_restores([(prefix[:RESTORED_PREFIX_BYTES_MAX], self.clock.now())])
         self.flush(on_commit)
+
+    def add_restores(self, restores: Iterable[tuple[bytes, int]]) -> None:
+        """Merge pairs of a prefix and a time into `restores`. The next commit stores them."""
+        newer = {prefix: time for prefix, time in restores if time > self.restores.get(prefix, 0)}
+        if newer:
+            by_time = sorted((self.restores | newer).items(), key=itemgetter(1))
+            self.restores = dict(by_time[-RESTORES_MAX:])
+            self.entries.queue(RESTORES, rows.encode(self.restores))
 
     def last_restore(self, prefix: bytes) -> int:
         """Return the time of the last restore that overlaps ``prefix``, or 0."""
         times = (
             timestamp
-            for restored, timestamp in self._restores.items()
+            for restored, timestamp in self.restores.items()
             if restored.startswith(prefix) or prefix.startswith(restored)
         )
         return max(times, default=0)

@@ -61,6 +61,8 @@ class Backlog(NamedTuple):
     """The partitions whose existing keys have not been listed yet."""
     promises: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
     """Each node that has yet to be checked for a rollback, with a time at which it answered."""
+    unwitnessed: Bitmap = b""
+    """The waiting partitions whose only complete logs were on nodes that the reader had skipped."""
 
 
 class FeedPosition(NamedTuple):

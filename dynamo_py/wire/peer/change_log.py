@@ -14,11 +14,16 @@ class LogTime(Message, frozen=True):
 
     now: Stamp
     """A timestamp that is later than every entry in the node's change log."""
+    restores: list[tuple[bytes, Stamp]] = []
+    """If requested, each prefix with the time of its last `ExpireCursors`."""
 
 
 @node_request(154, since=3)
 class GetLogTime(Request[LogTime], frozen=True):
     """Request the current time of the receiving node's change log."""
+
+    with_restores: bool = False
+    """Whether to list the restores too. A node needs them before it replaces another primary."""
 
 
 class ListingEnd(NamedTuple):
@@ -142,6 +147,8 @@ class LogEntries(Message, frozen=True):
     """The time after which the sender's log of this partition is complete."""
     downtimes: tuple[tuple[Stamp, Stamp], ...] = ()
     """The periods in which the log's owner was not running. They reveal a rollback."""
+    restores: list[tuple[bytes, Stamp]] = []
+    """On the last page, each prefix with the time of its last `ExpireCursors`."""
 
 
 @node_request(161, since=3)

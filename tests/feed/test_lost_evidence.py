@@ -1,0 +1,130 @@
+"""A cursor that must expire still does so after the nodes that knew the reason have changed."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py import CursorExpired
+from dynamo_py.feed.sweep import Sweep
+from dynamo_py.wire.client.changes import Backlog, ExpireCursors, FeedPosition
+from feeds import cursor_now, read_all
+from simulated_feeds import fill, simulated, until
+
+KEYS = 24
+
+
+async def restart(sim, *numbers, wipe=False):
+    for k in numbers:
+        sim.crash(k)
+        if wipe:
+            sim.host(k).disk.wipe()
+        sim.restart(k)
+        await sim.wait_converged()
+
+
+async def mark_restored(sim):
+    await sim.store.low_level.requests.ask(ExpireCursors(b"b\0"), timeout_s=5)
+
+
+@pytest.mark.parametrize("survivor", ["skipped", "rolled back"])
+@simulated()
+async def test_a_cursor_expires_if_the_only_complete_log_lacks_its_states(sim, bucket, survivor):
+    await fill(bucket, KEYS)
+    await trio.sleep(1)
+    earlier = await cursor_now(bucket)
+    for host in sim.hosts:
+        host.copy_disk()
+    if survivor == "skipped":
+        sim.crash(3)
+    await trio.sleep(10)
+    await bucket.put("lost", 1)
+    seen, cursor = await read_all(bucket, earlier)
+    assert seen == [("lost", 1)]
+    for host in sim.hosts:
+        host.crash()
+        host.roll_back(host.copies[-1])
+    await trio.sleep(10)
+    for host in sim.hosts:
+        host.start()
+    await sim.wait_converged()
+    await restart(sim, 1, 2, wipe=True)
+    assert not (await bucket.get("lost")).exists
+    assert (await read_all(bucket, earlier))[0] == []
+    with pytest.raises(CursorExpired):
+        await read_all(bucket, cursor)
+
+
+def test_a_skipped_node_does_not_become_a_witness_while_its_partition_waits():
+    position = FeedPosition(20, backlog=Backlog(nodes=((b"skipped", 10),)))
+    for answered in ([], [b"skipped"], [], [b"skipped"]):
+        sweep = Sweep(position._replace(until=position.since + 10))
+        if not answered:
+            sweep.skip_node(b"skipped")
+        sweep.defer(0, answered)
+        position = sweep.position_at(None)
+        assert not Sweep(position).has_witness(0, [b"skipped"])
+
+
+@simulated(replicas=1)
+async def test_a_node_for_which_the_reader_has_waited_is_a_witness(sim, bucket):
+    feed = bucket.changes(await cursor_now(bucket))
+    sim.crash(3)
+    await feed.poll(10)
+    await restart(sim, 3)
+    values = await fill(bucket, KEYS)
+    await sim.store.admin.set_replicas(3, force=True)
+    await sim.wait_converged()
+    assert dict((await read_all(bucket, feed.cursor))[0]) == values
+
+
+@simulated()
+async def test_a_restore_is_remembered_after_all_nodes_are_replaced(sim, bucket):
+    await fill(bucket, KEYS)
+    before = await cursor_now(bucket)
+    await mark_restored(sim)
+    after = await cursor_now(bucket)
+    for _ in range(3):
+        sim.add()
+    await until(lambda: all(len(node.view.nodes) == 6 for node in sim.nodes.values()))
+    await sim.wait_converged()
+    await cursor_now(bucket)  # The client learns of the new nodes.
+    for k in (1, 2, 3):
+        await sim.store.admin.leave(f"n{k}")
+        await until(lambda count=6 - k: len(sim.nodes[6].view.nodes) == count)
+    await restart(sim, 4, 5, 6)
+    assert (await read_all(bucket, after))[0] == []
+    with pytest.raises(CursorExpired, match="restored"):
+        await read_all(bucket, before)
+
+
+@pytest.mark.parametrize("others", ["wiped", "down"])
+@simulated()
+async def test_a_node_that_has_missed_a_restore_does_not_revive_a_cursor(sim, bucket, others):
+    cursor = await cursor_now(bucket)
+    sim.crash(3)
+    await trio.sleep(10)
+    await mark_restored(sim)
+    await restart(sim, 3)
+    if others == "down":
+        sim.crash(1)
+        sim.crash(2)
+        feed = bucket.changes(cursor)
+        await feed.poll(20)
+        cursor = feed.cursor
+    await restart(sim, 1, 2, wipe=others == "wiped")
+    with pytest.raises(CursorExpired, match="restored"):
+        await read_all(bucket, cursor)
+
+
+@simulated()
+async def test_a_restore_is_remembered_after_n_is_lowered(sim, bucket):
+    bucket, view = sim.store.bucket("sorted/b"), sim.nodes[1].view
+    cursor = await cursor_now(bucket, "g/")
+    last = view.preference_list(view.partition_of(b"sorted/b\0g/")).primaries[-1]
+    (departing,) = (node for node in sim.nodes.values() if node.view.me == last)
+    departing.copies.change_log.mark_restored(b"", lambda error: None)
+    await sim.store.admin.set_replicas(2, force=True)
+    await sim.wait_converged()
+    with pytest.raises(CursorExpired, match="restored"):
+        await read_all(bucket, cursor, "g/")
