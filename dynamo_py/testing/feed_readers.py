@@ -19,6 +19,7 @@ from dynamo_py.causality import EMPTY, decode_record
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.changes.cursors import NOW
 from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLimits
+from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import CursorExpired, DynamoError, WrongState
 from dynamo_py.testing.checkers.feeds import FeedView, values_at
 from dynamo_py.testing.final_state import replicas_of
@@ -63,6 +64,9 @@ class CheckedReader:
         running = sum(sim.host(k).region == self.region for k in sim.nodes)
         self._logs_min = min(running, sim.hosts[0].config.replicas)
         """The smallest number of replicas that the region has had since the reader's start."""
+        self._displaced = 0
+        """The most live primaries that a forced removal has taken from one partition."""
+        self._placements: dict[Host, Placement] = {}
         sim.on_disk_change.append(self._observe_replicas)
         self._older_boots = {host: host.older_boots for host in sim.hosts}
         self._cursor: str | None = None
@@ -170,15 +174,20 @@ class CheckedReader:
 
     def _observe_replicas(self, host: Host) -> None:
         if host.node is not None and host.region == self.region:
-            self._logs_min = min(self._logs_min, host.node.view.ring.replicas)
+            view = host.node.view
+            self._logs_min = min(self._logs_min, view.ring.replicas)
+            before, self._placements[host] = self._placements.get(host), view.placement
+            if before is not None and before is not view.placement:
+                self._displaced = max(self._displaced, _displaced(before, view))
 
     def _complete_logs_min(self) -> int:
         """Return how many logs of each partition must have survived since the reader's start."""
-        return self._logs_min - sum(
+        lost = sum(
             host.has_lost or host.older_boots > self._older_boots.get(host, 0)
             for host in self._sim.hosts
             if host.region == self.region
         )
+        return self._logs_min - lost - (self._displaced if lost else 0)
 
     def _start_again(self, error: CursorExpired) -> None:
         if self._complete_logs_min() > 0:
@@ -187,3 +196,17 @@ class CheckedReader:
 
     def _report(self, *problems: str) -> None:
         self.violations += [f"{self._name}: at {self._sim.now:.3f} s {each}" for each in problems]
+
+
+def _displaced(before: Placement, view: ClusterView) -> int:
+    """Return the most live primaries that a partition has lost together with a removed primary.
+
+    The rule for zones can cause this. No transfer takes place, so their logs are not handed over.
+    """
+    counts = [0]
+    for old, new in zip(before.preference_lists, view.placement.preference_lists, strict=True):
+        gone = set(old.primaries) - set(new.primaries)
+        removed = set(filter(view.members.is_removed, gone))
+        if removed and len(old.primaries) == len(new.primaries):
+            counts.append(len(gone - removed))
+    return max(counts)
