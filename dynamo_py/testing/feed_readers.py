@@ -17,7 +17,7 @@ import trio
 
 from dynamo_py.causality import EMPTY, decode_record
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.changes.cursors import NOW
+from dynamo_py.client.changes.cursors import NOW, CursorCodec
 from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLimits
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import CursorExpired, DynamoError, WrongState
@@ -69,6 +69,7 @@ class CheckedReader:
         self._placements: dict[Host, Placement] = {}
         sim.on_disk_change.append(self._observe_replicas)
         self._older_boots = {host: host.older_boots for host in sim.hosts}
+        self._cursors = CursorCodec(next(iter(sim.nodes.values())).view.cluster_id.hex(), b"")
         self._cursor: str | None = None
         self._view = FeedView()
         self.violations: list[str] = []
@@ -189,8 +190,19 @@ class CheckedReader:
         )
         return self._logs_min - lost - (self._displaced if lost else 0)
 
+    def _has_skipped_a_node(self) -> bool:
+        if self._cursor is None or self._cursor == NOW:
+            return False
+        try:
+            backlog = self._cursors.decode(self._cursor).backlog
+        except CursorExpired:  # The nodes have lost all disks, and founded another cluster.
+            return False
+        return bool(backlog.nodes or backlog.unwitnessed)
+
     def _start_again(self, error: CursorExpired) -> None:
-        if self._complete_logs_min() > 0:
+        logs = self._complete_logs_min()
+        # The last surviving log is no witness if the reader has advanced without it.
+        if logs > 0 and not (logs == 1 < self._logs_min and self._has_skipped_a_node()):
             self._report(f"no fault justifies this error: {error.message}")
         self._cursor, self._view = None, FeedView()
 
