@@ -5,8 +5,8 @@ There are two kinds of round:
 - A *repair* covers the partitions in the backlog. A partition leaves the backlog when a majority of
   its remote primaries has everything that this node had at the start of the round. Before it,
   this node offers the keys that its change log names (`missed_writes`).
-- A *check* runs every ``exchange_interval_s``, and covers the partitions whose first live primary
-  is this node. It finds the differences that no node knows about, such as a delivered hint.
+- A *check* runs every ``exchange_interval_s``, and covers the partitions for which it is this
+  node's turn. It finds the differences that no node knows about, such as a delivered hint.
   If it fails, the partition enters the backlog, and so counts towards the lag.
 
 Both compare Merkle tree roots first, and send `PullPartition` only for the partitions that differ.
@@ -76,6 +76,7 @@ class CatchUp:
         self._pulls = pulls
         self._pause_s = POLL_S
         self._has_pull_failed = False
+        self._checks = 0
 
     async def run(self) -> None:
         """Run the rounds when they are due, until cancelled."""
@@ -157,9 +158,10 @@ class CatchUp:
         peers = {
             partition: node
             for partition in sorted(view.placement.partitions_of(view.me))
-            if is_first_primary_up(view, partition)
+            if _is_turn(view, partition, self._checks)
             for node in self._primaries_up(view, partition)[:1]
         }
+        self._checks += 1
         stored, _ = await self._offer(peers)
         for partition in sorted(peers.keys() - stored):
             self._backlog.miss(partition, started_s, started_s)
@@ -212,3 +214,12 @@ class CatchUp:
 
         await for_each(sorted(by_node), compare, at_once=PEERS_MAX)
         return equal
+
+
+def _is_turn(view: ClusterView, partition: int, number: int) -> bool:
+    """Return whether this node's check with this number covers the partition.
+
+    The live primaries take turns, because any of them may be unable to reach the other region.
+    """
+    up = list(filter(view.is_up, view.route(partition).primaries))
+    return bool(up) and up[number % len(up)] == view.me

@@ -166,3 +166,12 @@ async def test_the_later_change_of_a_bucket_wins_after_a_cut(sim, eu, us):
     sim.heal()
     await eventually(lambda: len({node.view.buckets.digest for node in sim.nodes.values()}) == 1)
     assert sim.nodes[4].view.buckets.properties_of("b").ttl_ms == 0
+
+
+@in_regions()
+async def test_neighbours_send_the_writes_of_a_node_that_cannot_reach_the_region(sim, eu, us):
+    sim.split([1], [4, 5, 6])
+    await trio.sleep(10)
+    for number in range(30):
+        await eu.bucket("b").put(f"k{number}", b"v")
+    await eventually(lambda: records_in(sim, "us") == 90)
