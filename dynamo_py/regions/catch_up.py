@@ -117,7 +117,7 @@ class CatchUp:
                 if count < required
                 for node in self._primaries_up(view, partition)[turn : turn + 1]
             }
-            stored, busy = await self._offer(peers)
+            stored, busy = await self._offer(view, peers)
             for partition in stored:
                 holders[partition] += 1
             for partition in busy:  # Another primary would fetch the same records again.
@@ -139,9 +139,10 @@ class CatchUp:
 
         async def offer(partition: int) -> None:
             period_s = self._backlog.missed_since_s(partition), started_s
-            send = partial(self._request_pull, peers[partition], partition)
-            with suppress(DynamoError):
-                await self._missed_writes.offer(partition, period_s, send)
+            for node in self._primaries_up(self._view(), partition)[:1]:  # See `_is_outdated`.
+                send = partial(self._request_pull, node, partition)
+                with suppress(DynamoError):
+                    await self._missed_writes.offer(partition, period_s, send)
 
         if not peers:
             return
@@ -162,7 +163,7 @@ class CatchUp:
             for node in self._primaries_up(view, partition)[:1]
         }
         self._checks += 1
-        stored, _ = await self._offer(peers)
+        stored, _ = await self._offer(view, peers)
         for partition in sorted(peers.keys() - stored):
             self._backlog.miss(partition, started_s, started_s)
 
@@ -172,12 +173,24 @@ class CatchUp:
         primaries = placement.preference_list(partition).primaries if placement else ()
         return [node for node in primaries if node in view.up]
 
-    async def _offer(self, peers: Mapping[int, bytes]) -> tuple[list[int], list[int]]:
+    def _is_outdated(self, view: ClusterView, partition: int) -> bool:
+        """Return whether a remote primary has come up since ``view``.
+
+        Other senders may then choose that primary, and both would fetch the same records.
+        """
+        return not view.up.issuperset(self._primaries_up(self._view(), partition))
+
+    async def _offer(
+        self, view: ClusterView, peers: Mapping[int, bytes]
+    ) -> tuple[list[int], list[int]]:
         """Offer each partition to a node. Return the stored partitions and the unfinished pulls."""
         stored: list[int] = []
         busy: list[int] = []
 
         async def pull(partition: int) -> None:
+            if self._is_outdated(view, partition):
+                busy.append(partition)
+                return
             started_s = trio.current_time()
             try:
                 await self._request_pull(peers[partition], partition, [])

@@ -9,6 +9,7 @@ import trio
 
 from dynamo_py import QuorumNotMet
 from dynamo_py.regions import streaming
+from dynamo_py.regions.catch_up import CatchUp
 from dynamo_py.regions.window import WINDOW_BYTES_FIRST
 from dynamo_py.testing.machines.network import Pipe
 from simulated_regions import caught_up, contents, eventually, in_regions, lag_s, records_in
@@ -175,3 +176,26 @@ async def test_neighbours_send_the_writes_of_a_node_that_cannot_reach_the_region
     for number in range(30):
         await eu.bucket("b").put(f"k{number}", b"v")
     await eventually(lambda: records_in(sim, "us") == 90)
+
+
+@in_regions(partitions=64)
+async def test_a_long_repair_turns_to_a_primary_that_has_come_up(sim, eu, us, monkeypatch):
+    request, is_first = CatchUp._request_pull, []
+
+    async def slow_request(self, node, partition, only):
+        if self._view().region == "":
+            is_first.append(node == self._primaries_up(self._view(), partition)[0])
+            await trio.sleep(10)
+        await request(self, node, partition, only)
+
+    sim.crash(4)
+    sim.cut("us")
+    await trio.sleep(20)
+    await eu.bucket("b").overwrite_many({f"k{number}": b"v" for number in range(300)})
+    monkeypatch.setattr(CatchUp, "_request_pull", slow_request)
+    sim.heal()
+    await eventually(lambda: is_first)
+    sim.restart(4)
+    await trio.sleep(15)
+    assert len(is_first) > 18  # The first requests fill six slots on each of three nodes.
+    assert all(is_first)
