@@ -167,3 +167,57 @@ async def test_a_survivor_that_is_behind_does_not_replace_two_lost_disks(sim, eu
     await eventually(lambda: read_all(eu))
     for key in KEYS:
         assert (await eu.bucket("strong/b").get(key)).one() == b"v"
+
+
+async def recover(sim, store, number, how):
+    """Deal with a node whose disk is lost, in one of the ways that an operator has."""
+    if how == "wipe":
+        wipe(sim.host(number))
+    else:
+        sim.host(number).retire()
+        await trio.sleep(10)
+        if how == "remove":
+            await store.admin.remove(f"n{number}", force=True)
+        else:
+            new = sim.add(region="eu", is_staged=True)
+            await trio.sleep(5)
+            await store.admin.replace(f"n{number}", f"n{new}", force=True)
+    await trio.sleep(10)
+
+
+def is_in_sync(sim):
+    return not any(node.in_sync_replicas.non_voting() for node in sim.nodes.values())
+
+
+@pytest.mark.parametrize("how", ["wipe", "remove", "replace"])
+@in_regions(**NO_CHECKS)
+async def test_an_isolated_region_recovers_if_a_second_node_was_only_down(sim, eu, us, how):
+    await fill(sim, eu)
+    sim.cut("us")
+    sim.crash(3)
+    await recover(sim, eu, 2, how)
+    sim.restart(3)
+    await eventually(lambda: 3 in sim.nodes and is_in_sync(sim))
+    await eventually(lambda: read_all(eu))
+
+
+@pytest.mark.parametrize("first", ["wipe", "remove"])
+@pytest.mark.parametrize("second", ["wipe", "remove"])
+@in_regions(**NO_CHECKS)
+async def test_a_new_replica_does_not_rely_on_a_refilling_neighbour(sim, eu, us, first, second):
+    sim.crash(1)
+    for key in KEYS:
+        await eu.bucket("b").put(key, b"v", w="everywhere")
+    await trio.sleep(15)
+    sim.cut("us")
+    sim.crash(2)
+    sim.crash(3)
+    sim.restart(1)
+    await recover(sim, eu, 2, first)
+    await recover(sim, eu, 3, second)
+    assert not await read_all(eu)
+    sim.add(region="eu")
+    await trio.sleep(15)
+    assert not await read_all(eu)
+    sim.heal()
+    await eventually(lambda: read_all(eu))

@@ -42,12 +42,7 @@ from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
-from dynamo_py.maintenance.recovery.refill import (
-    Refill,
-    has_lost_majority,
-    is_remote,
-    remote_sources,
-)
+from dynamo_py.maintenance.recovery.refill import Refill, is_remote, remote_sources
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
@@ -59,6 +54,8 @@ PARTITIONS_MAX = 3
 """Maximum number of partitions that bootstrap concurrently."""
 RETRY_S = 0.2
 """Pause before retrying an exchange that failed although its source was up."""
+STALLED_S = 1.0
+"""Pause before a refill that reaches no other region looks for a local majority again."""
 
 log = get_logger(__name__)
 
@@ -128,7 +125,7 @@ class Bootstrap:
             if old is new:
                 continue
             was, now = old.primaries, new.primaries
-            remote = remote_sources(view, partition) if has_lost_majority(view, was) else []
+            remote = self._refill.on_primaries(partition, was, now)
             if view.me in now and view.me not in was:
                 if self._inherits_vote(partition, was, after):
                     self._in_sync_replicas.hold(partition, ())
@@ -237,8 +234,12 @@ class Bootstrap:
             stalled = list(filter(self._stand_ins, self._added_by_step))
             if stalled:
                 await for_each(stalled, self._bootstrap_from_majority, at_once=PARTITIONS_MAX)
+            await self._refill.use_local_majorities()
             if self._reachable_sources() or any(map(self._stand_ins, self._added_by_step)):
                 await trio.sleep(RETRY_S)
+            elif self._refill.stalled():
+                with trio.move_on_after(STALLED_S):
+                    await self._work.wait()
             else:
                 await self._work.wait()
 
@@ -298,10 +299,12 @@ class Bootstrap:
             for partition in self._in_sync_replicas.incomplete()
             for source in self._in_sync_replicas.sources(partition)
         }
-        return sorted(source for source in sources if view.is_up(source))
+        # Local sources come first, so that only the remaining records cross the long link.
+        return sorted(filter(view.is_up, sources), key=lambda node: (is_remote(view, node), node))
 
     async def _bootstrap_from(self, source: bytes) -> None:
         """Run an exchange with ``source`` for each partition that still needs it as a source."""
+        await self._refill.check_source(source)
         wanted = {
             partition: sources
             for partition in self._in_sync_replicas.incomplete()
@@ -309,6 +312,7 @@ class Bootstrap:
         }
 
         async def record(partitions: list[int]) -> None:
+            await self._refill.check_source(source)  # It may have just detected a rollback.
             await self._record_exchanged(source, {p: wanted[p] for p in partitions})
 
         await self.fetch(source, wanted, record)

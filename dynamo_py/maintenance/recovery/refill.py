@@ -6,18 +6,25 @@ Remote sources differ from local sources in three ways:
   before it moves or removes a replica, so an earlier source may have nothing left.
 - A source that may be an old snapshot is not used until it has passed its `remote_check`.
 - Nothing is sent to them, because this node may be an old snapshot too.
+
+A refill starts as soon as a majority of the replicas *may* be lost. If a majority turns out to be
+in sync, it replaces the remote sources, so that an isolated region recovers on its own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 
+from dynamo_py.cluster.changes.majorities import must_catch_up
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import PAGE_ROWS, AntiEntropy
 from dynamo_py.maintenance.peer_calls import ask, while_up
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.wire.peer.membership import AskProgress
 from dynamo_py.wire.peer.regions import GetDelivered
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
@@ -48,13 +55,20 @@ def is_remote(view: ClusterView, node: bytes) -> bool:
     return entry is not None and entry.region != view.region
 
 
-def has_lost_majority(view: ClusterView, primaries: Sequence[bytes]) -> bool:
-    """Return whether a removal may leave a write on none of these earlier primaries.
+def needs_all(primaries: Sequence[bytes]) -> bool:
+    """Return whether every quorum includes all primaries, so that one refill holds it back."""
+    return majority(len(primaries)) == len(primaries)
 
-    Nodes that are down count as lost too, because operators remove lost nodes one at a time.
+
+def has_lost_majority(view: ClusterView, was: Sequence[bytes], now: Sequence[bytes]) -> bool:
+    """Return whether a removal may leave a write on none of the earlier primaries, ``was``.
+
+    Nodes that are down count as lost too, because operators remove lost nodes one at a time. The
+    exception is a node that every quorum still needs: it either returns, or is removed later.
     """
-    lost = [node for node in primaries if not view.is_up(node)]
-    return len(lost) >= majority(len(primaries)) and any(map(view.members.is_removed, lost))
+    needed = [node for node in now if node in view.nodes] if needs_all(now) else []
+    lost = [node for node in was if not view.is_up(node) and node not in needed]
+    return len(lost) >= majority(len(was)) and any(map(view.members.is_removed, lost))
 
 
 class Refill:
@@ -69,17 +83,83 @@ class Refill:
         self._view = anti_entropy.view
         self._chosen: dict[int, list[bytes]] = {}
         """The remote sources of each refilling partition, including the finished ones."""
+        self._fellows: dict[int, set[bytes]] = {}
+        """The primaries that a change of placement has made bootstrap along with each replica."""
+
+    def on_primaries(
+        self, partition: int, was: Sequence[bytes], now: Sequence[bytes]
+    ) -> list[bytes]:
+        """Record a change of primaries, and return the remote sources that it makes necessary."""
+        view = self._view()
+        fellows = self._fellows.setdefault(partition, set())
+        fellows.update(now if must_catch_up(len(was), len(now)) else set(now) - set(was))
+        if has_lost_majority(view, was, now) or self._has_lost_source(partition, was):
+            return remote_sources(view, partition)
+        return []
+
+    def _has_lost_source(self, partition: int, primaries: Sequence[bytes]) -> bool:
+        """Return whether one of ``primaries`` was removed before this replica could copy it."""
+        pending = set(primaries).intersection(self._replicas.sources(partition))
+        return any(map(self._view().members.is_removed, pending))
 
     def update_sources(self) -> None:
-        """Restart the refill of each partition whose `remote_sources` have changed."""
+        """Start a refill if a local source is lost, and restart it if `remote_sources` change."""
+        self._fellows = {p: each for p, each in self._fellows.items() if self._replicas.sources(p)}
         view, before, self._chosen = self._view(), self._chosen, {}
         for partition in self._replicas.incomplete() if len(view.regions) > 1 else ():
             sources = self._replicas.sources(partition)
             local = [node for node in sources if not is_remote(view, node)]
-            if len(local) < len(sources):
+            primaries = view.preference_list(partition).primaries
+            if len(local) < len(sources) or self._has_lost_source(partition, primaries):
                 chosen = self._chosen[partition] = remote_sources(view, partition)
                 if chosen != before.get(partition):
                     self._replicas.hold(partition, (*local, *chosen))
+
+    async def check_source(self, source: bytes) -> None:
+        """Refill the replicas that rely on ``source``, if it may have lost its records too.
+
+        Raises `DynamoError`.
+        """
+        if not self._view().remote or is_remote(self._view(), source):
+            return
+        for partition in sorted(await self._not_in_sync(source)):
+            view, sources = self._view(), self._replicas.sources(partition)
+            primaries = view.preference_list(partition).primaries
+            relied_on = set(sources).intersection(primaries) - self._fellows.get(partition, set())
+            if source in relied_on and not needs_all(primaries) and partition not in self._chosen:
+                self._replicas.hold(partition, (*sources, *remote_sources(view, partition)))
+
+    def stalled(self) -> list[int]:
+        """Return the partitions that wait only for remote sources that are down."""
+        view = self._view()
+        return [
+            partition
+            for partition in self._replicas.incomplete()
+            if all(
+                is_remote(view, n) and not view.is_up(n) for n in self._replicas.sources(partition)
+            )
+        ]
+
+    async def use_local_majorities(self) -> None:
+        """Give each stalled replica local sources instead, if a majority is in sync."""
+        view = self._view()
+        in_sync: dict[int, list[bytes]] = {partition: [] for partition in self.stalled()}
+        for node in sorted(view.local_up - {view.me}) if in_sync else ():
+            if shared := view.placement.partitions_of(node).intersection(in_sync):
+                with suppress(DynamoError):
+                    for partition in shared.difference(await self._not_in_sync(node)):
+                        in_sync[partition].append(node)
+        if self._view().placement is not view.placement:
+            return
+        for partition, nodes in in_sync.items():
+            if len(nodes) >= majority(view.ring.replicas_in_force):
+                # Copy them again, because they may not have been in sync at the first exchange.
+                self._fellows.pop(partition, None)
+                self._replicas.hold(partition, nodes)
+
+    async def _not_in_sync(self, node: bytes) -> Collection[int]:
+        view = self._view()
+        return (await ask(self._anti_entropy.peers, view, node, AskProgress(view.me))).filling
 
     async def pull(self, partition: int, source: bytes) -> None:
         """Fetch the records that this replica lacks from ``source``. Raises `DynamoError`."""
