@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import click
@@ -90,6 +91,8 @@ def check(settings: Settings, node: str | None) -> Answer:
 async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     import trio
 
+    from dynamo_py.errors import ProtocolError
+
     deadline_s = trio.current_time() + timeout_s
     status = await store.admin.status()
     # Quorums count within a region, so other regions neither need the node nor cover for it.
@@ -104,10 +107,16 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
         status = await store.admin.status()
     assert condition.report is not None
     pairs, left = condition.report.pairs, condition.left
-    regions = await store.admin.regions() if remote else []
-    replicas = next((each.replicas for each in regions if each.name == region), status.replicas)
+    regions = []
+    if remote or (region and status.waiting_for):
+        with suppress(ProtocolError):  # Nodes of earlier releases cannot list the regions.
+            regions = await store.admin.regions()
+    own = next((each for each in regions if each.name == region), None)
+    replicas = own.replicas if own else status.replicas
     nodes = [seen for seen in status.nodes if seen.region == region]
     reasons = [] if node is None else _reasons(node, nodes, replicas, pairs, left)
+    if own and 0 < own.target_replicas < replicas:
+        reasons.append(f"the number of replicas is being lowered to {own.target_replicas}")
     return Checked(not pending, left, condition.report.silent, node, reasons)
 
 

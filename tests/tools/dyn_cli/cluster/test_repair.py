@@ -16,6 +16,8 @@ from dynamo_py.wire.client.regions import Region
 class FakeCluster:
     """Nodes n1, n2 and n3, which compare all pairs again when they are asked to hurry."""
 
+    remote_target = 0
+
     def __init__(self) -> None:
         self.compared_at: dict[tuple[int, str, str], float] = {}
         self.problems: dict[tuple[int, str, str], str] = {}
@@ -45,7 +47,7 @@ class FakeCluster:
 
     async def regions(self):
         await trio.lowlevel.checkpoint()
-        return [Region("us", "active", [], replicas=self.remote_replicas)]
+        return [Region("us", "active", [], [], self.remote_replicas, self.remote_target)]
 
     def add_remote(self, name, state="up"):
         node = NodeStatus(name, "00", "h:1", "", 1, "member", state, 1, 0, 0, 0, region="us")
@@ -200,6 +202,14 @@ def test_a_node_can_be_stopped_during_an_outage_in_another_region(cluster):
     cluster.problems[0, "n4", "n5"] = "n5 is down"
     assert run(["check", "n1"]) == 0
     assert run(["check"]) == 1
+
+
+def test_no_node_should_be_stopped_while_n_is_being_lowered(cluster, capsys):
+    cluster.remote_replicas, cluster.remote_target = 3, 2
+    for name in ("n4", "n5", "n6"):
+        cluster.add_remote(name)
+    assert run(["check", "n4"]) == 1
+    assert "being lowered to 2" in capsys.readouterr().out
 
 
 def test_check_of_an_unknown_node_is_status_1(cluster):
