@@ -201,8 +201,10 @@ async def test_an_isolated_region_recovers_if_a_second_node_was_only_down(sim, e
     await eventually(lambda: read_all(eu))
 
 
-@pytest.mark.parametrize("first", ["wipe", "remove"])
-@pytest.mark.parametrize("second", ["wipe", "remove"])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("wipe", "remove"), ("remove", "wipe"), ("remove", "remove"), ("wipe", "replace")],
+)
 @in_regions(**NO_CHECKS)
 async def test_a_new_replica_does_not_rely_on_a_refilling_neighbour(sim, eu, us, first, second):
     sim.crash(1)
@@ -221,3 +223,17 @@ async def test_a_new_replica_does_not_rely_on_a_refilling_neighbour(sim, eu, us,
     assert not await read_all(eu)
     sim.heal()
     await eventually(lambda: read_all(eu))
+
+
+@in_regions(**NO_CHECKS)
+async def test_an_isolated_region_recovers_from_a_power_cut_and_then_a_lost_disk(sim, eu, us):
+    await fill(sim, eu)
+    sim.cut("us")
+    for number in sim.numbers_in("eu"):
+        sim.crash(number, lose="all")
+    for number in sim.numbers_in("eu"):
+        sim.restart(number)
+    await trio.sleep(12)
+    await recover(sim, eu, 2, "wipe")
+    await eventually(lambda: is_in_sync(sim))
+    assert await read_all(eu)

@@ -60,15 +60,13 @@ def needs_all(primaries: Sequence[bytes]) -> bool:
     return majority(len(primaries)) == len(primaries)
 
 
-def has_lost_majority(view: ClusterView, was: Sequence[bytes], now: Sequence[bytes]) -> bool:
-    """Return whether a removal may leave a write on none of the earlier primaries, ``was``.
+def has_lost_majority(view: ClusterView, primaries: Sequence[bytes]) -> bool:
+    """Return whether a removal may leave a write on none of these earlier primaries.
 
-    Nodes that are down count as lost too, because operators remove lost nodes one at a time. The
-    exception is a node that every quorum still needs: it either returns, or is removed later.
+    Nodes that are down count as lost too, because operators remove lost nodes one at a time.
     """
-    needed = [node for node in now if node in view.nodes] if needs_all(now) else []
-    lost = [node for node in was if not view.is_up(node) and node not in needed]
-    return len(lost) >= majority(len(was)) and any(map(view.members.is_removed, lost))
+    lost = [node for node in primaries if not view.is_up(node)]
+    return len(lost) >= majority(len(primaries)) and any(map(view.members.is_removed, lost))
 
 
 class Refill:
@@ -93,7 +91,7 @@ class Refill:
         view = self._view()
         fellows = self._fellows.setdefault(partition, set())
         fellows.update(now if must_catch_up(len(was), len(now)) else set(now) - set(was))
-        if has_lost_majority(view, was, now) or self._has_lost_source(partition, was):
+        if has_lost_majority(view, was) or self._has_lost_source(partition, was):
             return remote_sources(view, partition)
         return []
 
