@@ -199,3 +199,11 @@ async def test_a_long_repair_turns_to_a_primary_that_has_come_up(sim, eu, us, mo
     await trio.sleep(15)
     assert len(is_first) > 18  # The first requests fill six slots on each of three nodes.
     assert all(is_first)
+
+
+@in_regions()
+async def test_the_list_of_regions_says_when_a_lag_is_incomplete(sim, eu, us):
+    assert not any(region.waiting_for for region in await us.admin.regions())
+    sim.split([1], [4, 5, 6])
+    _, behind = await us.admin.regions()
+    assert behind.waiting_for == ["the lag may be higher, because of missing reports from n1"]

@@ -68,6 +68,9 @@ def _region(
         for region in (entry.id, *unreachable)
     )
     reasons = list(undelivered)
+    silent = view.up - reports.keys() - view.nodes_in(entry.id).keys()
+    if names := ", ".join(sorted(map(view.name_of, silent & view.nodes.keys()))):
+        reasons.append(f"the lag may be higher, because of missing reports from {names}")
     blocked = max((report.blocked.get(entry.id, "") for report in reports.values()), default="")
     if entry.id == view.regions.next_home != view.regions.deciding:
         reasons.append(f"region {entry.name} is becoming the home{blocked and f': {blocked}'}")
