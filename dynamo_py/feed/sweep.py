@@ -147,7 +147,9 @@ class Sweep:
 
     def skip_node(self, node: bytes) -> None:
         """Leave the log of a node that has not answered to the next sweep."""
-        self._next.nodes.setdefault(node, self._backlog.nodes.get(node, self.position.since))
+        # A first sweep has no duration, but `has_witness` must tell it from the following sweep.
+        since = min(self.position.since, self.position.until - 1)
+        self._next.nodes.setdefault(node, self._backlog.nodes.get(node, since))
 
     def keep_promise(self, node: bytes, promised: int) -> None:
         """Make the next sweep check again that ``node`` was running at ``promised``, unless 0."""

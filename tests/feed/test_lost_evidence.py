@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dynamo_py import CursorExpired
-from dynamo_py.feed.sweep import Sweep
+from dynamo_py.feed.sweep import Sweep, started
 from dynamo_py.wire.client.changes import Backlog, ExpireCursors, FeedPosition
 from feeds import cursor_now, read_all
 from simulated_feeds import fill, simulated, until
@@ -53,6 +53,15 @@ async def test_a_cursor_expires_if_the_only_complete_log_lacks_its_states(sim, b
     assert (await read_all(bucket, earlier))[0] == []
     with pytest.raises(CursorExpired):
         await read_all(bucket, cursor)
+
+
+def test_a_node_that_the_first_sweep_has_skipped_is_no_witness():
+    sweep = Sweep(started(20, [0]))
+    sweep.skip_node(b"skipped")
+    sweep = Sweep(sweep.position_at(None)._replace(until=30))
+    sweep.skip_node(b"skipped")
+    sweep.defer(0, [b"other"])
+    assert not Sweep(sweep.position_at(None)._replace(until=40)).has_witness(0, [b"skipped"])
 
 
 def test_a_skipped_node_does_not_become_a_witness_while_its_partition_waits():
