@@ -11,7 +11,7 @@ of the previous link, so an increment cannot be applied to another backup by mis
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple
@@ -121,7 +121,9 @@ def read_chain(place: BackupPlace) -> Chain:
     return Chain(links)
 
 
-def stray_links(place: BackupPlace, chains: Collection[Chain]) -> list[ChainLink]:
+def stray_links(
+    place: BackupPlace, chains: Collection[Chain], warn: Callable[[str], None]
+) -> list[ChainLink]:
     """Return the readable states in the subfolders of ``place`` that are not part of ``chains``.
 
     These are renamed backups, and the increments that follow a lost manifest.
@@ -136,8 +138,12 @@ def stray_links(place: BackupPlace, chains: Collection[Chain]) -> list[ChainLink
     for name, folder in folders:
         if str(folder) not in known:
             number = int(found[1]) if (found := INCREMENT.fullmatch(name)) else 0
-            with suppress(BackupError, PermissionError):  # The folder need not be a backup.
+            try:
                 links.append(ChainLink(number, folder, read_manifest(folder)))
+            except (BackupError, PermissionError):
+                with suppress(PermissionError):
+                    if not is_unfinished(folder):  # That includes folders that are no backups.
+                        warn(f"{folder} has no readable manifest, so its revocations are unknown")
     return links
 
 

@@ -121,6 +121,18 @@ def comparable_links(chains: Sequence[Chain], chosen: Chain) -> list[ChainLink]:
     return [link for each in (*older, *chains[position + 1 :]) for link in each.links]
 
 
+def check_none_passed_over(strays: Sequence[ChainLink], chosen: ChainLink, at: datetime) -> None:
+    """Raise `BackupError` if a renamed backup of the same data is closer to ``at``."""
+    wanted = chosen.manifest.cluster_id, chosen.manifest.scope
+    for link in strays:
+        is_alike = (link.manifest.cluster_id, link.manifest.scope) == wanted and link.manifest.cut
+        if is_alike and not link.number and _time_of(chosen) < _time_of(link) <= at:
+            raise BackupError(
+                f"the renamed backup {link.place} has a later state for that time: restore from its"
+                f" folder, or pass --at {_time_of(chosen).isoformat()} for the earlier state"
+            )
+
+
 def may_follow(link: ChainLink, chosen: ChainLink) -> bool:
     """Return whether ``link`` may be newer than ``chosen``, comparing times of the same clock.
 

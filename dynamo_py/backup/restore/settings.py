@@ -106,6 +106,8 @@ async def apply_settings(
         report.notes.append(all_left_out(saved.access, "only a restore of everything adds users"))
     elif selection.is_everything and await has_security(requests):
         report.notes.append("this backup has no users: only an admin of everything can save them")
+        if manifest.increment:
+            report.notes.append("an earlier state of the chain may have them: select it with --at")
     return report
 
 

@@ -22,7 +22,13 @@ from dyn_cli.framework.output import Answer, counted, note, table_text
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain, stray_links
 from dynamo_py.backup.chains.merging import MergedChain
-from dynamo_py.backup.chains.times import comparable_links, links_in_order, may_follow, state_at
+from dynamo_py.backup.chains.times import (
+    check_none_passed_over,
+    comparable_links,
+    links_in_order,
+    may_follow,
+    state_at,
+)
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
@@ -114,8 +120,11 @@ def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
     )
     later = links[links.index(chain.last) + 1 :]
     if at is not None or chain.fault:
+        strays = stray_links(place, chains, note)
+        if at is not None:
+            check_none_passed_over(strays, chain.last, at)
         # If the clocks of the cluster and the machine differ, a newer state can sort too early.
-        for link in (*comparable_links(chains, chain), *stray_links(place, chains)):
+        for link in (*comparable_links(chains, chain), *strays):
             if link.manifest.cluster_id == manifest.cluster_id and link not in later:
                 links.append(link)
                 if may_follow(link, chain.last):

@@ -389,3 +389,16 @@ def test_revocations_count_after_the_clock_of_the_cluster_was_set_back(
     ago, ahead = ((datetime.now(UTC) + timedelta(minutes=n)).isoformat() for n in (-5, 5))
     edit_manifest(Path(first["folder"]), began=ago, ended=ago, cut=ahead)
     assert restored_users("--at", ahead) == ["ann"]
+
+
+def test_a_renamed_backup_is_never_ignored_silently(dyn_cli):
+    first, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    Path(second["folder"]).rename(CHAIN / "kept")
+    (CHAIN / "notes").mkdir()
+    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", second["time"])
+    assert ran.status != 0
+    assert "kept has a later state" in ran.err
+    (CHAIN / "kept" / MANIFEST).write_text("{")
+    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", first["time"])
+    assert "kept has no readable manifest" in ran.err
+    assert "notes" not in ran.err
