@@ -363,7 +363,7 @@ class Node:
             stats=self._reports.stats,
             activity=self.client_service.activity,
             on_forwarded=self.requests.handle_forwarded,
-            bootstrapping=self.in_sync_replicas.incomplete,
+            in_sync_replicas=self.in_sync_replicas,
             is_serving=self._is_serving,
             on_unexpected=self.unexpected_errors.note,
             gate=self._gate,

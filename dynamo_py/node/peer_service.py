@@ -19,6 +19,7 @@ from dynamo_py.feed.requests import LogRequests
 from dynamo_py.feed.watches import LogWatches
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
+from dynamo_py.maintenance.recovery.refill import refilling
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.net.links.link import one_by_one
 from dynamo_py.net.links.trio_link import Link
@@ -116,7 +117,7 @@ class PeerService:
         stats: Callable[[], NodeFacts],
         activity: Callable[[], Activity],
         on_forwarded: Callable[[Link, Frame, Message], None],
-        bootstrapping: Callable[[], list[int]],
+        in_sync_replicas: InSyncReplicas,
         is_serving: Callable[[], bool],
         on_unexpected: OnUnexpected,
         gate: ReplyGate,
@@ -124,7 +125,7 @@ class PeerService:
         """Construct the handlers.
 
         ``on_forwarded`` gets each client request that another node has forwarded to this node.
-        ``bootstrapping`` returns the partitions whose local replica is still incomplete.
+        ``in_sync_replicas`` knows which local replicas are still incomplete.
         """
         self._connections, control = connections, connections.access_control
         self._nursery: trio.Nursery
@@ -149,7 +150,8 @@ class PeerService:
             config=settings.answer,
             admit=self._admit,
             forwarded=on_forwarded,
-            bootstrapping=bootstrapping,
+            bootstrapping=in_sync_replicas.incomplete,
+            refilling=lambda: refilling(membership.view, in_sync_replicas),
             monotonic=clock.monotonic,
             on_latency=background.throttle.record_latency,
             incoming_links=connections.incoming_links,

@@ -237,3 +237,36 @@ async def test_an_isolated_region_recovers_from_a_power_cut_and_then_a_lost_disk
     await recover(sim, eu, 2, "wipe")
     await eventually(lambda: is_in_sync(sim))
     assert await read_all(eu)
+
+
+@pytest.mark.parametrize("change", ["join", "leave"])
+@in_regions(**NO_CHECKS)
+async def test_an_isolated_region_changes_members_before_removing_a_dead_node(sim, eu, us, change):
+    await fill(sim, eu)
+    sim.cut("us")
+    sim.crash(2)
+    await trio.sleep(15)
+    if change == "join":
+        sim.add(region="eu")
+    else:
+        await eu.admin.leave("n3", force=True)
+    await recover(sim, eu, 2, "remove")
+    await eventually(lambda: is_in_sync(sim))
+    await eventually(lambda: read_all(eu))
+
+
+@in_regions(**NO_CHECKS)
+async def test_a_refill_outlives_the_node_that_has_started_it(sim, eu, us):
+    sim.crash(1)
+    for key in KEYS:
+        await eu.bucket("b").put(key, b"v", w="everywhere")
+    await trio.sleep(15)
+    sim.cut("us")
+    sim.crash(2)
+    sim.crash(3)
+    sim.restart(1)
+    for number, how in ((2, "remove"), (3, "wipe"), (3, "remove")):
+        await recover(sim, eu, number, how)
+    assert not await read_all(eu)
+    sim.heal()
+    await eventually(lambda: read_all(eu))

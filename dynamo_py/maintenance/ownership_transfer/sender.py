@@ -308,6 +308,8 @@ class TransferSender:
             return
         after = state.placement_with(entries)
         changes = state.placement.changes_to(after)
+        for change in changes if view.remote else ():
+            _check_keeps_votes(view, change.partition, after)
         copies = frozenset(pair for copied in batch.values() for pair in copied.copies)
         if not copies.issuperset(_new_primaries(changes)):
             raise NodeUnavailable("the ring has changed: a new primary has no copy yet")
@@ -368,6 +370,18 @@ class TransferSender:
         await self._state.decide(entries)
         self.tokens_left -= len(entries)
         log.info("tokens transferred", count=len(entries), left=self.tokens_left)
+
+
+def _check_keeps_votes(view: ClusterView, partition: int, after: Placement) -> None:
+    """Raise `NodeUnavailable` if a replica would have to bootstrap from a primary that is down.
+
+    If that primary were then removed, the partition would appear to have lost its majority, and
+    would wait for another region (`dynamo_py.maintenance.recovery.refill`).
+    """
+    was, now = view.preference_list(partition).primaries, after.preference_list(partition).primaries
+    down = [node for node in now if not view.is_up(node)]
+    if down and set(was) - set(now) and not is_replacement(was, now, view.me):
+        raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
 
 
 def _confirm_request(view: ClusterView, partition: int, after: Placement) -> ConfirmCopy:

@@ -13,7 +13,7 @@ in sync, it replaces the remote sources, so that an isolated region recovers on 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from dynamo_py.cluster.changes.majorities import must_catch_up
@@ -24,7 +24,7 @@ from dynamo_py.maintenance.anti_entropy.exchange import PAGE_ROWS, AntiEntropy
 from dynamo_py.maintenance.peer_calls import ask, while_up
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.voting import InSyncReplicas
-from dynamo_py.wire.peer.membership import AskProgress
+from dynamo_py.wire.peer.membership import AskProgress, Progress
 from dynamo_py.wire.peer.regions import GetDelivered
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
@@ -53,6 +53,15 @@ def is_remote(view: ClusterView, node: bytes) -> bool:
     """Return whether ``node`` is or was a member of another region."""
     entry = view.members.get(node)
     return entry is not None and entry.region != view.region
+
+
+def refilling(view: ClusterView, replicas: InSyncReplicas) -> list[int]:
+    """Return the partitions whose replica on this node waits for another region."""
+    return [
+        partition
+        for partition in replicas.incomplete()
+        if any(is_remote(view, node) for node in replicas.sources(partition))
+    ]
 
 
 def needs_all(primaries: Sequence[bytes]) -> bool:
@@ -120,11 +129,15 @@ class Refill:
         """
         if not self._view().remote or is_remote(self._view(), source):
             return
-        for partition in sorted(await self._not_in_sync(source)):
+        progress = await self._progress_of(source)
+        for partition in sorted(progress.filling):
             view, sources = self._view(), self._replicas.sources(partition)
             primaries = view.preference_list(partition).primaries
             relied_on = set(sources).intersection(primaries) - self._fellows.get(partition, set())
-            if source in relied_on and not needs_all(primaries) and partition not in self._chosen:
+            is_lost = source in relied_on and not needs_all(primaries)
+            # The source may be removed before its own refill ends, and only it knows of the loss.
+            is_inherited = source in sources and partition in progress.refilling
+            if (is_lost or is_inherited) and partition not in self._chosen:
                 self._replicas.hold(partition, (*sources, *remote_sources(view, partition)))
 
     def stalled(self) -> list[int]:
@@ -145,7 +158,7 @@ class Refill:
         for node in sorted(view.local_up - {view.me}) if in_sync else ():
             if shared := view.placement.partitions_of(node).intersection(in_sync):
                 with suppress(DynamoError):
-                    for partition in shared.difference(await self._not_in_sync(node)):
+                    for partition in shared.difference((await self._progress_of(node)).filling):
                         in_sync[partition].append(node)
         if self._view().placement is not view.placement:
             return
@@ -155,9 +168,9 @@ class Refill:
                 self._fellows.pop(partition, None)
                 self._replicas.hold(partition, nodes)
 
-    async def _not_in_sync(self, node: bytes) -> Collection[int]:
+    async def _progress_of(self, node: bytes) -> Progress:
         view = self._view()
-        return (await ask(self._anti_entropy.peers, view, node, AskProgress(view.me))).filling
+        return await ask(self._anti_entropy.peers, view, node, AskProgress(view.me))
 
     async def pull(self, partition: int, source: bytes) -> None:
         """Fetch the records that this replica lacks from ``source``. Raises `DynamoError`."""

@@ -61,6 +61,7 @@ class PeerRequests:
     - ``admit`` handles joins and ``forwarded`` handles forwarded requests. Both reply later.
     - ``bootstrapping`` returns the partitions whose replicas are still incomplete.
     - ``on_latency`` receives the seconds that each get or put of a coordinator took here.
+    - ``refilling`` returns the partitions whose replicas wait for another region.
     - ``incoming_links`` tracks the links that other nodes have opened.
     - ``on_time`` receives the sender's id and the timestamp of each gossip message.
     - ``has_node_certificate`` returns whether a connection's peer has presented a node certificate.
@@ -80,6 +81,7 @@ class PeerRequests:
         bootstrapping: Callable[[], list[int]],
         monotonic: Callable[[], float],
         on_latency: Callable[[float], object],
+        refilling: Callable[[], list[int]],
         incoming_links: IncomingLinks,
         on_time: Callable[[bytes, int], None],
         has_node_certificate: Callable[[Connection], bool],
@@ -90,6 +92,7 @@ class PeerRequests:
         self._membership = membership
         self._config = config
         self._monotonic = monotonic
+        self._refilling = refilling
         self._bootstrapping = bootstrapping
         self._on_latency = on_latency
         self._incoming_links = incoming_links
@@ -146,7 +149,9 @@ class PeerRequests:
         link.reply(frame, self._reports[type(asked)](asked))
 
     def _progress(self, asked: AskProgress) -> Progress:
-        return Progress(self._membership.progress_of(asked.node), self._bootstrapping())
+        return Progress(
+            self._membership.progress_of(asked.node), self._bootstrapping(), self._refilling()
+        )
 
     def _gossip(self, link: Link, frame: Frame, gossip: Gossip) -> None:
         if (node := self._incoming_links.node_of(link)) is not None:

@@ -213,7 +213,7 @@ class Gossip(Message, frozen=True):
     """The message as encoded by the ``gossip`` package. This protocol does not interpret it."""
 
 
-@message(77, fields_before=(1,))
+@message(77, fields_before=(1, 2, 2))
 class Progress(Message, frozen=True):
     """The reply to `AskProgress`.
 
@@ -226,6 +226,8 @@ class Progress(Message, frozen=True):
     report, or 0 if the replying node has no report."""
     filling: list[Counter] = msgspec.field(default_factory=list)
     """The partitions whose replicas the replying node is still bootstrapping."""
+    refilling: list[Counter] = msgspec.field(default_factory=list)
+    """The partitions in ``filling`` whose replicas wait for another region."""
 
 
 @node_request(76)

@@ -100,6 +100,7 @@ class Room:
             config=self._config,
             admit=lambda link, frame, join: self.joins.append(join),
             forwarded=lambda link, frame, message: self.forwarded.append(message),
+            refilling=list,
             bootstrapping=lambda: [3],
             monotonic=iter(range(1000)).__next__,
             on_latency=self.latencies_s.append,
