@@ -143,7 +143,10 @@ def stray_links(
             except (BackupError, PermissionError):
                 with suppress(PermissionError):
                     if not is_unfinished(folder):  # That includes folders that are no backups.
-                        warn(f"{folder} has no readable manifest, so its revocations are unknown")
+                        warn(
+                            f"{folder} has no readable manifest, so its state and its"
+                            " revocations are ignored"
+                        )
     return links
 
 

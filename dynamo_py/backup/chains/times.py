@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import NamedTuple
 
-from dynamo_py.backup.chains.chain import Chain, ChainLink
+from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain
 from dynamo_py.backup.format import BackupError
 from dynamo_py.backup.reading import FileFault
 
@@ -124,11 +124,13 @@ def comparable_links(chains: Sequence[Chain], chosen: Chain) -> list[ChainLink]:
 def check_none_passed_over(strays: Sequence[ChainLink], chosen: ChainLink, at: datetime) -> None:
     """Raise `BackupError` if a renamed backup of the same data is closer to ``at``."""
     wanted = chosen.manifest.cluster_id, chosen.manifest.scope
-    for link in strays:
+    # Increments without a full backup among the strays belong to a damaged chain instead.
+    bases = [base.place for base in strays if base.manifest.increment is None]
+    for base, link in [(place, each) for place in bases for each in read_chain(place).links]:
         is_alike = (link.manifest.cluster_id, link.manifest.scope) == wanted and link.manifest.cut
-        if is_alike and not link.number and _time_of(chosen) < _time_of(link) <= at:
+        if is_alike and _time_of(chosen) < _time_of(link) <= at:
             raise BackupError(
-                f"the renamed backup {link.place} has a later state for that time: restore from its"
+                f"the renamed backup {base} has a later state for that time: restore from its"
                 f" folder, or pass --at {_time_of(chosen).isoformat()} for the earlier state"
             )
 

@@ -402,3 +402,10 @@ def test_a_renamed_backup_is_never_ignored_silently(dyn_cli):
     ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", first["time"])
     assert "kept has no readable manifest" in ran.err
     assert "notes" not in ran.err
+
+
+def test_an_increment_of_a_renamed_backup_is_not_passed_over(dyn_cli):
+    first, _ = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    Path(first["folder"]).rename(CHAIN / "kept")
+    time = dyn_cli("backup", CHAIN / "kept", "--incremental", "--json").document["time"]
+    assert "kept has a later state" in dyn_cli("restore", CHAIN, "--dry-run", "--at", time).err
