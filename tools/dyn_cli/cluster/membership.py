@@ -138,7 +138,7 @@ async def _print_loss(store: Store, *nodes: str) -> None:
         lines = loss_lines(await store.admin.loss(*nodes))
         for line in lines:
             note(line)
-        if lines and len({seen.region for seen in (await store.admin.status()).nodes}) > 1:
+        if lines and (await store.admin.ring()).has_other_regions:
             note("writes that have reached another region are copied back from there")
     except DynamoError as error:
         note(f"what may be lost is not known: {error.message}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
@@ -100,14 +101,18 @@ LOSS = [
 
 def test_a_forced_removal_says_first_what_may_be_lost(admin, capsys):
     admin.answers["loss"] = [Loss(["n2", "n3"], 8, 2, 4, 1)]
+    admin.answers["ring"] = [SimpleNamespace(has_other_regions=True)]
     admin.answers["remove"] = [Changed(["n2 is removed"], [])]
     assert run(["cluster", "remove", "n2", "--force"]) == 0
-    assert [name for name, *_ in admin.asked] == ["loss", "remove"]
-    assert capsys.readouterr().err.splitlines() == LOSS
+    assert [name for name, *_ in admin.asked] == ["loss", "ring", "remove"]
+    *lines, last = capsys.readouterr().err.splitlines()
+    assert lines == LOSS
+    assert "another region" in last
 
 
 def test_a_refused_removal_says_what_may_be_lost_by_force(admin, capsys):
     admin.answers["loss"] = [Loss(["n2", "n3"], 8, 2, 4, 1)]
+    admin.answers["ring"] = [SimpleNamespace(has_other_regions=False)]
     admin.answers["commit"] = [WrongState("too few would be left, or --force")]
     assert run(["cluster", "commit"]) == 5
     assert capsys.readouterr().err.splitlines() == [
