@@ -270,3 +270,15 @@ async def test_a_refill_outlives_the_node_that_has_started_it(sim, eu, us):
     assert not await read_all(eu)
     sim.heal()
     await eventually(lambda: read_all(eu))
+
+
+@in_regions(**NO_CHECKS)
+async def test_a_leave_in_an_isolated_region_waits_for_an_emptied_node(sim, eu, us):
+    await fill(sim, eu)
+    sim.cut("us")
+    sim.crash(2)
+    await recover(sim, eu, 1, "wipe")
+    sim.restart(2)
+    await eu.admin.leave("n3", force=True)
+    await eventually(lambda: 3 not in sim.nodes and is_in_sync(sim))
+    assert await read_all(eu)

@@ -42,7 +42,7 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each, in_parallel
-from dynamo_py.wire.peer.membership import TableEntry
+from dynamo_py.wire.peer.membership import AskProgress, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaPut, ReplicaPuts
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition
 
@@ -308,8 +308,8 @@ class TransferSender:
             return
         after = state.placement_with(entries)
         changes = state.placement.changes_to(after)
-        for change in changes if view.remote else ():
-            _check_keeps_votes(view, change.partition, after)
+        if view.remote:
+            await self._check_keeps_votes(view, [each.partition for each in changes], after)
         copies = frozenset(pair for copied in batch.values() for pair in copied.copies)
         if not copies.issuperset(_new_primaries(changes)):
             raise NodeUnavailable("the ring has changed: a new primary has no copy yet")
@@ -335,6 +335,29 @@ class TransferSender:
         for _, request in requests:
             if request.next_placement:
                 self._give_up_vote(view, request)
+
+    async def _check_keeps_votes(
+        self, view: ClusterView, partitions: Sequence[int], after: Placement
+    ) -> None:
+        """Raise `NodeUnavailable` if a partition would come to rely on a primary without a vote.
+
+        The partition could then appear to have lost its majority, and would wait for another region
+        (`dynamo_py.maintenance.recovery.refill`).
+        """
+        remaining: dict[bytes, set[int]] = {}
+        for partition in partitions:
+            was = view.preference_list(partition).primaries
+            now = after.preference_list(partition).primaries
+            down = [node for node in now if not view.is_up(node)]
+            if down and set(was) - set(now) and not is_replacement(was, now, view.me):
+                raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
+            for node in now if len(now) < len(was) else ():
+                remaining.setdefault(node, set()).add(partition)
+        for node, its in remaining.items():
+            if its.intersection((await ask(self._peers, view, node, AskProgress(view.me))).filling):
+                raise NodeUnavailable(f"{view.name_of(node)} is not in sync yet")
+        if remaining and self._state.placement is not view.placement:
+            raise NodeUnavailable("the ring is changing")
 
     def _give_up_vote(self, before: ClusterView, request: ConfirmCopy) -> None:
         """Handle a finished transfer in which a successor took this node's place in the quorums."""
@@ -370,18 +393,6 @@ class TransferSender:
         await self._state.decide(entries)
         self.tokens_left -= len(entries)
         log.info("tokens transferred", count=len(entries), left=self.tokens_left)
-
-
-def _check_keeps_votes(view: ClusterView, partition: int, after: Placement) -> None:
-    """Raise `NodeUnavailable` if a replica would have to bootstrap from a primary that is down.
-
-    If that primary were then removed, the partition would appear to have lost its majority, and
-    would wait for another region (`dynamo_py.maintenance.recovery.refill`).
-    """
-    was, now = view.preference_list(partition).primaries, after.preference_list(partition).primaries
-    down = [node for node in now if not view.is_up(node)]
-    if down and set(was) - set(now) and not is_replacement(was, now, view.me):
-        raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
 
 
 def _confirm_request(view: ClusterView, partition: int, after: Placement) -> ConfirmCopy:

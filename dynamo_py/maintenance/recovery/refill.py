@@ -137,8 +137,9 @@ class Refill:
             is_lost = source in relied_on and not needs_all(primaries)
             # The source may be removed before its own refill ends, and only it knows of the loss.
             is_inherited = source in sources and partition in progress.refilling
-            if (is_lost or is_inherited) and partition not in self._chosen:
-                self._replicas.hold(partition, (*sources, *remote_sources(view, partition)))
+            remote = remote_sources(view, partition)  # A filling or leaving region has none.
+            if (is_lost or is_inherited) and remote and partition not in self._chosen:
+                self._replicas.hold(partition, (*sources, *remote))
 
     def stalled(self) -> list[int]:
         """Return the partitions that wait only for remote sources that are down."""

@@ -302,10 +302,13 @@ class RollbackDetection:
         replicas, others = self._in_sync_replicas, []
         for partition in partitions:
             local, remote = replicas.sources(partition), remote_sources(self._view, partition)
-            count = len(self._view.preference_list(partition).primaries)
-            complete = sum(self._has_complete_replica(node, partition) for node in local)
-            if remote and count - complete >= majority(count):
+            if remote and self._may_have_lost_majority(partition, local):
                 replicas.hold(partition, (*local, *remote))
             else:
                 others.append(partition)
         return others
+
+    def _may_have_lost_majority(self, partition: int, sources: Collection[bytes]) -> bool:
+        count = len(self._view.preference_list(partition).primaries)
+        complete = sum(self._has_complete_replica(node, partition) for node in sources)
+        return count - complete >= majority(count)

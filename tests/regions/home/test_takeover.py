@@ -319,7 +319,7 @@ async def test_a_write_that_a_read_has_shown_absent_never_appears(sim, eu, us, i
     with pytest.raises(DynamoError) as caught:
         await sim.nodes[k].requests.ask(put, timeout_s=1)
     assert caught.value.outcome == "unknown"
-    sim.crash(k)
+    sim.host(k).crash(silently=True)  # Otherwise its kernel could still deliver the proposal.
     sim.heal()
     await us.admin.set_home("us")
     await home_is(us, "us")
