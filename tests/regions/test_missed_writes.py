@@ -27,14 +27,13 @@ async def diverge(sim, eu, us):
 
 
 @in_regions()
-async def test_catching_up_in_both_directions_avoids_most_scans(sim, eu, us, monkeypatch):
+async def test_catching_up_in_both_directions_scans_no_replica(sim, eu, us, monkeypatch):
     expected, scans, scan = await diverge(sim, eu, us), [], LeafReader._list
     monkeypatch.setattr(LeafReader, "_list", lambda *args: scans.append(args) or scan(*args))
     sim.heal()
     await caught_up(sim)
     assert await contents(eu.bucket("b")) == await contents(us.bucket("b")) == expected
-    # All eight partitions differ. A few are scanned if one side finishes before the other starts.
-    assert len(scans) < 4
+    assert len(scans) == 0
 
 
 @in_regions()

@@ -116,7 +116,7 @@ async def _in_turns(
 async def latency() -> None:
     """Compare lone requests in a cluster of two regions with those in a single region.
 
-    ``us`` keeps its data in memory, because its syncs would delay those of ``eu`` on a shared disk.
+    ``us`` keeps its data in memory, because its syncs would delay ``eu`` on a shared disk.
     """
     with TemporaryDirectory(prefix="dynamo-", dir=MEMORY_DISK) as directory:
         await _compare_latency(Path(directory))
