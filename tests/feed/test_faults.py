@@ -16,7 +16,7 @@ from dynamo_py.testing.machines.clocks import EPOCH_MS
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_CHANGES
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
-from simulated_feeds import NO_REPAIR, fill, simulated, until
+from simulated_feeds import NO_REPAIR, fill, roll_back_all, simulated, until
 
 DAY_S = 86_400
 KEYS = 12
@@ -263,13 +263,7 @@ async def test_a_cursor_from_a_period_that_all_nodes_have_lost_expires(sim, buck
     await fill(bucket, KEYS)
     within_sweep = (await anext(bucket.changes(earlier))).cursor
     _, after_sweep = await read_all(bucket, earlier)
-    for host in sim.hosts:
-        host.crash()
-        host.roll_back(host.copies[-1])
-    await trio.sleep(10)
-    for host in sim.hosts:
-        host.start()
-    await sim.wait_converged()
+    await roll_back_all(sim)
     await bucket.put("new", 1, w=3)
     await restart(sim, 1, 2, 3)
     for cursor in (within_sweep, after_sweep):

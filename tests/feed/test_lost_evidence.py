@@ -9,18 +9,9 @@ from dynamo_py import CursorExpired
 from dynamo_py.feed.sweep import Sweep, started
 from dynamo_py.wire.client.changes import Backlog, ExpireCursors, FeedPosition
 from feeds import cursor_now, read_all
-from simulated_feeds import fill, simulated, until
+from simulated_feeds import fill, roll_back_all, rolling_restart, simulated, until
 
 KEYS = 24
-
-
-async def restart(sim, *numbers, wipe=False):
-    for k in numbers:
-        sim.crash(k)
-        if wipe:
-            sim.host(k).disk.wipe()
-        sim.restart(k)
-        await sim.wait_converged()
 
 
 async def mark_restored(sim):
@@ -41,14 +32,8 @@ async def test_a_cursor_expires_if_the_only_complete_log_lacks_its_states(sim, b
     await bucket.put("lost", 1)
     seen, cursor = await read_all(bucket, earlier)
     assert seen == [("lost", 1)]
-    for host in sim.hosts:
-        host.crash()
-        host.roll_back(host.copies[-1])
-    await trio.sleep(10)
-    for host in sim.hosts:
-        host.start()
-    await sim.wait_converged()
-    await restart(sim, 1, 2, wipe=True)
+    await roll_back_all(sim)
+    await rolling_restart(sim, 1, 2, wipe=True)
     assert not (await bucket.get("lost")).exists
     assert (await read_all(bucket, earlier))[0] == []
     with pytest.raises(CursorExpired):
@@ -80,7 +65,7 @@ async def test_a_node_for_which_the_reader_has_waited_is_a_witness(sim, bucket):
     feed = bucket.changes(await cursor_now(bucket))
     sim.crash(3)
     await feed.poll(10)
-    await restart(sim, 3)
+    await rolling_restart(sim, 3)
     values = await fill(bucket, KEYS)
     await sim.store.admin.set_replicas(3, force=True)
     await sim.wait_converged()
@@ -101,7 +86,7 @@ async def test_a_restore_is_remembered_after_all_nodes_are_replaced(sim, bucket)
     for k in (1, 2, 3):
         await sim.store.admin.leave(f"n{k}")
         await until(lambda count=6 - k: len(sim.nodes[6].view.nodes) == count)
-    await restart(sim, 4, 5, 6)
+    await rolling_restart(sim, 4, 5, 6)
     assert (await read_all(bucket, after))[0] == []
     with pytest.raises(CursorExpired, match="restored"):
         await read_all(bucket, before)
@@ -114,14 +99,14 @@ async def test_a_node_that_has_missed_a_restore_does_not_revive_a_cursor(sim, bu
     sim.crash(3)
     await trio.sleep(10)
     await mark_restored(sim)
-    await restart(sim, 3)
+    await rolling_restart(sim, 3)
     if others == "down":
         sim.crash(1)
         sim.crash(2)
         feed = bucket.changes(cursor)
         await feed.poll(20)
         cursor = feed.cursor
-    await restart(sim, 1, 2, wipe=others == "wiped")
+    await rolling_restart(sim, 1, 2, wipe=others == "wiped")
     with pytest.raises(CursorExpired, match="restored"):
         await read_all(bucket, cursor)
 

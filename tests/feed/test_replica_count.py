@@ -9,7 +9,7 @@ from dynamo_py import CursorExpired
 from dynamo_py.maintenance.ownership_transfer.departing_logs import DepartingLogs
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
-from simulated_feeds import NO_REPAIR, fill, simulated
+from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated
 
 KEYS = 40
 
@@ -18,15 +18,6 @@ async def set_replicas(sim, count):
     await sim.store.admin.set_replicas(count, force=True)
     await sim.wait_converged()
     assert {node.view.ring.replicas for node in sim.nodes.values()} == {count}
-
-
-async def restart(sim, *numbers, wipe=False):
-    for k in numbers:
-        sim.crash(k)
-        if wipe:
-            sim.host(k).disk.wipe()
-        sim.restart(k)
-        await sim.wait_converged()
 
 
 def primaries(sim, key=b"b\0k0"):
@@ -44,13 +35,13 @@ async def test_a_cursor_survives_the_departure_of_the_only_complete_log(sim, buc
     cursor = await cursor_now(bucket)
     values = await fill(bucket, KEYS) | {"k39": None}
     await bucket.delete("k39")
-    await restart(sim, 1, 2, wipe=True)
+    await rolling_restart(sim, 1, 2, wipe=True)
     values |= await fill(bucket, 10, 1)
     await trio.sleep(1)
     caught_up = await cursor_now(bucket)
     for count in counts:
         await set_replicas(sim, count)
-    await restart(sim, 1, 2, 3)
+    await rolling_restart(sim, 1, 2, 3)
     assert dict((await read_all(bucket, cursor))[0]) == values
     assert (await read_all(bucket, caught_up))[0] == []
 
@@ -96,7 +87,7 @@ async def test_a_change_that_has_reached_no_log_yet_is_not_skipped(sim, bucket):
 async def test_an_interrupted_copy_leaves_no_gap(sim, bucket, monkeypatch, fault):
     cursor = await cursor_now(bucket)
     values = await fill(bucket, 4 * KEYS)
-    await restart(sim, 1, wipe=True)
+    await rolling_restart(sim, 1, wipe=True)
     fetch, halfway, resumed, pages = DepartingLogs._page, trio.Event(), trio.Event(), []
 
     async def pause_after_one_page(*args):
@@ -112,7 +103,9 @@ async def test_an_interrupted_copy_leaves_no_gap(sim, bucket, monkeypatch, fault
         await halfway.wait()
     assert dict((await read_all(bucket, cursor))[0]) == values
     resumed.set()
-    await restart(sim, 1 if fault == "receiver crashes" else 2, wipe=fault == "source is wiped")
+    await rolling_restart(
+        sim, 1 if fault == "receiver crashes" else 2, wipe=fault == "source is wiped"
+    )
     assert sim.nodes[1].view.ring.replicas == 1
     if fault == "source is wiped":
         with pytest.raises(CursorExpired):
@@ -128,8 +121,8 @@ async def test_an_outage_of_the_departing_primary_is_not_taken_for_a_rollback(si
     await trio.sleep(10)
     cursor = await cursor_now(bucket)
     values = await fill(bucket, KEYS)
-    await restart(sim, last)
-    await restart(sim, first, second, wipe=True)
+    await rolling_restart(sim, last)
+    await rolling_restart(sim, first, second, wipe=True)
     await set_replicas(sim, 3)
     assert dict((await read_all(bucket, cursor))[0]) == values
 
@@ -145,14 +138,8 @@ async def test_a_copied_log_still_reveals_a_rollback(sim, bucket):
     await trio.sleep(10)
     await bucket.put("g/k", 1)
     _, lost = await read_all(bucket, earlier, "g/")
-    for host in sim.hosts:
-        host.crash()
-        host.roll_back(host.copies[-1])
-    await trio.sleep(10)
-    for host in sim.hosts:
-        host.start()
-    await sim.wait_converged()
-    await restart(sim, first, wipe=True)
+    await roll_back_all(sim)
+    await rolling_restart(sim, first, wipe=True)
     await set_replicas(sim, 1)
     assert (await read_all(bucket, earlier, "g/"))[0] == []
     with pytest.raises(CursorExpired):

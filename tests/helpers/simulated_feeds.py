@@ -37,6 +37,26 @@ async def fill(bucket, count, value=0):
     return values
 
 
+async def rolling_restart(sim, *numbers, wipe=False):
+    for k in numbers:
+        sim.crash(k)
+        if wipe:
+            sim.host(k).disk.wipe()
+        sim.restart(k)
+        await sim.wait_converged()
+
+
+async def roll_back_all(sim):
+    """Stop all nodes, and start them from the last copies of their disks."""
+    for host in sim.hosts:
+        host.crash()
+        host.roll_back(host.copies[-1])
+    await trio.sleep(10)
+    for host in sim.hosts:
+        host.start()
+    await sim.wait_converged()
+
+
 async def until(condition):
     for _ in range(1200):
         if condition():

@@ -185,6 +185,18 @@ async def recover(sim, store, number, how):
     await trio.sleep(10)
 
 
+async def isolate_a_stale_survivor(sim, eu):
+    """Cut ``eu`` off, and leave only the node running that has missed all writes."""
+    sim.crash(1)
+    for key in KEYS:
+        await eu.bucket("b").put(key, b"v", w="everywhere")
+    await trio.sleep(15)
+    sim.cut("us")
+    sim.crash(2)
+    sim.crash(3)
+    sim.restart(1)
+
+
 def is_in_sync(sim):
     return not any(node.in_sync_replicas.non_voting() for node in sim.nodes.values())
 
@@ -207,14 +219,7 @@ async def test_an_isolated_region_recovers_if_a_second_node_was_only_down(sim, e
 )
 @in_regions(**NO_CHECKS)
 async def test_a_new_replica_does_not_rely_on_a_refilling_neighbour(sim, eu, us, first, second):
-    sim.crash(1)
-    for key in KEYS:
-        await eu.bucket("b").put(key, b"v", w="everywhere")
-    await trio.sleep(15)
-    sim.cut("us")
-    sim.crash(2)
-    sim.crash(3)
-    sim.restart(1)
+    await isolate_a_stale_survivor(sim, eu)
     await recover(sim, eu, 2, first)
     await recover(sim, eu, 3, second)
     assert not await read_all(eu)
@@ -257,14 +262,7 @@ async def test_an_isolated_region_changes_members_before_removing_a_dead_node(si
 
 @in_regions(**NO_CHECKS)
 async def test_a_refill_outlives_the_node_that_has_started_it(sim, eu, us):
-    sim.crash(1)
-    for key in KEYS:
-        await eu.bucket("b").put(key, b"v", w="everywhere")
-    await trio.sleep(15)
-    sim.cut("us")
-    sim.crash(2)
-    sim.crash(3)
-    sim.restart(1)
+    await isolate_a_stale_survivor(sim, eu)
     for number, how in ((2, "remove"), (3, "wipe"), (3, "remove")):
         await recover(sim, eu, number, how)
     assert not await read_all(eu)
