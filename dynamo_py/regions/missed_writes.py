@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import trio
 
+from dynamo_py.causality import decode_outline
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.errors import Damaged
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
@@ -56,13 +57,16 @@ class MissedWrites:
         It stops after as many entries as the replica has records, because a scan is then cheaper.
         """
         since, until = self._timestamp(period_s[0] - EARLIER_S), self._timestamp(period_s[1])
+        # This node may have just copied older records from the other region. If that region has
+        # changed them since, it would fetch them back only to discard them.
+        written_after = since
         since = max(since, self._listed_until.get(partition, 0))
         entries_left = self._trees.size(partition)[0]
         while since < until and entries_left > 0:
             await self._anti_entropy.throttle.permit()
             page = self._log.entries.read(partition, since, until, PAGE_ENTRIES)
             keys = sorted({key for _, key in page.entries})
-            if digests := await read_digests(self._anti_entropy, partition, keys):
+            if digests := await read_digests(self._anti_entropy, partition, keys, written_after):
                 await send(digests)
             entries_left -= len(page.entries)
             since = self._listed_until[partition] = page.until
@@ -73,8 +77,13 @@ class MissedWrites:
         return self._log.clock.now() - timestamp_at(age_ms)
 
 
-async def read_digests(anti_entropy: AntiEntropy, partition: int, keys: Iterable[bytes]) -> Digests:
-    """Return the digests of this node's readable records with these keys, as background work."""
+async def read_digests(
+    anti_entropy: AntiEntropy, partition: int, keys: Iterable[bytes], written_after: int = 0
+) -> Digests:
+    """Return the digests of this node's readable records with these keys, as background work.
+
+    If ``written_after`` is given, omit the records without a write after that timestamp.
+    """
     found: Digests = []
     step_keys = step_bytes = 0
     for key in keys:
@@ -84,6 +93,7 @@ async def read_digests(anti_entropy: AntiEntropy, partition: int, keys: Iterable
         step_keys += 1
         with suppress(Damaged):
             if record := anti_entropy.replica.get(partition, key):
-                found.append((key, digest_of(key, record)))
                 step_bytes += len(record)
+                if not written_after or decode_outline(record).context().timestamp > written_after:
+                    found.append((key, digest_of(key, record)))
     return found

@@ -5,8 +5,9 @@ from __future__ import annotations
 import trio
 
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
+from dynamo_py.regions.missed_writes import EARLIER_S
 from dynamo_py.replica.change_log.entries import EntryStore, LogPage
-from simulated_regions import caught_up, contents, in_regions
+from simulated_regions import caught_up, contents, eventually, in_regions, records_in
 
 KEYS = [f"k{number}" for number in range(2600)]
 
@@ -15,7 +16,7 @@ async def diverge(sim, eu, us):
     """Change some keys on each side of a cut, and return the contents that both should reach."""
     await eu.bucket("b").overwrite_many(dict.fromkeys(KEYS, b"old"))
     await caught_up(sim)
-    await trio.sleep(15)
+    await trio.sleep(2 * EARLIER_S)
     sim.cut("us")
     changes = {eu: dict.fromkeys(KEYS[:400], b"eu"), us: dict.fromkeys(KEYS[400:430], b"us")}
     for store, values in changes.items():
@@ -48,3 +49,19 @@ async def test_writes_that_the_log_has_lost_still_arrive(sim, eu, us, monkeypatc
     sim.heal()
     await caught_up(sim)
     assert await contents(eu.bucket("b")) == await contents(us.bucket("b")) == expected
+
+
+@in_regions()
+async def test_records_that_have_just_been_copied_do_not_travel_back(sim, eu, us):
+    sim.cut("us")
+    await eu.bucket("b").overwrite_many(dict.fromkeys(KEYS, b"old"))
+    await trio.sleep(30)
+    sim.heal()
+    await eventually(lambda: records_in(sim, "us") == 3 * len(KEYS))
+    await caught_up(sim)
+    sim.cut("us")
+    await eu.bucket("b").overwrite_many(dict.fromkeys(KEYS[:400], b"new"))
+    await trio.sleep(20)
+    sim.heal()
+    await caught_up(sim)
+    assert [sim.nodes[k].background.anti_entropy.fetched for k in (1, 2, 3)] == [0, 0, 0]
