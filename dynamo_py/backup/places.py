@@ -43,6 +43,10 @@ class BackupPlace(Protocol):
         """Return the names of the subfolders, excluding symbolic links."""
         ...
 
+    def linked_folders(self) -> list[str]:
+        """Return the names of the symbolic links whose target is a folder or is missing."""
+        return []
+
     def child(self, name: str) -> BackupPlace:
         """Return the subfolder with this name, which need not exist."""
         ...
@@ -163,6 +167,11 @@ class Folder(BackupPlace):
     def folders(self) -> list[str]:
         """See `BackupPlace.folders`."""
         return [entry.name for entry in self._entries() if entry.is_dir(follow_symlinks=False)]
+
+    def linked_folders(self) -> list[str]:
+        """See `BackupPlace.linked_folders`."""
+        links = [entry for entry in self._entries() if entry.is_symlink()]
+        return [entry.name for entry in links if not os.path.isfile(entry)]
 
     def _entries(self) -> list[os.DirEntry[str]]:
         try:

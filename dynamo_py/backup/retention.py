@@ -2,7 +2,8 @@
 
 A backup's folder has a name such as ``2027-01-31T020000Z-000042-9f3c``: the time in UTC, a serial
 number, and random digits that distinguish concurrent runs. Backups are ordered by serial number,
-because clocks can go backwards. A full backup and its increments count as one backup.
+because clocks can go backwards. Serial numbers restart if the backups are moved away, so a backup
+never replaces one with a later, plausible time. A full backup and its increments count as one.
 
 Only files that a backup writes are deleted, and only in folders that have such a name and belong to
 the same cluster and the same selection of keys (scope). A folder that has changed since this run
@@ -19,23 +20,15 @@ from functools import cached_property
 
 import msgspec
 
-from dynamo_py.backup.chains.chain import (
-    DONE,
-    INCREMENT,
-    Chain,
-    ChainLink,
-    is_unfinished,
-    read_chain,
-)
-from dynamo_py.backup.chains.times import UnreadableBackup
+from dynamo_py.backup.chains.chain import DONE, INCREMENT, Chain, ChainLink, read_chain
+from dynamo_py.backup.chains.discovery import NAME, NAME_TIME
+from dynamo_py.backup.chains.times import is_dated_before
 from dynamo_py.backup.claims import CLAIM
 from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError, Scope, Unfinished
 from dynamo_py.backup.places import BackupPlace, is_intact, read_document
-from dynamo_py.backup.reading import FileFault, read_manifest, settings_of
+from dynamo_py.backup.reading import read_manifest, settings_of
 from dynamo_py.backup.unfinished import COMMIT_MARKER, DATA, FINISHED, STATE
 
-NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z-(\d{6,})-[0-9a-f]{4}")
-NAME_TIME = "%Y-%m-%dT%H%M%SZ"
 OLD_RESTORE_PROGRESS = re.compile(r"restoring-\w+\.json")
 """Matches the progress files that a restore by release 0.3 left in the backup's folder."""
 RECENT_UNFINISHED = 2
@@ -60,6 +53,17 @@ class _Finished:
         """
         closest = (min((own - its for own in self.gaps), key=len) for its in old.gaps)
         return {gap for each in closest for gap in each}
+
+    def precedes(self, old: _Finished, latest: ChainLink) -> bool:
+        """Return whether this backup is older than ``old``, despite its higher serial number.
+
+        ``latest`` has just been taken, so any time after it comes from a wrong clock.
+        """
+        own, other = self.chain.links[0], old.chain.links[0]
+        try:
+            return is_dated_before(own, other) and not is_dated_before(latest, other)
+        except BackupError:
+            return False
 
     @cached_property
     def gaps(self) -> set[frozenset[str]]:
@@ -102,32 +106,6 @@ class _Finished:
         return True
 
 
-def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[Chain | UnreadableBackup]:
-    """Return the backup in ``place``, or the finished backups of the series in it, oldest first.
-
-    Raises `BackupError` if there is no readable backup.
-    """
-    backups: list[Chain | UnreadableBackup] = []
-    names = [(int(each[1]), each[0]) for each in map(NAME.fullmatch, place.folders()) if each]
-    for _, name in sorted(names):
-        folder = place.child(name)
-        try:
-            backups.append(read_chain(folder))
-        except BackupError as error:
-            warn(f"{folder} cannot be used: {error.message}")
-            if not is_unfinished(folder):
-                fault = FileFault(f"{name}/{MANIFEST}", "missing or unusable", {})
-                backups.append(UnreadableBackup(_start_of(name), fault))
-    return backups if any(isinstance(each, Chain) for each in backups) else [read_chain(place)]
-
-
-def _start_of(name: str) -> datetime:
-    try:
-        return datetime.strptime(name.rsplit("-", 2)[0], NAME_TIME).replace(tzinfo=UTC)
-    except ValueError:
-        return datetime.fromtimestamp(0, UTC)
-
-
 class Series:
     """The backups of one cluster and scope in a parent folder, as one run of ``backup --keep``
     found them when it started."""
@@ -159,7 +137,8 @@ class Series:
             except OSError as error:
                 warn(f"{parent.child(name)} is left alone: {_reason(error)}")
         self._recent = list(self._found)[:RECENT_UNFINISHED]
-        serial = 1 + max(serials.values(), default=0)
+        used = [int(each[1]) for each in map(NAME.search, parent.names()) if each]
+        serial = 1 + max(used, default=0)
         time = now.astimezone(UTC).strftime(NAME_TIME)
         self.new = parent.child(f"{time}-{serial:06}-{run_id[:2].hex()}")
         self.deleted: list[str] = []
@@ -220,7 +199,9 @@ class Series:
         for name in [name for name, files in self._found.items() if MANIFEST in files]:
             if (old := self._finished(name)) is None:
                 continue
-            newer = [each for each in kept if not each.lacks(old)]
+            newer = [
+                each for each in kept if not (each.lacks(old) or each.precedes(old, checked.last))
+            ]
             # The first condition avoids reading any backup while the series is still short.
             if len(newer) >= keep and sum(each.is_undamaged for each in newer) >= keep:
                 if self._delete(name):

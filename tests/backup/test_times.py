@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from dynamo_py.backup.chains.chain import Chain, ChainLink
-from dynamo_py.backup.chains.times import UnreadableBackup, links_in_order, state_at
+from dynamo_py.backup.chains.discovery import NAME_TIME, FoundBackup
+from dynamo_py.backup.chains.times import later_links, state_at
 from dynamo_py.backup.format import CHAIN_FORMAT, WAS_RESUMED, BackupFile, Manifest, Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import FileFault
@@ -33,17 +34,42 @@ def chain(*hours, problem="", fault=None, cluster="id"):
     return Chain([ChainLink(n, place, manifest(hour)) for n, hour in enumerate(hours)], fault)
 
 
+def series(chains):
+    """Give the chains serial numbers. A number stands for a lost backup from that hour."""
+    backups = []
+    for serial, each in enumerate(chains, 1):
+        if isinstance(each, int):
+            start, place, found = at(each), Folder(Path("lost")), Chain([], LOST)
+        else:
+            start, place, found = at(hour_of(each.links[0])), each.links[0].place, each
+        backups.append(FoundBackup(f"{start:{NAME_TIME}}-{serial:06}-0000", place, found))
+    return backups
+
+
+def hour_of(link):
+    return datetime.fromisoformat(link.manifest.began).hour
+
+
 @pytest.mark.parametrize(
-    ("chains", "hours"),
+    ("chains", "later"),
     [
-        ([chain(1, 6), chain(5, problem="not a cut")], [1, 5, 6, 5]),
-        ([chain(1, 6), chain(5, problem=WAS_RESUMED)], [1, 5, 6, 5]),
-        ([chain(20), chain(1, 6), chain(5)], [20, 1, 5, 6]),  # The clock was corrected.
+        ([chain(1, 6), chain(5)], {1: {5, 6}, 5: {6}, 6: set()}),
+        ([chain(1, 6), chain(5, problem="not a cut")], {1: {5, 6}, 5: {6}, 6: {5}}),
+        ([chain(1, 6), chain(5, problem=WAS_RESUMED)], {1: {5, 6}, 5: {6}, 6: {5}}),
+        # Either all clocks were corrected, or the serial numbers have restarted.
+        ([chain(20), chain(1, 6)], {20: {1, 6}, 1: {6, 20}, 6: {20}}),
     ],
 )
-def test_states_are_ordered_by_the_time_at_which_they_saved_the_users(chains, hours):
-    links = links_in_order(chains)
-    assert [datetime.fromisoformat(link.manifest.began).hour for link in links] == hours
+def test_a_state_is_later_if_it_may_have_saved_the_users_later(chains, later):
+    states = [Chain(each.links[: link.number + 1]) for each in chains for link in each.links]
+    found = {hour_of(each.last): later_links(series(chains), each) for each in states}
+    assert {hour: set(map(hour_of, links)) for hour, links in found.items()} == later
+
+
+def test_cuts_and_serial_numbers_outvote_the_clock_of_a_machine():
+    ahead, corrected = chain(20), chain(5)
+    ahead.last.manifest.cut = at(1).isoformat()
+    assert later_links(series([ahead, corrected]), corrected) == []
 
 
 @pytest.mark.parametrize(
@@ -52,11 +78,11 @@ def test_states_are_ordered_by_the_time_at_which_they_saved_the_users(chains, ho
         ([chain(5, 9, fault=LOST)], 1),
         ([chain(5), chain(9, fault=LOST)], 1),
         ([chain(1, fault=LOST), chain(5)], 1),
-        ([chain(5), UnreadableBackup(at(9), LOST)], 1),
-        ([UnreadableBackup(at(1), LOST), chain(5), chain(9, fault=LOST, cluster="other")], 0),
+        ([chain(5), 9], 1),
+        ([1, chain(5), chain(9, fault=LOST, cluster="other")], 0),
     ],
 )
 def test_a_lost_state_that_may_hold_revocations_causes_a_warning(backups, count):
     warnings = []
-    assert state_at(backups, at(5), at(23), warnings.append).fault is None
+    assert state_at(series(backups), at(5), at(23), warnings.append).fault is None
     assert ["revocations" in each and LOST.file in each for each in warnings] == [True] * count

@@ -11,8 +11,7 @@ of the previous link, so an increment cannot be applied to another backup by mis
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -111,7 +110,7 @@ def read_chain(place: BackupPlace) -> Chain:
     )
     for number in range(1, max(started, finished) + 1):
         folder = place.child(folder_of(number))
-        if finished < number == started and is_unfinished(folder):
+        if finished < number == started and _is_unfinished(folder):
             return Chain(links, has_unfinished=True)
         try:
             links.append(_next_link(links[-1], folder))
@@ -121,36 +120,7 @@ def read_chain(place: BackupPlace) -> Chain:
     return Chain(links)
 
 
-def stray_links(
-    place: BackupPlace, chains: Collection[Chain], warn: Callable[[str], None]
-) -> list[ChainLink]:
-    """Return the readable states in the subfolders of ``place`` that are not part of ``chains``.
-
-    These are renamed backups, and the increments that follow a lost manifest.
-    """
-    known = {str(link.place) for chain in chains for link in chain.links}
-    folders = [(name, place.child(name)) for name in place.folders()]
-    for parent in [folder for name, folder in folders if not INCREMENT.fullmatch(name)]:
-        with suppress(PermissionError):  # For example, lost+found.
-            names = filter(INCREMENT.fullmatch, parent.folders())
-            folders += [(name, parent.child(name)) for name in names]
-    links = []
-    for name, folder in folders:
-        if str(folder) not in known:
-            number = int(found[1]) if (found := INCREMENT.fullmatch(name)) else 0
-            try:
-                links.append(ChainLink(number, folder, read_manifest(folder)))
-            except (BackupError, PermissionError):
-                with suppress(PermissionError):
-                    if not is_unfinished(folder):  # That includes folders that are no backups.
-                        warn(
-                            f"{folder} has no readable manifest, so its state and its"
-                            " revocations are ignored"
-                        )
-    return links
-
-
-def is_unfinished(folder: BackupPlace) -> bool:
+def _is_unfinished(folder: BackupPlace) -> bool:
     """Return whether a manifest has yet to be written, as opposed to being present or lost."""
     names = folder.names()
     has_data = any(name.startswith(("records", "settings")) for name in names)

@@ -1,36 +1,33 @@
-"""Chooses the state that ``restore --at`` restores. This module does no I/O."""
+"""Orders the states of backups, and chooses one for ``restore --at``. This module does no I/O.
+
+There are three kinds of evidence for the order, and each can be wrong. The time of a cut comes from
+the cluster's clock, and a backup's start and end come from the clock of its machine. Serial numbers
+survive a wrong clock, but restart in an empty folder. If the evidence conflicts, each of two states
+counts as later than the other, so that a restore never undoes a revocation.
+"""
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, datetime, timedelta
-from itertools import pairwise
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from typing import NamedTuple
 
-from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain
+from dynamo_py.backup.chains.chain import Chain, ChainLink
+from dynamo_py.backup.chains.discovery import FoundBackup
 from dynamo_py.backup.format import BackupError
-from dynamo_py.backup.reading import FileFault
 
 LISTED_TIMES_MAX = 20
 """Maximum number of times in an error message."""
 
 
-class UnreadableBackup(NamedTuple):
-    """A backup in a series whose manifest is lost or damaged."""
-
-    started: datetime
-    fault: FileFault
-
-
 class _State(NamedTuple):
     time: datetime
-    chain: Chain
+    backup: FoundBackup
     link: ChainLink
 
 
 def state_at(
-    backups: Sequence[Chain | UnreadableBackup],
+    backups: Sequence[FoundBackup],
     at: datetime,
     now: datetime,
     warn: Callable[[str], object],
@@ -40,11 +37,10 @@ def state_at(
     A link that is not a cut is chosen only if ``at`` is exactly its time. Raises `BackupError` if
     there is no such state, or if ``at`` is in the future.
 
-    ``backups`` must be ordered oldest first. The result has a fault if an unreadable backup or
-    increment may hold a state that is closer to ``at``.
+    If several of ``backups`` have that state, the last is used. The result has a fault if an
+    unreadable backup or increment may hold a state that is closer to ``at``.
     """
-    chains = [each for each in backups if isinstance(each, Chain)]
-    states = [_State(_time_of(link), chain, link) for chain in chains for link in chain.links]
+    states = [_State(_time_of(link), each, link) for each in backups for link in each.chain.links]
     states.sort(key=lambda each: each.time)
     # The cluster's clock may be ahead of this machine's clock.
     if at > max(now, states[-1].time):
@@ -53,112 +49,108 @@ def state_at(
     usable = [each for each in earlier if each.link.manifest.cut or each.time == at]
     if not usable:
         raise BackupError(f"there is no cut at or before {at.isoformat()}; {_available(states)}")
-    time, chain, link = usable[-1]
+    time, backup, link = chosen = usable[-1]
     if len({each.link.manifest.identity for each in usable}) > 1:
         raise BackupError(
             "these backups are of different clusters, buckets or prefixes: name one of them, such"
-            f" as {chain.links[0].place}"
+            f" as {backup.place}"
         )
     if earlier[-1].link is not link:
         skipped = earlier[-1].link.manifest.time
         warn(f"a later backup is skipped because it is not a cut; --at {skipped} selects it")
-    faults = (_fault_before(at, each, chain) for each in backups[backups.index(chain) :])
-    fault = next(filter(None, faults), None) if time < at else None
-    for path in _unreadable_manifests(backups, chain):
-        warn(
-            f"{path} cannot be read, so any revocations and fencing tokens in that backup are"
-            " ignored: review the users and rights after the restore"
-        )
-    return Chain(chain.links[: link.number + 1], fault)
-
-
-def _unreadable_manifests(
-    backups: Sequence[Chain | UnreadableBackup], chosen: Chain
-) -> Iterator[str]:
-    """Yield the paths of the unreadable states that may be newer than a state of ``chosen``."""
-    position = backups.index(chosen)
-    for number, each in enumerate(backups):
-        if isinstance(each, UnreadableBackup):
-            if number > position:
-                yield each.fault.file
-        # Earlier chains count too, because chains can overlap.
-        elif each.fault and each.last.manifest.cluster_id == chosen.last.manifest.cluster_id:
-            yield f"{each.links[0].place}/{each.fault.file}"
-
-
-def links_in_order(chains: Sequence[Chain]) -> list[ChainLink]:
-    """Return the states of one cluster in the order in which they saved the users.
-
-    ``chains`` must be ordered oldest first. They can overlap, because a chain still gets increments
-    while the next full backup is running.
-
-    If that time is uncertain, a state is listed twice: at its earliest and at its latest possible
-    time. Every state that may be newer than another thus follows the other's first occurrence.
-    """
-    if len(chains) == 1:  # A restore without --at must not depend on valid times.
-        return list(chains[0].links)
-    # A new period starts if the clock has gone backwards. Times are comparable only within one.
-    periods = [[chains[0]]]
-    for previous, chain in pairwise(chains):
-        if _start_of(chain.links[0]) < _start_of(previous.links[0]):
-            periods.append([])
-        periods[-1].append(chain)
-    return [
-        state.link
-        for period in periods
-        for state in heapq.merge(*map(_reads_of_users, period), key=lambda each: each.time)
-    ]
-
-
-def comparable_links(chains: Sequence[Chain], chosen: Chain) -> list[ChainLink]:
-    """Return the states of the other chains that `may_follow` can compare with ``chosen``.
-
-    This excludes an older chain with a later start, because the clock has been set back since.
-    """
-    base = chosen.links[0]
-    position = [each.links[0] for each in chains].index(base)
-    older = [each for each in chains[:position] if _start_of(each.links[0]) <= _start_of(base)]
-    return [link for each in (*older, *chains[position + 1 :]) for link in each.links]
-
-
-def check_none_passed_over(strays: Sequence[ChainLink], chosen: ChainLink, at: datetime) -> None:
-    """Raise `BackupError` if a renamed backup of the same data is closer to ``at``."""
-    wanted = chosen.manifest.cluster_id, chosen.manifest.scope
-    # Increments without a full backup among the strays belong to a damaged chain instead.
-    bases = [base.place for base in strays if base.manifest.increment is None]
-    for base, link in [(place, each) for place in bases for each in read_chain(place).links]:
-        is_alike = (link.manifest.cluster_id, link.manifest.scope) == wanted and link.manifest.cut
-        if is_alike and _time_of(chosen) < _time_of(link) <= at:
-            raise BackupError(
-                f"the renamed backup {base} has a later state for that time: restore from its"
-                f" folder, or pass --at {_time_of(chosen).isoformat()} for the earlier state"
+    hiding = None
+    for each in backups:
+        if (fault := each.chain.fault) and _may_hide_revocations(each, chosen):
+            located = fault._replace(file=f"{each.place}/{fault.file}")
+            warn(
+                f"{located.file} cannot be read, so any revocations and fencing tokens in that"
+                " backup are ignored: review the users and rights after the restore"
             )
+            if time < at and _may_hide_state(each, chosen, at):
+                hiding = fault if each is backup else located
+    return Chain(backup.chain.links[: link.number + 1], hiding)
 
 
-def may_follow(link: ChainLink, chosen: ChainLink) -> bool:
-    """Return whether ``link`` may be newer than ``chosen``, comparing times of the same clock.
+def _may_hide_revocations(damaged: FoundBackup, chosen: _State) -> bool:
+    if damaged.links:  # Earlier chains count too, because chains can overlap.
+        return damaged.links[0].manifest.cluster_id == chosen.link.manifest.cluster_id
+    return _may_be_newer(damaged, chosen.backup)
 
-    The time of a cut comes from the cluster. The other times come from the backup's machine.
-    """
+
+def _may_hide_state(damaged: FoundBackup, chosen: _State, at: datetime) -> bool:
+    """Return whether an unusable state of ``damaged`` may lie between ``chosen`` and ``at``."""
+    if damaged.links and damaged.links[0].manifest.identity != chosen.link.manifest.identity:
+        return False
+    if any(chosen.time < _time_of(link) <= at for link in damaged.detached):
+        return True
+    earliest = _time_of(damaged.chain.last) if damaged.chain.links else damaged.named_time
+    return (earliest is None or earliest <= at) and _may_be_newer(damaged, chosen.backup)
+
+
+def _may_be_newer(backup: FoundBackup, chosen: FoundBackup) -> bool:
+    """Return whether ``backup`` may have started with or after ``chosen``."""
+    if _has_higher_serial(backup, chosen):
+        return True
+    if backup.chain.links:
+        return not is_dated_before(backup.links[0], chosen.links[0])
+    if backup.named_time == (start := chosen.named_time or _start_of(chosen.links[0])):
+        return not _has_higher_serial(chosen, backup)
+    return backup.named_time is None or backup.named_time > start
+
+
+def later_links(backups: Sequence[FoundBackup], chosen: Chain) -> list[ChainLink]:
+    """Return the states of the same cluster that may have saved the users after ``chosen``."""
+    state = chosen.last
+    own = next(each for each in backups if each.place is chosen.links[0].place)
+    others = [
+        each
+        for each in backups
+        if each is not own
+        and each.links
+        and each.links[0].manifest.cluster_id == state.manifest.cluster_id
+    ]
+    # If the clock has been set back, the times of the following backups prove nothing.
+    is_set_back = any(_contradicts_serial(each, own) for each in others)
+    later = own.links[state.number + 1 :]
+    for each in others:
+        if is_set_back and _has_higher_serial(each, own):
+            later += each.links
+        elif _contradicts_serial(own, each) and all(
+            link.manifest.cut and state.manifest.cut and is_dated_before(link, state)
+            for link in each.links
+        ):
+            continue  # The cuts and the serial numbers agree, so its machine's clock was ahead.
+        else:
+            later += [link for link in each.links if _may_follow(link, state)]
+    earlier = {link.digest for link in chosen.links}
+    return [link for link in later if link.digest not in earlier]
+
+
+def _has_higher_serial(one: FoundBackup, other: FoundBackup) -> bool:
+    return one.serial is not None and other.serial is not None and one.serial > other.serial
+
+
+def _contradicts_serial(one: FoundBackup, other: FoundBackup) -> bool:
+    """Return whether ``one`` has the higher serial number, but the earlier start."""
+    if not (one.chain.links and other.chain.links and _has_higher_serial(one, other)):
+        return False
+    return _start_of(one.links[0]) < _start_of(other.links[0])
+
+
+def is_dated_before(one: ChainLink, other: ChainLink) -> bool:
+    """Compare the times of two cuts, or otherwise the starts. Raises `BackupError` if invalid."""
+    time_of = _time_of if one.manifest.cut and other.manifest.cut else _start_of
+    return time_of(one) < time_of(other)
+
+
+def _may_follow(link: ChainLink, chosen: ChainLink) -> bool:
+    """Return whether ``link`` may be newer than ``chosen``, comparing times of the same clock."""
     if _start_of(link) > _parsed(chosen.manifest.ended, chosen):
         return True  # The cluster's clock may have been set back between the two cuts.
     if link.manifest.cut and chosen.manifest.cut:
         return _time_of(link) >= _time_of(chosen)
+    # A backup without a cut may have read the users at any time between its start and its end.
     return _parsed(link.manifest.ended, link) >= _start_of(chosen)
-
-
-def _fault_before(
-    at: datetime, backup: Chain | UnreadableBackup, chosen: Chain
-) -> FileFault | None:
-    """Return the fault of ``backup`` unless the unreadable state is known to be after ``at``."""
-    if isinstance(backup, UnreadableBackup):
-        return backup.fault if backup.started <= at else None
-    fault, last = backup.fault, backup.last
-    if not fault or _time_of(last) > at or last.manifest.identity != chosen.last.manifest.identity:
-        return None
-    return (
-        fault if backup is chosen else fault._replace(file=f"{backup.links[0].place}/{fault.file}")
-    )
 
 
 def _time_of(link: ChainLink) -> datetime:
@@ -167,21 +159,6 @@ def _time_of(link: ChainLink) -> datetime:
 
 def _start_of(link: ChainLink) -> datetime:
     return _parsed(link.manifest.began, link)
-
-
-def _reads_of_users(chain: Chain) -> Iterator[_State]:
-    """Yield the bounds of the time at which each link read the users.
-
-    A backup without a cut reads them when it resumes or stops waiting for a cut. It records neither
-    of these times.
-    """
-    for link in chain.links:
-        if link.manifest.cut:
-            yield _State(_time_of(link), chain, link)
-            continue
-        latest = _time_of(link)
-        yield _State(_start_of(link), chain, link)
-        yield _State(latest + timedelta(seconds=1), chain, link)  # These times are rounded down.
 
 
 def _parsed(text: str, link: ChainLink) -> datetime:

@@ -219,10 +219,10 @@ async def _save(
 async def _take(run: BackupRun, place: BackupPlace, is_incremental: bool) -> Manifest:
     import trio
 
+    from dynamo_py.backup.chains.discovery import NAME
     from dynamo_py.backup.format import MANIFEST
     from dynamo_py.backup.increments import take_increment
     from dynamo_py.backup.restore.settings import saved_settings
-    from dynamo_py.backup.retention import NAME
     from dynamo_py.backup.taking import take_full
 
     async def read_settings() -> SavedSettings:

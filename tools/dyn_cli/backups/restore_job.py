@@ -20,15 +20,10 @@ from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note, table_text
 from dyn_cli.framework.terminal import progress_line
-from dynamo_py.backup.chains.chain import Chain, ChainLink, read_chain, stray_links
+from dynamo_py.backup.chains.chain import Chain, ChainLink
+from dynamo_py.backup.chains.discovery import backups_in, read_backup
 from dynamo_py.backup.chains.merging import MergedChain
-from dynamo_py.backup.chains.times import (
-    check_none_passed_over,
-    comparable_links,
-    links_in_order,
-    may_follow,
-    state_at,
-)
+from dynamo_py.backup.chains.times import later_links, state_at
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
@@ -39,7 +34,6 @@ from dynamo_py.backup.restore.expected import ExpectedKeys, as_os_errors
 from dynamo_py.backup.restore.restoring import UNREADABLE_FILE, Restoration, Wanted
 from dynamo_py.backup.restore.settings import Selection, SettingsReport, apply_settings
 from dynamo_py.backup.restore.users import without_revoked
-from dynamo_py.backup.retention import backups_in
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError
@@ -107,29 +101,21 @@ def run_restore(
 def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
     """Choose the state to restore. Fencing tokens and revocations also depend on later states."""
     if at is None:
-        chains = [chain := read_chain(place)]
+        backups = [read_backup(place)]
+        chain = backups[0].chain
         if chain.fault:
             note(f"{chain.fault.file} cannot be read, so any revocations in it are unknown")
     else:
         backups = backups_in(place, note)
-        chains = [each for each in backups if isinstance(each, Chain)]
         chain = state_at(backups, at, datetime.now(UTC), note)
     manifest = chain.last.manifest
-    links = links_in_order(
-        [each for each in chains if each.last.manifest.cluster_id == manifest.cluster_id]
-    )
-    later = links[links.index(chain.last) + 1 :]
-    if at is not None or chain.fault:
-        strays = stray_links(place, chains, note)
-        if at is not None:
-            check_none_passed_over(strays, chain.last, at)
-        # If the clocks of the cluster and the machine differ, a newer state can sort too early.
-        for link in (*comparable_links(chains, chain), *strays):
-            if link.manifest.cluster_id == manifest.cluster_id and link not in later:
-                links.append(link)
-                if may_follow(link, chain.last):
-                    later.append(link)
-    bounds = [bound for link in links if (bound := link.manifest.token_bound) is not None]
+    later = later_links(backups, chain)
+    saved = [link.manifest for each in backups for link in each.links]
+    bounds = [
+        each.token_bound
+        for each in saved
+        if each.cluster_id == manifest.cluster_id and each.token_bound is not None
+    ]
     if bounds and manifest.token_bound is None:
         note("this state does not record the fencing tokens, so another backup's bound is used")
     return _ChosenState(chain, replace(manifest, token_bound=max(bounds, default=None)), later)

@@ -391,21 +391,68 @@ def test_revocations_count_after_the_clock_of_the_cluster_was_set_back(
     assert restored_users("--at", ahead) == ["ann"]
 
 
-def test_a_renamed_backup_is_never_ignored_silently(dyn_cli):
+def relocate(folder: Path, how: str) -> Path:
+    """Do what an operator might do with a backup, and return its new folder."""
+    target = {
+        "left": folder,
+        "renamed": CHAIN / "kept",
+        "suffixed": folder.with_suffix(".hold"),
+        "renumbered": folder.with_name(folder.name.replace("Z-000002", "Z-000000")),
+        "nested": CHAIN / "forever" / "2027" / folder.name,
+        "linked": Path("other-disk").absolute(),
+    }[how]
+    target.parent.mkdir(parents=True, exist_ok=True)
+    folder.rename(target)
+    if how == "linked":
+        folder.symlink_to(target)
+    return target
+
+
+@pytest.mark.parametrize("how", ["renamed", "suffixed", "renumbered", "nested", "linked"])
+def test_a_relocated_backup_still_counts(dyn_cli, access, restored_users, how):
     first, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
-    Path(second["folder"]).rename(CHAIN / "kept")
-    (CHAIN / "notes").mkdir()
-    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", second["time"])
-    assert ran.status != 0
-    assert "kept has a later state" in ran.err
-    (CHAIN / "kept" / MANIFEST).write_text("{")
+    access.pop()
+    last = dyn_cli("backup", second["folder"], "--incremental", "--json").document
+    relocate(Path(second["folder"]), how)
+    (CHAIN / "cycle").symlink_to(".")
+    for time in (each["time"] for each in (first, second, last)):
+        assert (
+            dyn_cli("restore", CHAIN, "--dry-run", "--at", time, "--json").document["time"] == time
+        )
+        assert restored_users("--at", time) == ["ann"]
+
+
+@pytest.mark.parametrize("how", ["left", "renamed", "nested", "linked"])
+@pytest.mark.parametrize("lost", ["*.json*", MANIFEST, "increment-000001", "increment-000002"])
+def test_a_damaged_backup_is_never_passed_over(dyn_cli, how, lost):
+    first, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    for _ in range(2):
+        dyn_cli("backup", second["folder"], "--incremental")
+    for path in relocate(Path(second["folder"]), how).glob(lost):
+        rmtree(path) if path.is_dir() else path.unlink()
+    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
+    assert "nothing was restored" in ran.err
     ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", first["time"])
-    assert "kept has no readable manifest" in ran.err
-    assert "notes" not in ran.err
+    assert ran.status == 0
+    assert "revocations" in ran.err
 
 
-def test_an_increment_of_a_renamed_backup_is_not_passed_over(dyn_cli):
-    first, _ = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
-    Path(first["folder"]).rename(CHAIN / "kept")
-    time = dyn_cli("backup", CHAIN / "kept", "--incremental", "--json").document["time"]
-    assert "kept has a later state" in dyn_cli("restore", CHAIN, "--dry-run", "--at", time).err
+def test_a_backup_on_a_missing_disk_is_not_passed_over(dyn_cli):
+    _, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    rmtree(relocate(Path(second["folder"]), "linked"))
+    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
+    assert "nothing was restored" in ran.err
+
+
+def test_a_renamed_backup_of_another_cluster_makes_the_time_ambiguous(dyn_cli):
+    _, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    edit_manifest(relocate(Path(second["folder"]), "renamed"), cluster_id="other")
+    assert "different clusters" in dyn_cli("restore", CHAIN, "--at", second["time"]).err
+
+
+def test_an_original_is_preferred_to_its_copies(dyn_cli):
+    taken = dyn_cli("backup", CHAIN, "--keep=9", "--json").document
+    folder = Path(taken["folder"])
+    for copy in ("z", f"{folder.name}.copy", f"zz/{folder.name}"):
+        copytree(folder, CHAIN / copy)
+    assert f"from {folder}\n" in dyn_cli("restore", CHAIN, "--dry-run", "--at", taken["time"]).err

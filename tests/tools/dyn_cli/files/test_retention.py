@@ -66,6 +66,24 @@ def test_the_newest_are_kept_even_if_the_clock_went_back(night, run):
     assert folders() == {second, Path(ran.document["folder"])}
 
 
+def test_a_backup_from_the_future_does_not_outlive_newer_backups(night):
+    future = "2999-01-01T00:00:00+00:00"
+    edit_manifest(night(), began=future, ended=future, cut=future)
+    assert {night(2), night(2)} == folders()
+
+
+@pytest.mark.parametrize("hidden", ["{}", "nightly/{}.hold"])
+def test_backups_that_were_away_do_not_displace_a_newer_backup(night, hidden):
+    older = [night() for _ in range(3)]
+    away = [each.rename(hidden.format(each.name)) for each in older]
+    newer = night()
+    for each, folder in zip(away, older, strict=True):
+        each.rename(folder)
+    newest = night(2)
+    assert newer in folders()
+    assert {newest, night(2)} == folders()
+
+
 def test_a_failed_night_deletes_no_backup_and_leaves_nothing(night, run, monkeypatch):
     good = {night(), night()}
     fail(monkeypatch, "store", ".zst", OSError(errno.ENOSPC, "No space left on device"))
