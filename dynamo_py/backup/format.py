@@ -12,6 +12,7 @@ the cluster and the keys being backed up, and each completed records file is acc
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any
 
@@ -34,6 +35,12 @@ WAS_RESUMED = "it was interrupted and resumed"
 MANIFEST = "manifest.json"
 SETTINGS = "settings.json"
 UNFINISHED = "unfinished.json"
+FINISHED = "finished"
+"""A marker file that shows that the backup is finished if `unfinished.json` cannot be removed."""
+RUN_SUFFIX = r"(-\d{6}[0-9a-f]{8})?"
+"""Matches the suffix that keeps the files of concurrent or resumed runs apart."""
+DATA = re.compile(rf"records-\d{{6,}}{RUN_SUFFIX}\.jsonl\.zst|settings{RUN_SUFFIX}\.json")
+"""Matches the data files, which are the files that a manifest can list."""
 
 
 class BackupError(WrongState):

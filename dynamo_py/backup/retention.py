@@ -20,14 +20,29 @@ from functools import cached_property
 
 import msgspec
 
-from dynamo_py.backup.chains.chain import DONE, INCREMENT, Chain, ChainLink, read_chain
+from dynamo_py.backup.chains.chain import (
+    DONE,
+    INCREMENT,
+    Chain,
+    ChainLink,
+    is_unfinished,
+    read_chain,
+)
 from dynamo_py.backup.chains.discovery import NAME, NAME_TIME
 from dynamo_py.backup.chains.times import is_dated_before
 from dynamo_py.backup.claims import CLAIM
-from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError, Scope, Unfinished
+from dynamo_py.backup.format import (
+    DATA,
+    FINISHED,
+    MANIFEST,
+    UNFINISHED,
+    BackupError,
+    Scope,
+    Unfinished,
+)
 from dynamo_py.backup.places import BackupPlace, is_intact, read_document
 from dynamo_py.backup.reading import read_manifest, settings_of
-from dynamo_py.backup.unfinished import COMMIT_MARKER, DATA, FINISHED, STATE
+from dynamo_py.backup.unfinished import COMMIT_MARKER, STATE
 
 OLD_RESTORE_PROGRESS = re.compile(r"restoring-\w+\.json")
 """Matches the progress files that a restore by release 0.3 left in the backup's folder."""
@@ -55,13 +70,16 @@ class _Finished:
         return {gap for each in closest for gap in each}
 
     def precedes(self, old: _Finished, latest: ChainLink) -> bool:
-        """Return whether this backup is older than ``old``, despite its higher serial number.
+        """Return whether this chain starts or ends before ``old``, despite its serial number.
 
         ``latest`` has just been taken, so any time after it comes from a wrong clock.
         """
-        own, other = self.chain.links[0], old.chain.links[0]
+        pairs = [(self.chain.links[at], old.chain.links[at]) for at in (0, -1)]
         try:
-            return is_dated_before(own, other) and not is_dated_before(latest, other)
+            return any(
+                is_dated_before(own, other) and not is_dated_before(latest, other)
+                for own, other in pairs
+            )
         except BackupError:
             return False
 
@@ -172,13 +190,12 @@ class Series:
 
     def _is_own_unfinished(self, name: str) -> bool:
         files = self._found[name]
+        if not is_unfinished(files):
+            # Its manifest is lost, or someone is copying the backup here.
+            self._warn(f"{self._parent.child(name)} is left alone: it has no manifest")
+            del self._found[name]
+            return False
         if UNFINISHED not in files:
-            # Data files with neither a manifest nor `unfinished.json` may belong to a backup that
-            # someone is copying here.
-            if any(map(DATA.fullmatch, files)):
-                self._warn(f"{self._parent.child(name)} is left alone: it has no manifest")
-                del self._found[name]
-                return False
             return all(map(_is_backup_file, files))
         try:
             description = read_document(self._parent.child(name), UNFINISHED, Unfinished)
@@ -240,8 +257,8 @@ class Series:
             if place.sizes() != self._found[name]:
                 return False
             with place.writing():
-                is_unfinished = MANIFEST not in self._found[name]
-                if is_unfinished and not _stop_writers(place, is_recent=name in self._recent):
+                lacks_manifest = MANIFEST not in self._found[name]
+                if lacks_manifest and not _stop_writers(place, is_recent=name in self._recent):
                     return False
                 _delete_files(place)
         except BackupError:  # Another command on this machine is writing to it.

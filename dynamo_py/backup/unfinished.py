@@ -31,7 +31,10 @@ import msgspec
 from dynamo_py.backup.chains.positions import are_of_different_regions
 from dynamo_py.backup.claims import CLAIM, MARK, RunClaim
 from dynamo_py.backup.format import (
+    DATA,
+    FINISHED,
     MANIFEST,
+    RUN_SUFFIX,
     SETTINGS,
     UNFINISHED,
     BackupError,
@@ -45,12 +48,7 @@ from dynamo_py.backup.format import (
 from dynamo_py.backup.places import TEMP_PREFIX, BackupPlace, is_intact, read_document, write
 from dynamo_py.backup.reading import read_manifest
 
-FINISHED = "finished"
-"""A marker file that shows that the backup is finished if `unfinished.json` cannot be removed."""
-_SUFFIX = r"(-\d{6}[0-9a-f]{8})?"
-DATA = re.compile(rf"records-\d{{6,}}{_SUFFIX}\.jsonl\.zst|settings{_SUFFIX}\.json")
-"""Matches the data files, which are the files that a manifest can list."""
-RECEIPT = re.compile(rf"records-(\d+){_SUFFIX}\.part\.json")
+RECEIPT = re.compile(rf"records-(\d+){RUN_SUFFIX}\.part\.json")
 COMMIT_MARKER = re.compile(r"run-\d{6}[0-9a-f]{8}\.commit")
 SCRATCH = re.compile(rf"{CLAIM.pattern}|{re.escape(TEMP_PREFIX)}.*|writing\.json")
 """Matches the files that can exist before `unfinished.json` is written. They include

@@ -86,3 +86,9 @@ def test_a_lost_state_that_may_hold_revocations_causes_a_warning(backups, count)
     warnings = []
     assert state_at(series(backups), at(5), at(23), warnings.append).fault is None
     assert ["revocations" in each and LOST.file in each for each in warnings] == [True] * count
+
+
+def test_serial_numbers_order_backups_that_started_in_the_same_second():
+    damaged, intact = chain(5, problem="not a cut", fault=LOST), chain(5)
+    assert not state_at(series([damaged, intact]), at(9), at(23), print).fault
+    assert state_at(series([intact, damaged]), at(9), at(23), print).fault

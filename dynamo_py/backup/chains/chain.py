@@ -11,11 +11,18 @@ of the previous link, so an increment cannot be applied to another backup by mis
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from hashlib import sha256
 from typing import NamedTuple
 
-from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError, BackupFile, Manifest
+from dynamo_py.backup.format import (
+    FINISHED,
+    MANIFEST,
+    UNFINISHED,
+    BackupError,
+    BackupFile,
+    Manifest,
+)
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.reading import FileFault, read_manifest
 
@@ -110,7 +117,7 @@ def read_chain(place: BackupPlace) -> Chain:
     )
     for number in range(1, max(started, finished) + 1):
         folder = place.child(folder_of(number))
-        if finished < number == started and _is_unfinished(folder):
+        if finished < number == started and is_unfinished(folder.names()):
             return Chain(links, has_unfinished=True)
         try:
             links.append(_next_link(links[-1], folder))
@@ -120,11 +127,13 @@ def read_chain(place: BackupPlace) -> Chain:
     return Chain(links)
 
 
-def _is_unfinished(folder: BackupPlace) -> bool:
-    """Return whether a manifest has yet to be written, as opposed to being present or lost."""
-    names = folder.names()
+def is_unfinished(names: Collection[str]) -> bool:
+    """Given a folder's entries, return whether its manifest has yet to be written."""
+    # A store that forbids deleting keeps `unfinished.json` forever.
+    if MANIFEST in names or FINISHED in names or any(map(INCREMENT.match, names)):
+        return False
     has_data = any(name.startswith(("records", "settings")) for name in names)
-    return MANIFEST not in names and (UNFINISHED in names or not has_data)
+    return UNFINISHED in names or not has_data
 
 
 def _next_link(previous: ChainLink, folder: BackupPlace) -> ChainLink:

@@ -7,16 +7,16 @@ name is from ``backup --keep``, that name only adds evidence about the backup's 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from dynamo_py.backup.chains.chain import INCREMENT, Chain, ChainLink, read_chain
-from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError
+from dynamo_py.backup.chains.chain import INCREMENT, Chain, ChainLink, is_unfinished, read_chain
+from dynamo_py.backup.format import DATA, MANIFEST, SETTINGS, UNFINISHED, BackupError
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.reading import FileFault, read_manifest
-from dynamo_py.backup.unfinished import DATA
 
 NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z-(\d{6,})-[0-9a-f]{4}")
 """Matches the name that ``backup --keep`` gives a folder. Its group is the serial number."""
@@ -34,6 +34,8 @@ class FoundBackup(NamedTuple):
     """Its usable states. There are none if the full backup's manifest is lost or damaged."""
     detached: Sequence[ChainLink] = ()
     """The increments after a lost manifest. They cannot be restored, but they show revocations."""
+    highest_number: int = 0
+    """If the chain has a fault, the highest number of any increment's folder or marker."""
 
     @property
     def links(self) -> list[ChainLink]:
@@ -57,19 +59,35 @@ class FoundBackup(NamedTuple):
 def read_backup(place: BackupPlace, name: str = "") -> FoundBackup:
     """Read the manifests of the backup in ``place``. Raises like `read_chain`."""
     chain = read_chain(place)
-    return FoundBackup(name, place, chain, _detached(place, chain) if chain.fault else ())
+    if not chain.fault:
+        return FoundBackup(name, place, chain)
+    numbers = [int(found[1]) for found in map(INCREMENT.match, place.names()) if found]
+    return FoundBackup(name, place, chain, _detached(place, chain), max(numbers, default=0))
 
 
 def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundBackup]:
     """Return the backup in ``place``, or the finished backups in its subfolders.
 
-    Originals come after their copies. Raises `BackupError` if there is no readable backup.
+    The best copy of a backup comes last: a complete copy, and if possible the original. Raises
+    `BackupError` if there is no readable backup.
     """
     found = [] if MANIFEST in place.names() else list(_search(place, 1, warn))
     if not any(backup.chain.links for _, backup in found):
         return [read_backup(place)]
     found.sort(key=lambda each: (-each[0], bool(NAME.fullmatch(each[1].name)), each[1].serial or 0))
-    return [backup for _, backup in found]
+    backups = [backup for _, backup in found]
+    copies = Counter(link.digest for backup in backups for link in backup.chain.links)
+    return sorted(backups, key=lambda backup: not _is_partial_copy(backup, copies))
+
+
+def _is_partial_copy(backup: FoundBackup, copies: Counter[str]) -> bool:
+    """Return whether a file is missing or truncated in a state that another folder also has."""
+    for link in backup.chain.links:
+        if copies[link.digest] > 1:
+            sizes = link.place.sizes()
+            if any(sizes.get(file.name) != file.bytes for file in link.files):
+                return True
+    return False
 
 
 def _search(
@@ -77,7 +95,12 @@ def _search(
 ) -> Iterator[tuple[int, FoundBackup]]:
     """Yield each backup below ``parent`` with its depth."""
     links = parent.linked_folders()
-    for name in sorted({*parent.folders(), *links} - {"lost+found"}):
+    for name in sorted({*parent.folders(), *links}):
+        if name == "lost+found" or INCREMENT.fullmatch(name):
+            continue
+        if depth > DEPTH_MAX:
+            warn(f"the subfolders of {parent} are nested too deeply to be searched for backups")
+            return
         folder = parent.child(name)
         try:
             names = folder.names()
@@ -86,25 +109,28 @@ def _search(
             names, problem = [], error.strerror or str(error)
         if problem:
             warn(f"{folder} cannot be used: {problem}")
-            if NAME.search(name):
-                yield depth, FoundBackup(name, folder, _lost_chain())
-        elif UNFINISHED in names and MANIFEST not in names:
-            warn(f"{folder} cannot be used: this backup is unfinished")
-        elif any(
-            each == MANIFEST or DATA.fullmatch(each) or INCREMENT.match(each) for each in names
-        ):
+            yield depth, FoundBackup(name, folder, _lost_chain())
+            continue
+        if is_unfinished(names):
+            if UNFINISHED in names:
+                warn(f"{folder} cannot be used: this backup is unfinished")
+        elif NAME.search(name) or any(map(_shows_a_backup, names)):
             yield depth, _read_or_warn(folder, name, warn)
-        elif depth < DEPTH_MAX:
-            yield from _search(folder, depth + 1, warn)
-        elif folder.folders() or folder.linked_folders():
-            warn(f"the subfolders of {folder} are nested too deeply to be searched for backups")
+        yield from _search(folder, depth + 1, warn)
+
+
+def _shows_a_backup(name: str) -> bool:
+    # Many other programs have a `settings.json`.
+    return name == MANIFEST or (
+        name != SETTINGS and bool(DATA.fullmatch(name) or INCREMENT.match(name))
+    )
 
 
 def _read_or_warn(folder: BackupPlace, name: str, warn: Callable[[str], object]) -> FoundBackup:
     try:
         return read_backup(folder, name)
-    except BackupError as error:
-        warn(f"{folder} cannot be used: {error.message}")
+    except (BackupError, PermissionError) as error:  # For example, an archived object.
+        warn(f"{folder} cannot be used: {error}")
         chain = _lost_chain()
         return FoundBackup(name, folder, chain, _detached(folder, chain))
 
@@ -118,6 +144,6 @@ def _detached(place: BackupPlace, chain: Chain) -> list[ChainLink]:
     for found in filter(None, map(INCREMENT.fullmatch, place.names())):
         number, folder = int(found[1]), place.child(found[0])
         if number >= len(chain.links):
-            with suppress(BackupError):  # The chain's fault already causes a warning.
+            with suppress(BackupError, PermissionError):  # The chain's fault causes a warning.
                 links.append(ChainLink(number, folder, read_manifest(folder)))
     return links

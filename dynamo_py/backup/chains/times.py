@@ -60,6 +60,8 @@ def state_at(
         warn(f"a later backup is skipped because it is not a cut; --at {skipped} selects it")
     hiding = None
     for each in backups:
+        if each.chain.fault and any(_is_complete_copy(other, each) for other in backups):
+            continue
         if (fault := each.chain.fault) and _may_hide_revocations(each, chosen):
             located = fault._replace(file=f"{each.place}/{fault.file}")
             warn(
@@ -69,6 +71,13 @@ def state_at(
             if time < at and _may_hide_state(each, chosen, at):
                 hiding = fault if each is backup else located
     return Chain(backup.chain.links[: link.number + 1], hiding)
+
+
+def _is_complete_copy(copy: FoundBackup, damaged: FoundBackup) -> bool:
+    """Return whether ``copy`` has all states of ``damaged``, including the lost states."""
+    if not 0 < damaged.highest_number < len(copy.chain.links):
+        return False
+    return {link.digest for link in damaged.links} <= {link.digest for link in copy.chain.links}
 
 
 def _may_hide_revocations(damaged: FoundBackup, chosen: _State) -> bool:
@@ -91,11 +100,13 @@ def _may_be_newer(backup: FoundBackup, chosen: FoundBackup) -> bool:
     """Return whether ``backup`` may have started with or after ``chosen``."""
     if _has_higher_serial(backup, chosen):
         return True
+    # Start times have whole seconds, so the serial numbers break ties.
+    wins_tie = not _has_higher_serial(chosen, backup)
     if backup.chain.links:
-        return not is_dated_before(backup.links[0], chosen.links[0])
-    if backup.named_time == (start := chosen.named_time or _start_of(chosen.links[0])):
-        return not _has_higher_serial(chosen, backup)
-    return backup.named_time is None or backup.named_time > start
+        own, other = backup.links[0], chosen.links[0]
+        return is_dated_before(other, own) or (wins_tie and not is_dated_before(own, other))
+    time, start = backup.named_time, chosen.named_time or _start_of(chosen.links[0])
+    return time is None or time > start or (wins_tie and time == start)
 
 
 def later_links(backups: Sequence[FoundBackup], chosen: Chain) -> list[ChainLink]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from shutil import copytree, rmtree
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -399,6 +399,7 @@ def relocate(folder: Path, how: str) -> Path:
         "suffixed": folder.with_suffix(".hold"),
         "renumbered": folder.with_name(folder.name.replace("Z-000002", "Z-000000")),
         "nested": CHAIN / "forever" / "2027" / folder.name,
+        "inside": min(CHAIN.iterdir()) / folder.name,
         "linked": Path("other-disk").absolute(),
     }[how]
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -408,7 +409,7 @@ def relocate(folder: Path, how: str) -> Path:
     return target
 
 
-@pytest.mark.parametrize("how", ["renamed", "suffixed", "renumbered", "nested", "linked"])
+@pytest.mark.parametrize("how", ["renamed", "suffixed", "renumbered", "nested", "inside", "linked"])
 def test_a_relocated_backup_still_counts(dyn_cli, access, restored_users, how):
     first, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
     access.pop()
@@ -437,9 +438,12 @@ def test_a_damaged_backup_is_never_passed_over(dyn_cli, how, lost):
     assert "revocations" in ran.err
 
 
-def test_a_backup_on_a_missing_disk_is_not_passed_over(dyn_cli):
+@pytest.mark.parametrize("name", ["", "archive"])
+def test_a_backup_on_a_missing_disk_is_not_passed_over(dyn_cli, name):
     _, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
     rmtree(relocate(Path(second["folder"]), "linked"))
+    if name:
+        Path(second["folder"]).rename(CHAIN / name)
     ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
     assert "nothing was restored" in ran.err
 
@@ -456,3 +460,49 @@ def test_an_original_is_preferred_to_its_copies(dyn_cli):
     for copy in ("z", f"{folder.name}.copy", f"zz/{folder.name}"):
         copytree(folder, CHAIN / copy)
     assert f"from {folder}\n" in dyn_cli("restore", CHAIN, "--dry-run", "--at", taken["time"]).err
+
+
+@pytest.mark.parametrize("lost", ["settings.json", f"{FIRST.name}/{MANIFEST}"])
+def test_a_partial_copy_does_not_hide_a_complete_backup(dyn_cli, lost):
+    for _ in range(2):
+        dyn_cli("backup", CHAIN / "kept", "--incremental")
+    (copytree(CHAIN / "kept", CHAIN / "kept.bak") / lost).unlink()
+    (CHAIN / "config").mkdir()
+    (CHAIN / "config" / "settings.json").write_text("{}")
+    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
+    assert ran.status == 0, ran.err
+    assert f"from {CHAIN / 'kept' / FIRST.name}" in ran.err
+
+
+def test_an_archived_backup_does_not_block_a_newer_backup(dyn_cli, monkeypatch):
+    old, _ = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+
+    def open_unless_old(place, name, real=Folder.open):
+        if str(place) == old["folder"]:
+            raise PermissionError("archived")
+        return real(place, name)
+
+    monkeypatch.setattr(Folder, "open", open_unless_old)
+    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
+    assert ran.status == 0
+    assert "archived" in ran.err
+
+
+def test_a_lost_manifest_is_noticed_in_a_store_that_forbids_deleting(dyn_cli, monkeypatch):
+    dyn_cli("backup", CHAIN, "--keep=9")
+    with monkeypatch.context() as patch:
+        patch.setattr(Folder, "remove", Mock(side_effect=PermissionError))
+        folder = Path(dyn_cli("backup", CHAIN, "--keep=9", "--json").document["folder"])
+    (folder / MANIFEST).unlink()
+    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
+    assert "nothing was restored" in ran.err
+    for _ in range(3):
+        assert "left alone" in dyn_cli("backup", CHAIN, "--keep=9").err
+    assert (folder / "unfinished.json").exists()
+
+
+def test_a_chain_with_later_increments_is_not_replaced(dyn_cli):
+    old, _ = (dyn_cli("backup", CHAIN, "--keep=2", "--json").document for _ in range(2))
+    dyn_cli("backup", old["folder"], "--incremental")
+    deleted = [dyn_cli("backup", CHAIN, "--keep=2", "--json").document["deleted"] for _ in range(2)]
+    assert list(map(len, deleted)) == [0, 2]
