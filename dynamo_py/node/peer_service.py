@@ -45,7 +45,7 @@ from dynamo_py.wire.client.cluster import GetHints, GetSync
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.messages import Message
-from dynamo_py.wire.peer.membership import GetNodeFacts, Join, NodeFacts
+from dynamo_py.wire.peer.membership import GetNodeFacts, Join, NodeFacts, Progress
 from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
 
 
@@ -150,8 +150,12 @@ class PeerService:
             config=settings.answer,
             admit=self._admit,
             forwarded=on_forwarded,
-            bootstrapping=in_sync_replicas.incomplete,
-            refilling=lambda: refilling(membership.view, in_sync_replicas),
+            progress=lambda asked: Progress(
+                membership.progress_of(asked.node),
+                in_sync_replicas.incomplete(),
+                refilling(membership.view, in_sync_replicas),
+                in_sync_replicas.is_suspended,
+            ),
             monotonic=clock.monotonic,
             on_latency=background.throttle.record_latency,
             incoming_links=connections.incoming_links,

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from dynamo_py import DynamoError
+from dynamo_py.cluster.changes.replica_count import is_changing
 from dynamo_py.storage.engine import Space
 from simulated_regions import caught_up, eventually, in_regions, records_in
 
@@ -197,6 +198,13 @@ async def isolate_a_stale_survivor(sim, eu):
     sim.restart(1)
 
 
+async def until_view(node, condition):
+    """Return at the moment at which the node's view meets the condition."""
+    with trio.fail_after(120):
+        while not condition(node.view):
+            await node.membership.changed.wait()
+
+
 def is_in_sync(sim):
     return not any(node.in_sync_replicas.non_voting() for node in sim.nodes.values())
 
@@ -280,3 +288,65 @@ async def test_a_leave_in_an_isolated_region_waits_for_an_emptied_node(sim, eu, 
     await eu.admin.leave("n3", force=True)
     await eventually(lambda: 3 not in sim.nodes and is_in_sync(sim))
     assert await read_all(eu)
+
+
+@pytest.mark.parametrize("change", ["join", "leave", "remove"])
+@in_regions({"eu": 5, "us": 1}, replicas=4)
+async def test_an_isolated_region_changes_members_while_n_is_lowered(sim, eu, us, change):
+    await fill(sim, eu)
+    sim.cut("us")
+    await eu.admin.set_replicas(3, region="eu")
+    await until_view(sim.nodes[2], lambda view: view.ring.replicas == 3)
+    if change == "join":
+        sim.add(region="eu")
+    else:
+        await (eu.admin.leave("n4") if change == "leave" else recover(sim, eu, 2, "remove"))
+    await until_view(sim.nodes[1], lambda view: not is_changing(view.regions[view.region]))
+    await eventually(lambda: read_all(eu))
+
+
+@in_regions({"eu": 4, "us": 1}, replicas=4)
+async def test_a_restart_while_an_isolated_region_shrinks_is_not_taken_for_a_loss(sim, eu, us):
+    await fill(sim, eu)
+    sim.cut("us")
+    await eventually(lambda: all(len(node.view.up) < 5 for node in sim.nodes.values()))
+    await eu.admin.leave("n4", force=True)
+    await until_view(sim.nodes[2], lambda view: view.ring.replicas_in_force == 3)
+    sim.split([2], [1, 3, 4])
+    await trio.sleep(1)
+    assert sim.nodes[2].in_sync_replicas.incomplete()
+    sim.crash(2)
+    sim.heal()
+    sim.cut("us")
+    sim.restart(2)
+    await eventually(lambda: 2 in sim.nodes and is_in_sync(sim))
+    await eventually(lambda: read_all(eu))
+
+
+@in_regions({"eu": 3, "us": 1}, replicas=2)
+async def test_one_of_two_replicas_is_enough_for_an_isolated_region_to_recover(sim, eu, us):
+    await fill(sim, eu)
+    sim.cut("us")
+    sim.crash(3)
+    await recover(sim, eu, 2, "wipe")
+    sim.restart(3)
+    await eventually(lambda: 3 in sim.nodes and is_in_sync(sim))
+    await eventually(lambda: read_all(eu))
+
+
+@in_regions({"eu": 1}, replicas=1)
+async def test_a_region_refills_before_it_has_learned_that_it_is_open(sim, eu):
+    await fill(sim, eu)
+    for _ in range(3):
+        sim.add(region="us")
+    await trio.sleep(5)
+    await eu.admin.add_region("us")
+    await until_view(sim.nodes[1], lambda view: view.regions.is_open("us#1"))
+    sim.cut("us")
+    await trio.sleep(10)
+    await recover(sim, eu, 3, "wipe")
+    assert not sim.nodes[3].view.regions.is_open("us#1")
+    assert not sim.nodes[3].in_sync_replicas.voting()
+    sim.heal()
+    await eventually(lambda: is_in_sync(sim))
+    assert records_in(sim, "us") == len(KEYS)

@@ -106,7 +106,13 @@ class Bootstrap:
             was = holders_before.preference_list(partition).primaries
             now = after.preference_list(partition).primaries
             if is_skipped or set(was) != set(self._holders.preference_list(partition).primaries):
-                self._wait_for(partition, (*was, *now, *self._in_sync_replicas.sources(partition)))
+                sources = self._in_sync_replicas.sources(partition)
+                remote = self._refill.after_change(partition, was)
+                self._wait_for(
+                    partition,
+                    (*was, *now, *sources, *remote),
+                    is_intact=not (sources or is_skipped),
+                )
 
     def _record_step_up(self, before: Placement, after: Placement) -> None:
         if self._in_sync_replicas.is_suspended:
@@ -125,7 +131,7 @@ class Bootstrap:
             if old is new:
                 continue
             was, now = old.primaries, new.primaries
-            remote = self._refill.on_primaries(partition, was, now)
+            remote = self._refill.after_change(partition, was)
             if view.me in now and view.me not in was:
                 if self._inherits_vote(partition, was, after):
                     self._in_sync_replicas.hold(partition, ())
@@ -166,7 +172,9 @@ class Bootstrap:
         in_sync_replicas = self._in_sync_replicas
         if in_sync_replicas.is_held(partition) and not in_sync_replicas.sources(partition):
             log.error("damaged record", partition=partition)
-            self._wait_for(partition, self._view().preference_list(partition).primaries)
+            view = self._view()
+            primaries = view.preference_list(partition).primaries
+            self._wait_for(partition, (*primaries, *remote_sources(view, partition)))
             # A scan that has found the damage must not start again, or it would never end.
             self._anti_entropy.tree_builder.trees.damage_found(partition)
 
@@ -200,7 +208,7 @@ class Bootstrap:
         if is_handing_over(self._count):
             holders += self._holders.preference_list(partition).primaries
         others = [node for node in holders if node != view.me and not self._is_gone(node)]
-        if not (others or is_intact):
+        if not (others or is_intact) and view.regions.is_open(view.region):
             others = remote_sources(view, partition)
         self._in_sync_replicas.hold(partition, others)
         self._work.set()

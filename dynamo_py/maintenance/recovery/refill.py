@@ -7,8 +7,10 @@ Remote sources differ from local sources in three ways:
 - A source that may be an old snapshot is not used until it has passed its `remote_check`.
 - Nothing is sent to them, because this node may be an old snapshot too.
 
-A refill starts as soon as a majority of the replicas *may* be lost. If a majority turns out to be
-in sync, it replaces the remote sources, so that an isolated region recovers on its own.
+The node that discovers a loss starts a refill if a majority of the replicas *may* be lost. That
+happens when it starts with an empty or old directory, finds a damaged record, or learns of a
+removal. Every replica that bootstraps from a refilling replica refills too. If enough replicas turn
+out to be in sync, they replace the remote sources, so that an isolated region recovers on its own.
 """
 
 from __future__ import annotations
@@ -16,10 +18,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dynamo_py.cluster.changes.majorities import must_catch_up
+from dynamo_py.cluster.changes.replica_count import is_handing_over
+from dynamo_py.cluster.maps.regions import ACTIVE, FILLING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import PAGE_ROWS, AntiEntropy
 from dynamo_py.maintenance.peer_calls import ask, while_up
 from dynamo_py.replica.store import OnCommit
@@ -38,7 +41,8 @@ def remote_sources(view: ClusterView, partition: int) -> list[bytes]:
     regions = [region for region in view.remote if view.regions.is_open(region)]
     # If none is open, a leaving region may have the only copy.
     regions = regions or [region for region in view.remote if region in view.regions.filled]
-    if not (regions and view.regions.is_open(view.region)):
+    # A filling region refills too, because it may have been opened without knowing so yet.
+    if not (regions and view.regions[view.region].state in (FILLING, ACTIVE)):
         return []
     lists = [view.remote[region].preference_list(partition).primaries for region in regions]
     sources = []
@@ -64,11 +68,6 @@ def refilling(view: ClusterView, replicas: InSyncReplicas) -> list[int]:
     ]
 
 
-def needs_all(primaries: Sequence[bytes]) -> bool:
-    """Return whether every quorum includes all primaries, so that one refill holds it back."""
-    return majority(len(primaries)) == len(primaries)
-
-
 def has_lost_majority(view: ClusterView, primaries: Sequence[bytes]) -> bool:
     """Return whether a removal may leave a write on none of these earlier primaries.
 
@@ -90,16 +89,10 @@ class Refill:
         self._view = anti_entropy.view
         self._chosen: dict[int, list[bytes]] = {}
         """The remote sources of each refilling partition, including the finished ones."""
-        self._fellows: dict[int, set[bytes]] = {}
-        """The primaries that a change of placement has made bootstrap along with each replica."""
 
-    def on_primaries(
-        self, partition: int, was: Sequence[bytes], now: Sequence[bytes]
-    ) -> list[bytes]:
-        """Record a change of primaries, and return the remote sources that it makes necessary."""
+    def after_change(self, partition: int, was: Sequence[bytes]) -> list[bytes]:
+        """Return the remote sources that a partition needs, now that its primaries have changed."""
         view = self._view()
-        fellows = self._fellows.setdefault(partition, set())
-        fellows.update(now if must_catch_up(len(was), len(now)) else set(now) - set(was))
         if has_lost_majority(view, was) or self._has_lost_source(partition, was):
             return remote_sources(view, partition)
         return []
@@ -111,7 +104,6 @@ class Refill:
 
     def update_sources(self) -> None:
         """Start a refill if a local source is lost, and restart it if `remote_sources` change."""
-        self._fellows = {p: each for p, each in self._fellows.items() if self._replicas.sources(p)}
         view, before, self._chosen = self._view(), self._chosen, {}
         for partition in self._replicas.incomplete() if len(view.regions) > 1 else ():
             sources = self._replicas.sources(partition)
@@ -123,22 +115,18 @@ class Refill:
                     self._replicas.hold(partition, (*local, *chosen))
 
     async def check_source(self, source: bytes) -> None:
-        """Refill the replicas that rely on ``source``, if it may have lost its records too.
+        """Refill each replica that relies on a refilling replica of ``source``.
 
-        Raises `DynamoError`.
+        Raises `DynamoError`, also if that node does not know yet whether it has lost records.
         """
         if not self._view().remote or is_remote(self._view(), source):
             return
         progress = await self._progress_of(source)
-        for partition in sorted(progress.filling):
-            view, sources = self._view(), self._replicas.sources(partition)
-            primaries = view.preference_list(partition).primaries
-            relied_on = set(sources).intersection(primaries) - self._fellows.get(partition, set())
-            is_lost = source in relied_on and not needs_all(primaries)
-            # The source may be removed before its own refill ends, and only it knows of the loss.
-            is_inherited = source in sources and partition in progress.refilling
-            remote = remote_sources(view, partition)  # A filling or leaving region has none.
-            if (is_lost or is_inherited) and remote and partition not in self._chosen:
+        if progress.is_starting:
+            raise NodeUnavailable(f"{self._view().name_of(source)} is still starting")
+        for partition in sorted(set(progress.refilling) - self._chosen.keys()):
+            sources = self._replicas.sources(partition)
+            if source in sources and (remote := remote_sources(self._view(), partition)):
                 self._replicas.hold(partition, (*sources, *remote))
 
     def stalled(self) -> list[int]:
@@ -153,20 +141,22 @@ class Refill:
         ]
 
     async def use_local_majorities(self) -> None:
-        """Give each stalled replica local sources instead, if a majority is in sync."""
+        """Give each stalled replica local sources instead, if they overlap every majority."""
         view = self._view()
         in_sync: dict[int, list[bytes]] = {partition: [] for partition in self.stalled()}
         for node in sorted(view.local_up - {view.me}) if in_sync else ():
             if shared := view.placement.partitions_of(node).intersection(in_sync):
                 with suppress(DynamoError):
-                    for partition in shared.difference((await self._progress_of(node)).filling):
+                    progress = await self._progress_of(node)
+                    for partition in () if progress.is_starting else shared - set(progress.filling):
                         in_sync[partition].append(node)
         if self._view().placement is not view.placement:
             return
+        # During a handover, a write may be only on a majority of the primaries before the step.
+        count = view.ring.replicas_in_force + is_handing_over(view.regions[view.region].current)
         for partition, nodes in in_sync.items():
-            if len(nodes) >= majority(view.ring.replicas_in_force):
+            if count - len(nodes) < majority(count):
                 # Copy them again, because they may not have been in sync at the first exchange.
-                self._fellows.pop(partition, None)
                 self._replicas.hold(partition, nodes)
 
     async def _progress_of(self, node: bytes) -> Progress:

@@ -278,7 +278,8 @@ class RollbackDetection:
                 recorded=recorded,
             )
             self._restart_bootstrap()
-        if self._was_blank or recorded > found:
+        # The nodes of a new region start empty, and are filled without a refill.
+        if recorded > found or (self._was_blank and self._view.regions.is_open(self._view.region)):
             self._fill_remotely(self._in_sync_replicas.held())
         if self._is_too_old:
             discarded = await self._discard(self._fill_remotely(await self._sole_replicas()))
@@ -310,5 +311,11 @@ class RollbackDetection:
 
     def _may_have_lost_majority(self, partition: int, sources: Collection[bytes]) -> bool:
         count = len(self._view.preference_list(partition).primaries)
-        complete = sum(self._has_complete_replica(node, partition) for node in sources)
+        # A neighbour that is starting may be about to detect a rollback too.
+        starting = {
+            node
+            for (node, _), answer in self._answers.items()
+            if isinstance(answer, Progress) and answer.is_starting
+        }
+        complete = sum(self._has_complete_replica(n, partition) for n in set(sources) - starting)
         return count - complete >= majority(count)

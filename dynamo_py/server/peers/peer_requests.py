@@ -59,9 +59,8 @@ class PeerRequests:
 
     - ``reports`` maps request types to functions that return a report about this node.
     - ``admit`` handles joins and ``forwarded`` handles forwarded requests. Both reply later.
-    - ``bootstrapping`` returns the partitions whose replicas are still incomplete.
+    - ``progress`` answers the requests of starting and bootstrapping nodes.
     - ``on_latency`` receives the seconds that each get or put of a coordinator took here.
-    - ``refilling`` returns the partitions whose replicas wait for another region.
     - ``incoming_links`` tracks the links that other nodes have opened.
     - ``on_time`` receives the sender's id and the timestamp of each gossip message.
     - ``has_node_certificate`` returns whether a connection's peer has presented a node certificate.
@@ -78,10 +77,9 @@ class PeerRequests:
         config: Callable[[GetConfig | SetConfig, bool], Config],
         admit: Callable[[Link, Frame, Join], None],
         forwarded: Callable[[Link, Frame, Message], None],
-        bootstrapping: Callable[[], list[int]],
+        progress: Callable[[AskProgress], Progress],
         monotonic: Callable[[], float],
         on_latency: Callable[[float], object],
-        refilling: Callable[[], list[int]],
         incoming_links: IncomingLinks,
         on_time: Callable[[bytes, int], None],
         has_node_certificate: Callable[[Connection], bool],
@@ -92,8 +90,6 @@ class PeerRequests:
         self._membership = membership
         self._config = config
         self._monotonic = monotonic
-        self._refilling = refilling
-        self._bootstrapping = bootstrapping
         self._on_latency = on_latency
         self._incoming_links = incoming_links
         self._on_time = on_time
@@ -103,7 +99,7 @@ class PeerRequests:
         self._reports: dict[type[Message], Report] = {
             **reports,
             GetTable: lambda asked: membership.state.message(),
-            AskProgress: self._progress,
+            AskProgress: progress,
         }
         own: dict[type[Message], Callable[[Link, Frame, Any], None]] = {
             Gossip: self._gossip,
@@ -147,11 +143,6 @@ class PeerRequests:
 
     def _report(self, link: Link, frame: Frame, asked: Message) -> None:
         link.reply(frame, self._reports[type(asked)](asked))
-
-    def _progress(self, asked: AskProgress) -> Progress:
-        return Progress(
-            self._membership.progress_of(asked.node), self._bootstrapping(), self._refilling()
-        )
 
     def _gossip(self, link: Link, frame: Frame, gossip: Gossip) -> None:
         if (node := self._incoming_links.node_of(link)) is not None:

@@ -228,6 +228,8 @@ class Progress(Message, frozen=True):
     """The partitions whose replicas the replying node is still bootstrapping."""
     refilling: list[Counter] = msgspec.field(default_factory=list)
     """The partitions in ``filling`` whose replicas wait for another region."""
+    is_starting: bool = False
+    """Whether the replying node has yet to rule out a rollback of its own directory."""
 
 
 @node_request(76)

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from dynamo_py.cluster.maps.members import MEMBER
+from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.cluster.view import DOWN, UP
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
 from dynamo_py.maintenance.recovery.progress import OwnProgress
@@ -67,6 +68,7 @@ class Members:
             },
         )
         self.view.local_nodes, self.view.remote = self.view.nodes, {}
+        self.view.region, self.view.regions = "", ONE_REGION
         self.view.others_up = [
             seen for node, seen in self.view.nodes.items() if seen.state == UP and node != me
         ]

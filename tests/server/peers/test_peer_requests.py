@@ -84,7 +84,6 @@ class Room:
         membership = SimpleNamespace(
             receive=self.gossip.append,
             receive_table=lambda table, **_: self.tables.append(table),
-            progress_of={NODE: 7}.__getitem__,
             state=SimpleNamespace(message=lambda: TABLE),
         )
         elsewhere = {*REPORTS, GetTable, AskProgress, Gossip, Table, Audited, Flush, Join}
@@ -100,8 +99,7 @@ class Room:
             config=self._config,
             admit=lambda link, frame, join: self.joins.append(join),
             forwarded=lambda link, frame, message: self.forwarded.append(message),
-            refilling=list,
-            bootstrapping=lambda: [3],
+            progress=lambda asked: Progress({NODE: 7}[asked.node], [3]),
             monotonic=iter(range(1000)).__next__,
             on_latency=self.latencies_s.append,
             incoming_links=IncomingLinks(),
