@@ -214,6 +214,17 @@ async def test_n_outgrows_the_quorums_of_a_bucket_only_with_force(sim, store):
     await store.admin.set_replicas(5, force=True)
 
 
+@pytest.mark.parametrize("quorums", [{"w": 2}, {"r": 2}, {"r": 1, "w": "all"}], ids=str)
+@in_regions({"main": 4}, replicas=4)
+async def test_quorums_must_overlap_across_a_step_down(sim, store, quorums):
+    await store.admin.set_bucket("fast", r=1, w=1)
+    await store.admin.set_bucket("safe", w=3)
+    await store.admin.set_bucket("b", **quorums)
+    with pytest.raises(WrongState, match="lowered to 3, reads in bucket b could miss"):
+        await store.admin.set_replicas(3)
+    await store.admin.set_replicas(3, force=True)
+
+
 @in_regions({"main": 2})
 async def test_a_cluster_with_fewer_nodes_than_n_can_cancel_a_change(sim, store):
     sim.crash(2)

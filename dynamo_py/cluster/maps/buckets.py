@@ -154,17 +154,26 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             raise WrongState(f"{quorums}, which N={replicas} cannot meet: lower the quorum first")
 
     def check_overlap(self, current: int, target: int) -> None:
-        """Raise `WrongState` if a bucket would lose R + W > N while N grows to ``target``."""
-        for replicas in range(current + 1, target + 1):
+        """Raise `WrongState` if a bucket would lose R + W > N while N moves to ``target``.
+
+        During a step down, a read and a write can use different values of N.
+        """
+        steps_up = [(count, count) for count in range(current + 1, target + 1)]
+        steps_down = [(count, count - 1) for count in range(current, target, -1)]
+        for replicas, other in steps_up + steps_down:
             names = ", ".join(
                 f"bucket {name.decode()}"
                 for name, properties in sorted(self._properties.items())
-                if _quorums_overlap(properties, current)
-                and not _quorums_overlap(properties, replicas)
+                if _quorums_overlap(properties, current, current)
+                and not (
+                    _quorums_overlap(properties, replicas, other)
+                    and _quorums_overlap(properties, other, replicas)
+                )
             )
             if names:
+                when = f"with N={other}" if other == replicas else f"while N is lowered to {other}"
                 raise WrongState(
-                    f"with N={replicas}, reads in {names} could miss acknowledged writes, because"
+                    f"{when}, reads in {names} could miss acknowledged writes, because"
                     ' r + w would not exceed N: set r and w to "quorum" first'
                     " (only `cluster replicas` can accept this, with --force)"
                 )
@@ -281,9 +290,14 @@ def _check_property(name: str, value: int | str, replicas: int) -> None:
         )
 
 
-def _quorums_overlap(properties: BucketProperties, replicas: int) -> bool:
-    """Return whether every read quorum shares a replica with every write quorum."""
-    counts = {ALL: replicas, **dict.fromkeys((MAJORITY, EVERYWHERE), replicas // 2 + 1)}
+def _quorums_overlap(properties: BucketProperties, read_replicas: int, write_replicas: int) -> bool:
+    """Return whether every read quorum shares a replica with every write quorum, given their N."""
+
+    def size(quorums: tuple[int, ...], replicas: int) -> int:
+        counts = {ALL: replicas, **dict.fromkeys((MAJORITY, EVERYWHERE), replicas // 2 + 1)}
+        return max(counts.get(each, each) for each in quorums)
+
     reads = (properties.r or MAJORITY, properties.pr)
     writes = (properties.w or MAJORITY, properties.dw, properties.pw)
-    return sum(max(counts.get(each, each) for each in side) for side in (reads, writes)) > replicas
+    total = size(reads, read_replicas) + size(writes, write_replicas)
+    return total > max(read_replicas, write_replicas)

@@ -15,12 +15,13 @@ from functools import partial
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.handshake import Handshake, shake_hands
 from dynamo_py.net.links.link import LinkOwner, Timestamps
-from dynamo_py.net.links.outgoing_links import Cancel, Event, OutgoingLinks
+from dynamo_py.net.links.outgoing_links import Cancel, Destination, Event, OutgoingLinks
 from dynamo_py.net.links.trio_link import Handle, Link
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.runtime.environment import Connection, Environment
@@ -97,6 +98,13 @@ class Links(OutgoingLinks[Link]):
         self.request(address, message, wait_s=wait_s, on_reply=reply, node=node)
         return await reply.wait()
 
+    async def check_reachable(self, address: str) -> None:
+        """Test the connection to a node that has yet to join. Raises `DynamoError`."""
+        # Such a node rejects the members of a cluster, so this handshake names no cluster id.
+        connect = partial(self._connect, hello=replace(self._hello(address), cluster_id=None))
+        link, _ = await self._dial(Destination(address, self._monotonic, self._random), connect)
+        self._discard(link)
+
     def tell(self, address: str, message: Message) -> None:
         """Send a one-way message (see `Link.tell`). It is dropped if there is no open link."""
         link = self._destination(address).link
@@ -156,11 +164,11 @@ class Links(OutgoingLinks[Link]):
         with trio.move_on_after(seconds):
             await event.wait()
 
-    async def _connect(self, address: str, endpoint: str) -> Link:
+    async def _connect(self, address: str, endpoint: str, hello: Hello | None = None) -> Link:
         connection = await self._environment.transport.connect(endpoint)
         try:
             handshake = Handshake(
-                self._hello(address),
+                hello or self._hello(address),
                 remote=connection.remote,
                 monotonic=self._monotonic,
                 expected_node=self._node_at(address),

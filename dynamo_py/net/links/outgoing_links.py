@@ -294,7 +294,7 @@ class OutgoingLinks(Generic[L]):
                 await self._wait(self._event(), destination.pause_s)
                 destination.start_attempt()
             try:
-                link, endpoint = await self._dial(destination)
+                link, endpoint = await self._dial(destination, self._connect)
             except DynamoError as error:
                 destination.failed(error)
                 if not destination.is_new:
@@ -324,7 +324,9 @@ class OutgoingLinks(Generic[L]):
         self._changed.set()
         self._changed = self._event()
 
-    async def _dial(self, destination: Destination[L]) -> tuple[L, str]:
+    async def _dial(
+        self, destination: Destination[L], connect: Callable[[str, str], Awaitable[L]]
+    ) -> tuple[L, str]:
         """Dial the destination, and return the link and endpoint of the first successful handshake.
 
         Raises a `DynamoError` if all endpoints fail.
@@ -337,7 +339,7 @@ class OutgoingLinks(Generic[L]):
         async def dial(endpoint: str) -> None:
             nonlocal is_over
             try:
-                link = await self._connect(destination.address, endpoint)
+                link = await connect(destination.address, endpoint)
             except DynamoError as error:
                 attempt.failed(error)
             except Exception as error:
@@ -392,7 +394,7 @@ class OutgoingLinks(Generic[L]):
         received = link.received
         link.probe()
         try:
-            self._discard((await self._dial(destination))[0])
+            self._discard((await self._dial(destination, self._connect))[0])
             unacknowledged_bytes = link.connection.unacknowledged_bytes()
             await self._wait(self._event(), PROBE_GRACE_S)
             if link.is_silent_since(received, unacknowledged_bytes):

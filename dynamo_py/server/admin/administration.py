@@ -106,7 +106,7 @@ class Administration:
             MemberRequests(
                 membership, peers, offload, monotonic=monotonic, is_serving=is_serving
             ).handlers,
-            RegionRequests(membership, peers, offload, is_serving=is_serving).handlers,
+            RegionRequests(membership, links, peers, offload, is_serving=is_serving).handlers,
             of=OF_CLIENTS - {*ABOUT_KEYS},
         )
 

@@ -56,7 +56,7 @@ from dynamo_py.wire.client.members import (
     SetReplicas,
 )
 from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
-from dynamo_py.wire.peer.membership import GetNodeFacts, MemberEntry, NodeFacts
+from dynamo_py.wire.peer.membership import GetNodeFacts, GetTable, MemberEntry, NodeFacts
 from dynamo_py.wire.peer.transfers import GetSizes
 from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
 
@@ -152,6 +152,7 @@ class MemberRequests:
         if not self._is_serving():
             raise not_serving_yet(self._membership.view)
         async with self._lock:
+            await self._fetch_states()
             view = self._membership.view
             region = _region_named(view, asked.region)
             check_target(view, region, asked.replicas, is_forced=asked.force)
@@ -170,6 +171,13 @@ class MemberRequests:
             waits = sorted(f"{seen.name} is down" for seen in nodes if seen.node not in stats)
         space = [ReplicaSpace(node.name, node.bytes, node.bytes_after) for node in plan.nodes]
         return ReplicasPlan(region.name, region.current.replicas, asked.replicas, space, waits)
+
+    async def _fetch_states(self) -> None:
+        """Learn of the quorums that the operator has just set through another local node."""
+        view = self._membership.view
+        tables = await ask_members(self._peers, view, view.local_up - {view.me}, GetTable())
+        for table in tables.values():
+            self._membership.receive_table(table, is_authenticated=False)
 
     # --- changes ------------------------------------------------------------------------------
 

@@ -17,10 +17,12 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import REPLICAS_MAX
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import DynamoError, InvalidRequest, WrongState
+from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.home.takeover import why_no_majorities
 from dynamo_py.runtime.environment import Offload
+from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.admin.region_list import list_regions, waiting_nodes
 from dynamo_py.server.dispatch import ClientHandlers
@@ -33,6 +35,9 @@ from dynamo_py.wire.peer.membership import Join, TableEntry
 from dynamo_py.wire.peer.regions import GetRegionReport
 from dynamo_py.wire.region_entries import HomeState, RegionEntry
 
+DIAL_S = 3.0
+"""Timeout for the test connection to each node of a new region."""
+
 log = get_logger(__name__)
 
 
@@ -42,12 +47,14 @@ class RegionRequests:
     def __init__(
         self,
         membership: Membership,
+        links: Links,
         peers: PeerAsking,
         offload: Offload,
         *,
         is_serving: Callable[[], bool],
     ) -> None:
         self._membership = membership
+        self._links = links
         self._peers = peers
         self._offload = offload
         self._is_serving = is_serving
@@ -106,6 +113,7 @@ class RegionRequests:
         _check_replicas(view, replicas)
         reports = await ask_members(self._peers, view, view.up, GetRegionReport())
         joins = _founders(view, waiting_nodes(view, reports.values()), asked.name, replicas)
+        await self._check_reachable(joins)
         entry = view.regions.new_entry(asked.name, replicas)
         members = [member_entry(join, entry.id) for join in joins]
         start, among = (joins[0].node,) * state.partitions, claimants(MemberMap(members))
@@ -119,6 +127,29 @@ class RegionRequests:
         for join in joins:
             self._membership.remember(join.node, join.peer_address)
         return [f"region {entry.name} is added with {_names(joins)}, and is being filled"]
+
+    async def _check_reachable(self, joins: Sequence[Join]) -> None:
+        """Raise `WrongState` unless this node can connect to each of the waiting nodes.
+
+        An unreachable region would block tombstone collection and writes with ``w="everywhere"``.
+        """
+        problems = {join.node: "no answer" for join in joins}
+
+        async def dial(join: Join) -> None:
+            try:
+                await self._links.check_reachable(join.peer_address)
+                del problems[join.node]
+            except DynamoError as error:
+                problems[join.node] = error.message
+
+        with trio.move_on_after(DIAL_S):
+            await for_each(joins, dial, at_once=len(joins))
+        if failed := [join for join in joins if join.node in problems]:
+            view, first = self._membership.view, failed[0]
+            raise WrongState(
+                f"{view.name_of(view.me)} cannot connect to {_names(failed)} ({first.peer_address}:"
+                f" {problems[first.node]}): check --peer-advertise, firewalls and certificates"
+            )
 
     async def _remove(self, asked: RemoveRegion) -> list[str]:
         state, view, name = self._membership.state, self._membership.view, asked.name
@@ -206,7 +237,8 @@ def _check_replicas(view: ClusterView, replicas: int) -> None:
     if replicas > REPLICAS_MAX:
         raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {replicas}")
     view.buckets.check_replicas(replicas)
-    view.buckets.check_overlap(view.ring.replicas, replicas)
+    if replicas > view.ring.replicas:
+        view.buckets.check_overlap(view.ring.replicas, replicas)
 
 
 def _founders(
