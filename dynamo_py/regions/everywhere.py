@@ -24,8 +24,9 @@ from dynamo_py.wire.peer.replicas import ReplicaPut
 
 HEDGE_S = 0.6
 """How long to wait for a gateway before the next primary is asked too."""
-HEDGE_BYTES_PER_S = 1024 * 1024
-"""A gateway gets one extra second for this many bytes."""
+HEDGE_BYTES_PER_S = 100_000
+"""A gateway gets one extra second for this many bytes. All gateways share the long link, so a
+second copy would only slow down a record that is still on its way."""
 RETRY_S = 0.1
 """Pause after all gateways that were asked have failed."""
 

@@ -209,7 +209,8 @@ class RegionService:
             remote.backlog.is_catching_up(trio.current_time()) for remote in self._remotes.values()
         )
 
-    def _lags_s(self) -> dict[str, float]:
+    def lags_s(self) -> dict[str, float]:
+        """Return the age of the oldest write that each other region may be missing."""
         return {
             region: max(0.0, trio.current_time() - since_s)
             for region, (backlog, stream, _) in self._remotes.items()
@@ -218,9 +219,12 @@ class RegionService:
 
     def report(self) -> RegionReport:
         """Return this node's contribution to the list of regions."""
-        lags_ms = {region: int(lag_s * 1000) for region, lag_s in self._lags_s().items()}
+        lags_ms = {region: int(lag_s * 1000) for region, lag_s in self.lags_s().items()}
         return RegionReport(lags_ms, self.waiting_nodes.requests(), dict(self._lifecycle.blocked))
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics by name."""
-        return {"region_lag_seconds": max(self._lags_s().values(), default=0.0)}
+        # A region is expected to be behind while it is being filled, so that raises no alert.
+        regions = self._view().regions
+        lags_s = [lag_s for region, lag_s in self.lags_s().items() if region in regions.filled]
+        return {"region_lag_seconds": max(lags_s, default=0.0)}

@@ -32,7 +32,7 @@ def region_lag_s(nodes: Iterable[Node]) -> float:
     While a member is down, its region may be unable to catch up, so the result is 0.
     """
     complete = [node for node in nodes if _are_all_up(node.view)]
-    return max((node.regions.metrics()["region_lag_seconds"] for node in complete), default=0.0)
+    return max((lag for node in complete for lag in node.regions.lags_s().values()), default=0.0)
 
 
 def _waits_for_region(host: Host, nodes: Sequence[Node]) -> bool:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dynamo_py import NodeUnavailable, WrongState
+from dynamo_py.cluster.joining import founding
 from dynamo_py.regions.pulls import Pulls
-from simulated_regions import caught_up, contents, eventually, in_regions, states
+from simulated_regions import caught_up, contents, eventually, in_regions, lag_s, states
 
 VALUES = {f"k{at}": [b"%d" % at] for at in range(40)}
 
@@ -157,3 +159,17 @@ async def test_a_filling_region_causes_neither_scans_nor_lag_in_its_source(sim, 
     source, new = await eu.admin.regions()
     assert pullers == {"us#1"}
     assert source.lag_seconds < 1 < 15 < new.lag_seconds
+    assert max(map(lag_s, sim.nodes.values())) < 1
+
+
+@in_regions({"eu": 1}, replicas=1)
+async def test_a_region_with_an_unreachable_node_is_not_added(sim, eu, monkeypatch):
+    def with_wrong_address(config, *others, real=founding._join_request):
+        join = real(config, *others)
+        return replace(join, peer_address="n3:1") if config.name == "n3" else join
+
+    monkeypatch.setattr(founding, "_join_request", with_wrong_address)
+    await start_nodes(sim, "us")
+    with pytest.raises(WrongState, match=r"n1 cannot connect to n3 \(n3:1"):
+        await eu.admin.add_region("us")
+    assert await states(eu) == {"eu": "active", "us": "waiting"}

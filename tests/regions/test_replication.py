@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import product
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ import trio
 from dynamo_py import QuorumNotMet
 from dynamo_py.regions import streaming
 from dynamo_py.regions.catch_up import CatchUp
+from dynamo_py.regions.relay import Relay
 from dynamo_py.regions.window import WINDOW_BYTES_FIRST
 from dynamo_py.testing.machines.network import Pipe
 from simulated_regions import caught_up, contents, eventually, in_regions, lag_s, records_in
@@ -207,3 +209,23 @@ async def test_the_list_of_regions_says_when_a_lag_is_incomplete(sim, eu, us):
     sim.split([1], [4, 5, 6])
     _, behind = await us.admin.regions()
     assert behind.waiting_for == ["the lag may be higher, because of missing reports from n1"]
+
+
+@in_regions()
+async def test_a_large_write_that_is_still_on_its_way_is_not_sent_again(sim, eu, us, monkeypatch):
+    copies, store = [], Relay.store
+
+    def store_late(*args, **named):
+        async def arrive():
+            await trio.sleep(3)  # The time that the record takes at 100 KB/s.
+            store(*args, **named)
+
+        copies.append(args)
+        nursery.start_soon(arrive)
+
+    await caught_up(sim)
+    monkeypatch.setattr(CatchUp, "_check", AsyncMock())
+    monkeypatch.setattr(Relay, "store", store_late)
+    async with trio.open_nursery() as nursery:
+        await eu.bucket("b").put("k", bytes(300_000), w="everywhere")
+    assert len(copies) == 1

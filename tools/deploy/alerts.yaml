@@ -11,6 +11,8 @@
 #         - {targets: ["a:7702", "b:7702", "c:7702"], labels: {region: eu}}
 #         - {targets: ["us-a:7702", "us-b:7702", "us-c:7702"], labels: {region: us}}
 #
+# DynamoNodeNotSeen needs one Prometheus that scrapes all regions.
+#
 # The severity "page" marks problems that make requests fail now, and "ticket" marks problems that can
 # wait until the morning. Each runbook_url points to a section of the manual. Prefix these links with
 # the address at which you host the manual.
@@ -57,12 +59,12 @@ groups:
 
       - alert: DynamoRequestsFail
         expr: >-
-          sum by (job) (rate(dynamo_requests_failed_total[5m]))
-          > 0.01 * sum by (job) (rate(dynamo_requests_answered_total[5m]))
+          sum by (job, region) (rate(dynamo_requests_failed_total[5m]))
+          > 0.01 * sum by (job, region) (rate(dynamo_requests_answered_total[5m]))
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "More than 1% of client requests are failing"
+          summary: "More than 1% of client requests{{ with $labels.region }} in {{ . }}{{ end }} are failing"
           runbook_url: docs/SYMPTOMS.md#errors-of-a-client
 
       - alert: DynamoOverloaded
