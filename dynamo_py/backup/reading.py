@@ -14,6 +14,7 @@ import zstandard
 
 from dynamo_py.backup.format import (
     CHAIN_FORMAT,
+    FINISHED,
     MANIFEST,
     UNFINISHED,
     BackupError,
@@ -69,7 +70,7 @@ def read_manifest(place: BackupPlace) -> Manifest:
             )
         return read_document(place, MANIFEST, Manifest)
     except FileNotFoundError:
-        if UNFINISHED in place.names():
+        if UNFINISHED in (names := place.names()) and FINISHED not in names:
             raise BackupError(
                 "this backup is unfinished: give the command that began it again"
             ) from None

@@ -94,10 +94,11 @@ class Chain(NamedTuple):
         return ((link, file) for link in self.links for file in link.files)
 
 
-def read_chain(place: BackupPlace) -> Chain:
+def read_chain(place: BackupPlace, *, tolerates_denial: bool = False) -> Chain:
     """Read the manifests of a backup, up to the first increment that is missing or damaged.
 
-    Raises `BackupError` if ``place`` has no finished full backup with a readable manifest.
+    Raises `BackupError` if ``place`` has no finished full backup with a readable manifest. If
+    access to an increment is denied, it raises `PermissionError`, unless it ``tolerates_denial``.
     """
     links = [ChainLink(0, place, read_manifest(place))]
     if links[0].manifest.increment is not None:
@@ -117,13 +118,18 @@ def read_chain(place: BackupPlace) -> Chain:
     )
     for number in range(1, max(started, finished) + 1):
         folder = place.child(folder_of(number))
-        if finished < number == started and is_unfinished(folder.names()):
-            return Chain(links, has_unfinished=True)
+        path = f"{folder_of(number)}/{MANIFEST}"
         try:
+            if finished < number == started and is_unfinished(folder.names()):
+                return Chain(links, has_unfinished=True)
             links.append(_next_link(links[-1], folder))
+        except PermissionError as error:
+            if not tolerates_denial:
+                raise
+            return Chain(links, FileFault(path, f"unreadable ({error.strerror or error})", {}))
         except BackupError as error:
             what = f"unusable ({error.message})" if MANIFEST in folder.names() else "missing"
-            return Chain(links, FileFault(f"{folder_of(number)}/{MANIFEST}", what, {}))
+            return Chain(links, FileFault(path, what, {}))
     return Chain(links)
 
 

@@ -34,8 +34,6 @@ class FoundBackup(NamedTuple):
     """Its usable states. There are none if the full backup's manifest is lost or damaged."""
     detached: Sequence[ChainLink] = ()
     """The increments after a lost manifest. They cannot be restored, but they show revocations."""
-    highest_number: int = 0
-    """If the chain has a fault, the highest number of any increment's folder or marker."""
 
     @property
     def links(self) -> list[ChainLink]:
@@ -58,11 +56,8 @@ class FoundBackup(NamedTuple):
 
 def read_backup(place: BackupPlace, name: str = "") -> FoundBackup:
     """Read the manifests of the backup in ``place``. Raises like `read_chain`."""
-    chain = read_chain(place)
-    if not chain.fault:
-        return FoundBackup(name, place, chain)
-    numbers = [int(found[1]) for found in map(INCREMENT.match, place.names()) if found]
-    return FoundBackup(name, place, chain, _detached(place, chain), max(numbers, default=0))
+    chain = read_chain(place, tolerates_denial=True)
+    return FoundBackup(name, place, chain, _detached(place, chain) if chain.fault else ())
 
 
 def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundBackup]:
@@ -71,7 +66,7 @@ def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundB
     The best copy of a backup comes last: a complete copy, and if possible the original. Raises
     `BackupError` if there is no readable backup.
     """
-    found = [] if MANIFEST in place.names() else list(_search(place, 1, warn))
+    found = [] if any(map(_shows_a_backup, place.names())) else list(_search(place, 1, warn))
     if not any(backup.chain.links for _, backup in found):
         return [read_backup(place)]
     found.sort(key=lambda each: (-each[0], bool(NAME.fullmatch(each[1].name)), each[1].serial or 0))
@@ -112,7 +107,7 @@ def _search(
             yield depth, FoundBackup(name, folder, _lost_chain())
             continue
         if is_unfinished(names):
-            if UNFINISHED in names:
+            if UNFINISHED in names or NAME.search(name):
                 warn(f"{folder} cannot be used: this backup is unfinished")
         elif NAME.search(name) or any(map(_shows_a_backup, names)):
             yield depth, _read_or_warn(folder, name, warn)

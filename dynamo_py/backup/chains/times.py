@@ -60,8 +60,6 @@ def state_at(
         warn(f"a later backup is skipped because it is not a cut; --at {skipped} selects it")
     hiding = None
     for each in backups:
-        if each.chain.fault and any(_is_complete_copy(other, each) for other in backups):
-            continue
         if (fault := each.chain.fault) and _may_hide_revocations(each, chosen):
             located = fault._replace(file=f"{each.place}/{fault.file}")
             warn(
@@ -71,13 +69,6 @@ def state_at(
             if time < at and _may_hide_state(each, chosen, at):
                 hiding = fault if each is backup else located
     return Chain(backup.chain.links[: link.number + 1], hiding)
-
-
-def _is_complete_copy(copy: FoundBackup, damaged: FoundBackup) -> bool:
-    """Return whether ``copy`` has all states of ``damaged``, including the lost states."""
-    if not 0 < damaged.highest_number < len(copy.chain.links):
-        return False
-    return {link.digest for link in damaged.links} <= {link.digest for link in copy.chain.links}
 
 
 def _may_hide_revocations(damaged: FoundBackup, chosen: _State) -> bool:

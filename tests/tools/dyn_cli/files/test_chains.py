@@ -462,7 +462,7 @@ def test_an_original_is_preferred_to_its_copies(dyn_cli):
     assert f"from {folder}\n" in dyn_cli("restore", CHAIN, "--dry-run", "--at", taken["time"]).err
 
 
-@pytest.mark.parametrize("lost", ["settings.json", f"{FIRST.name}/{MANIFEST}"])
+@pytest.mark.parametrize("lost", ["settings.json", f"{FIRST.name}/settings.json"])
 def test_a_partial_copy_does_not_hide_a_complete_backup(dyn_cli, lost):
     for _ in range(2):
         dyn_cli("backup", CHAIN / "kept", "--incremental")
@@ -474,15 +474,18 @@ def test_a_partial_copy_does_not_hide_a_complete_backup(dyn_cli, lost):
     assert f"from {CHAIN / 'kept' / FIRST.name}" in ran.err
 
 
-def test_an_archived_backup_does_not_block_a_newer_backup(dyn_cli, monkeypatch):
-    old, _ = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
-
-    def open_unless_old(place, name, real=Folder.open):
-        if str(place) == old["folder"]:
+def deny_reading(monkeypatch, folder):
+    def open_elsewhere(place, name, real=Folder.open):
+        if str(place) == folder:
             raise PermissionError("archived")
         return real(place, name)
 
-    monkeypatch.setattr(Folder, "open", open_unless_old)
+    monkeypatch.setattr(Folder, "open", open_elsewhere)
+
+
+def test_an_archived_backup_does_not_block_a_newer_backup(dyn_cli, monkeypatch):
+    old, _ = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    deny_reading(monkeypatch, old["folder"])
     ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
     assert ran.status == 0
     assert "archived" in ran.err
@@ -506,3 +509,37 @@ def test_a_chain_with_later_increments_is_not_replaced(dyn_cli):
     dyn_cli("backup", old["folder"], "--incremental")
     deleted = [dyn_cli("backup", CHAIN, "--keep=2", "--json").document["deleted"] for _ in range(2)]
     assert list(map(len, deleted)) == [0, 2]
+
+
+@pytest.mark.parametrize("lost", [f"a/{FIRST.name}/{MANIFEST}", f"a/{MANIFEST}"])
+def test_a_diverged_copy_does_not_stand_in_for_a_lost_state(dyn_cli, lost):
+    dyn_cli("backup", CHAIN / "a", "--incremental")
+    copytree(CHAIN / "a", "copy")
+    for folder in (Path("copy").rename(CHAIN / "a" / "copy"), CHAIN / "a"):
+        assert dyn_cli("backup", folder, "--incremental").status == 0
+    (CHAIN / lost).unlink()
+    for folder in (CHAIN, CHAIN / "a"):
+        ran = dyn_cli("restore", folder, "--dry-run", "--at", datetime.now(UTC).isoformat())
+        assert ran.status == ExitStatus.REFUSED
+
+
+@pytest.mark.parametrize("names", [[], ["increment-000001.done"]])
+def test_a_dated_folder_without_data_is_reported_and_pruned(dyn_cli, names):
+    first, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
+    rmtree(folder := Path(second["folder"]))
+    folder.mkdir()
+    for name in names:
+        (folder / name).touch()
+    assert str(folder) in dyn_cli("restore", CHAIN, "--dry-run", "--at", first["time"]).err
+    dyn_cli("backup", CHAIN, "--keep=9")
+    assert not folder.exists()
+
+
+def test_a_denied_increment_does_not_hide_its_chain(dyn_cli, access, restored_users, monkeypatch):
+    first = dyn_cli("backup", CHAIN, "--keep=9", "--json").document
+    access.pop()
+    second = dyn_cli("backup", CHAIN, "--keep=9", "--json").document
+    dyn_cli("backup", second["folder"], "--incremental")
+    deny_reading(monkeypatch, f"{second['folder']}/{FIRST.name}")
+    for each in (first, second):
+        assert restored_users("--at", each["time"]) == ["ann"]
