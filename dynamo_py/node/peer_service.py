@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -45,7 +46,7 @@ from dynamo_py.wire.client.cluster import GetHints, GetSync
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.messages import Message
-from dynamo_py.wire.peer.membership import GetNodeFacts, Join, NodeFacts, Progress
+from dynamo_py.wire.peer.membership import AskProgress, GetNodeFacts, Join, NodeFacts, Progress
 from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
 
 
@@ -100,6 +101,15 @@ def replica_requests(
     )
 
 
+def _progress(membership: Membership, replicas: InSyncReplicas, asked: AskProgress) -> Progress:
+    return Progress(
+        membership.progress_of(asked.node),
+        replicas.incomplete(),
+        refilling(membership.view, replicas),
+        replicas.is_suspended,
+    )
+
+
 class PeerService:
     """Serves the peer port of a node that belongs to a cluster."""
 
@@ -150,12 +160,7 @@ class PeerService:
             config=settings.answer,
             admit=self._admit,
             forwarded=on_forwarded,
-            progress=lambda asked: Progress(
-                membership.progress_of(asked.node),
-                in_sync_replicas.incomplete(),
-                refilling(membership.view, in_sync_replicas),
-                in_sync_replicas.is_suspended,
-            ),
+            progress=partial(_progress, membership, in_sync_replicas),
             monotonic=clock.monotonic,
             on_latency=background.throttle.record_latency,
             incoming_links=connections.incoming_links,
