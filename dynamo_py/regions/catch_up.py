@@ -77,6 +77,8 @@ class CatchUp:
         self._pause_s = POLL_S
         self._has_pull_failed = False
         self._checks = 0
+        self._listed: set[int] = set()
+        """The partitions whose missed writes have been listed, or ruled out, in this round."""
 
     async def run(self) -> None:
         """Run the rounds when they are due, until cancelled."""
@@ -88,6 +90,7 @@ class CatchUp:
         checked_s = trio.current_time()
         while True:
             await trio.sleep(self._pause_s)
+            self._listed.clear()
             await self._offer_missed_writes(self._view())
             view = self._view()
             if not view.is_reachable(self._region):
@@ -138,21 +141,28 @@ class CatchUp:
         }
 
         async def offer(partition: int) -> None:
-            period_s = self._backlog.missed_since_s(partition), started_s
             for node in self._primaries_up(self._view(), partition)[:1]:  # See `_is_outdated`.
-                send = partial(self._request_pull, node, partition)
                 with suppress(DynamoError):
-                    await self._missed_writes.offer(partition, period_s, send)
+                    await self._list(partition, node, started_s)
 
         if not peers:
             return
         # All primaries have the same keys to list, so each starts with different partitions.
         for is_first in (True, False):
             turn = {at: n for at, n in peers.items() if is_first_primary_up(view, at) == is_first}
-            await self._for_differing(turn, offer)
+            self._listed.update(await self._for_differing(turn, offer))
         with trio.move_on_after(LISTS_WAIT_S_MAX):
             while (until_s := self._pulls.listed_at_s + LISTS_PAUSE_S) > trio.current_time():  # noqa: ASYNC110
                 await trio.sleep_until(until_s)
+
+    async def _list(self, partition: int, node: bytes, until_s: float) -> None:
+        """Offer a partition's missed writes to ``node``, if that is worthwhile and not yet done."""
+        is_due = partition in self._backlog.partitions and partition not in self._listed
+        if is_due and self._missed_writes.is_worthwhile(partition):
+            period_s = self._backlog.missed_since_s(partition), until_s
+            send = partial(self._request_pull, node, partition)
+            await self._missed_writes.offer(partition, period_s, send)
+            self._listed.add(partition)
 
     async def _check(self, view: ClusterView) -> None:
         started_s = trio.current_time()
@@ -193,6 +203,8 @@ class CatchUp:
                 return
             started_s = trio.current_time()
             try:
+                # Just after an outage, the node may not have been connected in time for the list.
+                await self._list(partition, peers[partition], started_s)
                 await self._request_pull(peers[partition], partition, [])
                 stored.append(partition)
             except DynamoError:
