@@ -107,6 +107,8 @@ def _progress(membership: Membership, replicas: InSyncReplicas, asked: AskProgre
         replicas.incomplete(),
         refilling(membership.view, replicas),
         replicas.is_suspended,
+        sorted(replicas.voting()),
+        sorted(replicas.lost),
     )
 
 

@@ -27,6 +27,7 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, Space
 
 _KEY = b"complete"
+_LOST_KEY = b"lost"
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(tuple[bytes, ...])
 
@@ -48,10 +49,13 @@ class InSyncReplicas:
         """Called with a partition whenever its replica starts to count towards read quorums."""
         self.on_dropped: Subscribers[[int]] = Subscribers()
         """Called with a partition when this node is no longer one of its primaries."""
+        self.lost = frozenset[int]()
+        """The partitions that have not been in sync since `mark_lost`. Do not change it."""
         for partition in range(partitions):
             sources = _stored_sources(store, partition)
             if sources is not None:
                 self._set_sources(partition, sources)
+        self.lost = _stored_losses(store, partitions) - self._in_sync
 
     def _set_sources(self, partition: int, sources: tuple[bytes, ...]) -> None:
         self._remaining_sources[partition] = sources
@@ -59,6 +63,7 @@ class InSyncReplicas:
             self._in_sync.discard(partition)
         else:
             self._in_sync.add(partition)
+            self._set_lost(self.lost - {partition})
             if not self.is_suspended:
                 self.on_in_sync(partition)
 
@@ -132,6 +137,18 @@ class InSyncReplicas:
             self.on_dropped(partition)
             self._store_or_skip(RowChange(Space.META, partition, _KEY, None))
 
+    def mark_lost(self, partitions: Iterable[int]) -> None:
+        """Record that this node may have lost records of partitions that are not in sync here.
+
+        The mark outlasts `drop`, because other nodes still bootstrap from a former primary.
+        """
+        self._set_lost(self.lost.union(partitions) - self._in_sync)
+
+    def _set_lost(self, lost: frozenset[int]) -> None:
+        if lost != self.lost:
+            self.lost = lost
+            self._store_or_skip(RowChange(Space.META, 0, _LOST_KEY, _encode(sorted(lost))))
+
     def _store_or_skip(self, change: RowChange) -> None:
         """Submit a status row, and ignore the error if the store rejects it.
 
@@ -154,6 +171,14 @@ def _stored_sources(store: RowStore, partition: int) -> tuple[bytes, ...] | None
         return None if row is None else _decoder.decode(row)
     except (Damaged, msgspec.MsgspecError):
         return None
+
+
+def _stored_losses(store: RowStore, partitions: int) -> frozenset[int]:
+    try:
+        row = store.get(Space.META, 0, _LOST_KEY)
+        return msgspec.msgpack.decode(row, type=frozenset[int]) if row else frozenset()
+    except (Damaged, msgspec.MsgspecError):
+        return frozenset(range(partitions))
 
 
 def _ignore(error: object) -> None:

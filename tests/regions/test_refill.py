@@ -9,6 +9,7 @@ import trio
 
 from dynamo_py import DynamoError
 from dynamo_py.cluster.changes.replica_count import is_changing
+from dynamo_py.maintenance.recovery.refill import refilling
 from dynamo_py.storage.engine import Space
 from simulated_regions import caught_up, eventually, in_regions, records_in
 
@@ -350,3 +351,53 @@ async def test_a_region_refills_before_it_has_learned_that_it_is_open(sim, eu):
     sim.heal()
     await eventually(lambda: is_in_sync(sim))
     assert records_in(sim, "us") == len(KEYS)
+
+
+@pytest.mark.parametrize("then", ["wipe", "restart", "remove"])
+@in_regions(**NO_CHECKS)
+async def test_a_refill_survives_a_join_that_displaces_its_replica(sim, eu, us, then):
+    await isolate_a_stale_survivor(sim, eu)
+    await recover(sim, eu, 2, "wipe")
+    sim.add(region="eu")
+    await trio.sleep(1)
+    if then == "restart":
+        sim.crash(2)
+        sim.restart(2)
+    await recover(sim, eu, 3, "remove" if then == "remove" else "wipe")
+    assert not await read_all(eu)
+    sim.heal()
+    await eventually(lambda: read_all(eu))
+
+
+@in_regions({"eu": 3, "us": 1}, replicas=2, **NO_CHECKS)
+async def test_a_node_without_a_replica_does_not_vouch_for_a_partition(sim, eu, us):
+    await fill(sim, eu)
+    sim.cut("us")
+    await eventually(lambda: all(len(node.view.up) < 4 for node in sim.nodes.values()))
+    await eu.admin.set_replicas(1, region="eu", force=True)
+    await until_view(sim.nodes[1], lambda view: view.ring.replicas == 1)
+    sim.crash(1)
+    await recover(sim, eu, 2, "remove")
+    await recover(sim, eu, 1, "wipe")
+    assert not await read_all(eu)
+    sim.heal()
+    await eventually(lambda: read_all(eu))
+
+
+@in_regions({"eu": 4, "us": 1})
+async def test_a_former_primary_remembers_its_damage_and_its_successor_refills(sim, eu, us):
+    await fill(sim, eu)
+    view = sim.nodes[1].view
+    partition = min(set(range(8)) - view.placement.partitions_of(view.me))
+    sim.nodes[1].background.bootstrap.on_damage(partition)
+    await trio.sleep(1)
+    sim.crash(1)
+    sim.restart(1)
+    sim.cut("us")
+    successors = [sim.nodes[2], sim.nodes[3]]
+    for node in successors:
+        node.in_sync_replicas.hold(partition, [view.me])
+        node.background.bootstrap.notify()
+    await eventually(lambda: all(refilling(n.view, n.in_sync_replicas) for n in successors))
+    sim.heal()
+    await eventually(lambda: is_in_sync(sim))

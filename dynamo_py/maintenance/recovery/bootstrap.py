@@ -86,6 +86,10 @@ class Bootstrap:
         """During a handover, the placement before the step down. Otherwise the current one."""
         self._added_by_step: dict[int, int] = {}
         """The placement digest of each replica that bootstraps only because of a step up of N."""
+        self._damaged: set[int] = set()
+        """The partitions whose current bootstrap was started or restarted because of damage."""
+        in_sync_replicas.on_in_sync.subscribe(self._damaged.discard)
+        in_sync_replicas.on_dropped.subscribe(self._damaged.discard)
 
     def on_placement(self, before: Placement) -> None:
         """Bootstrap the replicas that a new placement adds, and stop tracking those it removes."""
@@ -138,6 +142,7 @@ class Bootstrap:
                 else:
                     self._start(partition, (*was, *now, *remote))
             elif view.me not in now:
+                self._refill.before_drop(partition)
                 self._in_sync_replicas.drop(partition)
             elif is_step_down and len(now) == len(was) - 1 and set(now) < set(was):
                 continue  # Old and new majorities overlap, so the replica stays in sync.
@@ -169,12 +174,17 @@ class Bootstrap:
 
     def on_damage(self, partition: int) -> None:
         """Handle a lost record by bootstrapping its replica again from the other primaries."""
-        in_sync_replicas = self._in_sync_replicas
-        if in_sync_replicas.is_held(partition) and not in_sync_replicas.sources(partition):
+        replicas, view = self._in_sync_replicas, self._view()
+        if not replicas.is_held(partition):
+            if view.remote:
+                replicas.mark_lost([partition])
+        # A bootstrap restarts too, because the record may have come from a finished source. It does
+        # so only once, because its own exchanges report the same damage again.
+        elif not (sources := replicas.sources(partition)) or partition not in self._damaged:
             log.error("damaged record", partition=partition)
-            view = self._view()
+            self._damaged.add(partition)
             primaries = view.preference_list(partition).primaries
-            self._wait_for(partition, (*primaries, *remote_sources(view, partition)))
+            self._wait_for(partition, (*primaries, *sources, *remote_sources(view, partition)))
             # A scan that has found the damage must not start again, or it would never end.
             self._anti_entropy.tree_builder.trees.damage_found(partition)
 

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from dynamo_py.cluster.changes.replica_count import is_handing_over
+from dynamo_py.cluster.maps.members import LEAVING
 from dynamo_py.cluster.maps.regions import ACTIVE, FILLING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.quorum import majority
@@ -68,6 +69,13 @@ def refilling(view: ClusterView, replicas: InSyncReplicas) -> list[int]:
     ]
 
 
+def overlap_every_majority(view: ClusterView, in_sync_count: int) -> bool:
+    """Return whether this many of a partition's primaries have every write between them."""
+    # During a handover, a write may be only on a majority of the primaries before the step.
+    count = view.ring.replicas_in_force + is_handing_over(view.regions[view.region].current)
+    return count - in_sync_count < majority(count)
+
+
 def has_lost_majority(view: ClusterView, primaries: Sequence[bytes]) -> bool:
     """Return whether a removal may leave a write on none of these earlier primaries.
 
@@ -89,6 +97,8 @@ class Refill:
         self._view = anti_entropy.view
         self._chosen: dict[int, list[bytes]] = {}
         """The remote sources of each refilling partition, including the finished ones."""
+        self._leavers: set[bytes] = set()
+        """The nodes of this region that have been seen leaving."""
 
     def after_change(self, partition: int, was: Sequence[bytes]) -> list[bytes]:
         """Return the remote sources that a partition needs, now that its primaries have changed."""
@@ -98,14 +108,28 @@ class Refill:
         return []
 
     def _has_lost_source(self, partition: int, primaries: Sequence[bytes]) -> bool:
-        """Return whether one of ``primaries`` was removed before this replica could copy it."""
-        pending = set(primaries).intersection(self._replicas.sources(partition))
-        return any(map(self._view().members.is_removed, pending))
+        """Return whether a source was removed before this replica could copy it.
+
+        A node that has left is not lost, because it has pushed its records to the primaries.
+        """
+        removed = filter(self._view().members.is_removed, self._replicas.sources(partition))
+        return any(node in primaries or node not in self._leavers for node in removed)
+
+    def before_drop(self, partition: int) -> None:
+        """Leave an unfinished refill to the nodes that will bootstrap from this former primary."""
+        view, sources = self._view(), self._replicas.sources(partition)
+        if view.remote and any(node not in view.local_nodes for node in sources):
+            self._replicas.mark_lost([partition])
 
     def update_sources(self) -> None:
         """Start a refill if a local source is lost, and restart it if `remote_sources` change."""
         view, before, self._chosen = self._view(), self._chosen, {}
-        for partition in self._replicas.incomplete() if len(view.regions) > 1 else ():
+        if len(view.regions) == 1:
+            return
+        self._leavers.update(
+            n for n, seen in view.local_nodes.items() if seen.membership == LEAVING
+        )
+        for partition in self._replicas.incomplete():
             sources = self._replicas.sources(partition)
             local = [node for node in sources if not is_remote(view, node)]
             primaries = view.preference_list(partition).primaries
@@ -124,7 +148,9 @@ class Refill:
         progress = await self._progress_of(source)
         if progress.is_starting:
             raise NodeUnavailable(f"{self._view().name_of(source)} is still starting")
-        for partition in sorted(set(progress.refilling) - self._chosen.keys()):
+        # A former primary does not refill, so its successors have to do that in its place.
+        former = set(progress.lost) - self._view().placement.partitions_of(source)
+        for partition in sorted(former.union(progress.refilling) - self._chosen.keys()):
             sources = self._replicas.sources(partition)
             if source in sources and (remote := remote_sources(self._view(), partition)):
                 self._replicas.hold(partition, (*sources, *remote))
@@ -147,15 +173,12 @@ class Refill:
         for node in sorted(view.local_up - {view.me}) if in_sync else ():
             if shared := view.placement.partitions_of(node).intersection(in_sync):
                 with suppress(DynamoError):
-                    progress = await self._progress_of(node)
-                    for partition in () if progress.is_starting else shared - set(progress.filling):
+                    for partition in shared.intersection((await self._progress_of(node)).in_sync):
                         in_sync[partition].append(node)
         if self._view().placement is not view.placement:
             return
-        # During a handover, a write may be only on a majority of the primaries before the step.
-        count = view.ring.replicas_in_force + is_handing_over(view.regions[view.region].current)
         for partition, nodes in in_sync.items():
-            if count - len(nodes) < majority(count):
+            if overlap_every_majority(view, len(nodes)):
                 # Copy them again, because they may not have been in sync at the first exchange.
                 self._replicas.hold(partition, nodes)
 

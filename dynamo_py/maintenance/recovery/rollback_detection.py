@@ -41,10 +41,9 @@ import trio
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.recovery.progress import OwnProgress
-from dynamo_py.maintenance.recovery.refill import remote_sources
+from dynamo_py.maintenance.recovery.refill import overlap_every_majority, remote_sources
 from dynamo_py.maintenance.recovery.remote_check import RemoteCheck
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
@@ -164,7 +163,9 @@ class RollbackDetection:
         """Return the requests that each member has to answer."""
         me = self._view.me
         questions: list[Message] = [AskWatermark(me), AskProgress(me)]
-        return [*questions, GetTable()] if self._is_too_old else questions
+        # A node also has to know its partitions before it can decide which of them to refill.
+        may_refill = self._view.remote and self._highest(Progress) > self._progress.opened
+        return [*questions, GetTable()] if self._is_too_old or may_refill else questions
 
     async def _ask_until_known(self) -> None:
         await self._ask_majority()
@@ -278,6 +279,8 @@ class RollbackDetection:
                 recorded=recorded,
             )
             self._restart_bootstrap()
+            if self._view.remote:
+                self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
         # The nodes of a new region start empty, and are filled without a refill.
         if recorded > found or (self._was_blank and self._view.regions.is_open(self._view.region)):
             self._fill_remotely(self._in_sync_replicas.held())
@@ -303,19 +306,18 @@ class RollbackDetection:
         replicas, others = self._in_sync_replicas, []
         for partition in partitions:
             local, remote = replicas.sources(partition), remote_sources(self._view, partition)
-            if remote and self._may_have_lost_majority(partition, local):
+            if remote and self._may_have_lost_majority(partition):
                 replicas.hold(partition, (*local, *remote))
             else:
                 others.append(partition)
         return others
 
-    def _may_have_lost_majority(self, partition: int, sources: Collection[bytes]) -> bool:
-        count = len(self._view.preference_list(partition).primaries)
-        # A neighbour that is starting may be about to detect a rollback too.
-        starting = {
-            node
-            for (node, _), answer in self._answers.items()
-            if isinstance(answer, Progress) and answer.is_starting
-        }
-        complete = sum(self._has_complete_replica(n, partition) for n in set(sources) - starting)
-        return count - complete >= majority(count)
+    def _may_have_lost_majority(self, partition: int) -> bool:
+        primaries = self._view.preference_list(partition).primaries
+        answers = (
+            self._answers.get((node, AskProgress))
+            for node in primaries
+            if node in self._view.local_nodes
+        )
+        count = sum(isinstance(each, Progress) and partition in each.in_sync for each in answers)
+        return not overlap_every_majority(self._view, count)

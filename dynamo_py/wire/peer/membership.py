@@ -230,6 +230,10 @@ class Progress(Message, frozen=True):
     """The partitions in ``filling`` whose replicas wait for another region."""
     is_starting: bool = False
     """Whether the replying node has yet to rule out a rollback of its own directory."""
+    in_sync: list[Counter] = msgspec.field(default_factory=list)
+    """The partitions whose replicas on the replying node count towards quorums."""
+    lost: list[Counter] = msgspec.field(default_factory=list)
+    """With regions, the partitions of which the replying node may have lost records."""
 
 
 @node_request(76)
