@@ -190,8 +190,7 @@ class Series:
 
     def _is_own_unfinished(self, name: str) -> bool:
         files = self._found[name]
-        # A run can store its marker just after another run has deleted the chain.
-        if not (is_unfinished(files) or all(map(DONE.fullmatch, files))):
+        if not is_unfinished(files):
             # Its manifest is lost, or someone is copying the backup here.
             self._warn(f"{self._parent.child(name)} is left alone: it has no manifest")
             del self._found[name]

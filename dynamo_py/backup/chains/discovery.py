@@ -66,7 +66,8 @@ def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundB
     The best copy of a backup comes last: a complete copy, and if possible the original. Raises
     `BackupError` if there is no readable backup.
     """
-    found = [] if any(map(_shows_a_backup, place.names())) else list(_search(place, 1, warn))
+    is_backup = any(name == MANIFEST or INCREMENT.match(name) for name in place.names())
+    found = [] if is_backup else list(_search(place, 1, warn))
     if not any(backup.chain.links for _, backup in found):
         return [read_backup(place)]
     found.sort(key=lambda each: (-each[0], bool(NAME.fullmatch(each[1].name)), each[1].serial or 0))
@@ -107,8 +108,10 @@ def _search(
             yield depth, FoundBackup(name, folder, _lost_chain())
             continue
         if is_unfinished(names):
-            if UNFINISHED in names or NAME.search(name):
+            if UNFINISHED in names:
                 warn(f"{folder} cannot be used: this backup is unfinished")
+            elif NAME.search(name):  # A run that is killed early leaves such a folder too.
+                warn(f"{folder} has no data: any state and revocations that it had are ignored")
         elif NAME.search(name) or any(map(_shows_a_backup, names)):
             yield depth, _read_or_warn(folder, name, warn)
         yield from _search(folder, depth + 1, warn)

@@ -467,6 +467,7 @@ def test_a_partial_copy_does_not_hide_a_complete_backup(dyn_cli, lost):
     for _ in range(2):
         dyn_cli("backup", CHAIN / "kept", "--incremental")
     (copytree(CHAIN / "kept", CHAIN / "kept.bak") / lost).unlink()
+    (CHAIN / "records-000001.jsonl.zst").touch()
     (CHAIN / "config").mkdir()
     (CHAIN / "config" / "settings.json").write_text("{}")
     ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
@@ -524,15 +525,15 @@ def test_a_diverged_copy_does_not_stand_in_for_a_lost_state(dyn_cli, lost):
 
 
 @pytest.mark.parametrize("names", [[], ["increment-000001.done"]])
-def test_a_dated_folder_without_data_is_reported_and_pruned(dyn_cli, names):
+def test_a_folder_without_data_is_reported_and_kept_if_it_proves_a_loss(dyn_cli, names):
     first, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
     rmtree(folder := Path(second["folder"]))
     folder.mkdir()
     for name in names:
         (folder / name).touch()
-    assert str(folder) in dyn_cli("restore", CHAIN, "--dry-run", "--at", first["time"]).err
+    assert "revocations" in dyn_cli("restore", CHAIN, "--dry-run", "--at", first["time"]).err
     dyn_cli("backup", CHAIN, "--keep=9")
-    assert not folder.exists()
+    assert folder.exists() == bool(names)
 
 
 def test_a_denied_increment_does_not_hide_its_chain(dyn_cli, access, restored_users, monkeypatch):
