@@ -50,7 +50,7 @@ class InSyncReplicas:
         self.on_dropped: Subscribers[[int]] = Subscribers()
         """Called with a partition when this node is no longer one of its primaries."""
         self.lost = frozenset[int]()
-        """The partitions that have not been in sync since `mark_lost`. Do not change it."""
+        """The partitions that `mark_lost` has marked. A replica that is in sync has no mark."""
         for partition in range(partitions):
             sources = _stored_sources(store, partition)
             if sources is not None:
@@ -63,7 +63,7 @@ class InSyncReplicas:
             self._in_sync.discard(partition)
         else:
             self._in_sync.add(partition)
-            self._set_lost(self.lost - {partition})
+            self.clear_lost([partition])
             if not self.is_suspended:
                 self.on_in_sync(partition)
 
@@ -143,6 +143,10 @@ class InSyncReplicas:
         The mark outlasts `drop`, because other nodes still bootstrap from a former primary.
         """
         self._set_lost(self.lost.union(partitions) - self._in_sync)
+
+    def clear_lost(self, partitions: Iterable[int]) -> None:
+        """Undo `mark_lost`."""
+        self._set_lost(self.lost.difference(partitions))
 
     def _set_lost(self, lost: frozenset[int]) -> None:
         if lost != self.lost:

@@ -354,7 +354,7 @@ async def test_a_region_refills_before_it_has_learned_that_it_is_open(sim, eu):
 
 
 @pytest.mark.parametrize("then", ["wipe", "restart", "remove"])
-@in_regions(**NO_CHECKS)
+@in_regions(seed=4, **NO_CHECKS)
 async def test_a_refill_survives_a_join_that_displaces_its_replica(sim, eu, us, then):
     await isolate_a_stale_survivor(sim, eu)
     await recover(sim, eu, 2, "wipe")
@@ -369,7 +369,7 @@ async def test_a_refill_survives_a_join_that_displaces_its_replica(sim, eu, us, 
     await eventually(lambda: read_all(eu))
 
 
-@in_regions({"eu": 3, "us": 1}, replicas=2, **NO_CHECKS)
+@in_regions({"eu": 3, "us": 1}, replicas=2, seed=6, **NO_CHECKS)
 async def test_a_node_without_a_replica_does_not_vouch_for_a_partition(sim, eu, us):
     await fill(sim, eu)
     sim.cut("us")
@@ -389,15 +389,17 @@ async def test_a_former_primary_remembers_its_damage_and_its_successor_refills(s
     await fill(sim, eu)
     view = sim.nodes[1].view
     partition = min(set(range(8)) - view.placement.partitions_of(view.me))
+    successors = [sim.nodes[2], sim.nodes[3]]
+    sim.cut("us")
+    sim.split([1], [2, 3])
+    for node in successors:
+        node.in_sync_replicas.hold(partition, [view.me])
     sim.nodes[1].background.bootstrap.on_damage(partition)
     await trio.sleep(1)
     sim.crash(1)
-    sim.restart(1)
+    sim.heal()
     sim.cut("us")
-    successors = [sim.nodes[2], sim.nodes[3]]
-    for node in successors:
-        node.in_sync_replicas.hold(partition, [view.me])
-        node.background.bootstrap.notify()
+    sim.restart(1)
     await eventually(lambda: all(refilling(n.view, n.in_sync_replicas) for n in successors))
     sim.heal()
-    await eventually(lambda: is_in_sync(sim))
+    await eventually(lambda: is_in_sync(sim) and not sim.nodes[1].in_sync_replicas.lost)

@@ -55,7 +55,7 @@ PARTITIONS_MAX = 3
 RETRY_S = 0.2
 """Pause before retrying an exchange that failed although its source was up."""
 STALLED_S = 1.0
-"""Pause before a refill that reaches no other region looks for a local majority again."""
+"""Pause before a refill asks again which local replicas are in sync."""
 
 log = get_logger(__name__)
 
@@ -178,6 +178,7 @@ class Bootstrap:
         if not replicas.is_held(partition):
             if view.remote:
                 replicas.mark_lost([partition])
+                self._work.set()
         # A bootstrap restarts too, because the record may have come from a finished source. It does
         # so only once, because its own exchanges report the same damage again.
         elif not (sources := replicas.sources(partition)) or partition not in self._damaged:
@@ -253,9 +254,10 @@ class Bootstrap:
             if stalled:
                 await for_each(stalled, self._bootstrap_from_majority, at_once=PARTITIONS_MAX)
             await self._refill.use_local_majorities()
+            await self._refill.clear_losses()
             if self._reachable_sources() or any(map(self._stand_ins, self._added_by_step)):
                 await trio.sleep(RETRY_S)
-            elif self._refill.stalled():
+            elif self._refill.stalled() or self._refill.left_to_others():
                 with trio.move_on_after(STALLED_S):
                     await self._work.wait()
             else:

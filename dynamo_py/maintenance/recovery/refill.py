@@ -103,7 +103,8 @@ class Refill:
     def after_change(self, partition: int, was: Sequence[bytes]) -> list[bytes]:
         """Return the remote sources that a partition needs, now that its primaries have changed."""
         view = self._view()
-        if has_lost_majority(view, was) or self._has_lost_source(partition, was):
+        is_regained = view.me not in was and partition in self._replicas.lost
+        if is_regained or has_lost_majority(view, was) or self._has_lost_source(partition, was):
             return remote_sources(view, partition)
         return []
 
@@ -169,18 +170,37 @@ class Refill:
     async def use_local_majorities(self) -> None:
         """Give each stalled replica local sources instead, if they overlap every majority."""
         view = self._view()
-        in_sync: dict[int, list[bytes]] = {partition: [] for partition in self.stalled()}
+        for partition, nodes in (await self._in_sync_primaries(self.stalled())).items():
+            if overlap_every_majority(view, len(nodes)):
+                # Copy them again, because they may not have been in sync at the first exchange.
+                self._replicas.hold(partition, nodes)
+
+    def left_to_others(self) -> list[int]:
+        """Return the lost partitions that this node no longer holds, if their primaries are up."""
+        view = self._view()
+        return [
+            partition
+            for partition in sorted(self._replicas.lost - view.placement.partitions_of(view.me))
+            if all(map(view.is_up, view.preference_list(partition).primaries))
+        ]
+
+    async def clear_losses(self) -> None:
+        """Unmark each lost partition that no replica can still need from this node."""
+        found, view = await self._in_sync_primaries(self.left_to_others()), self._view()
+        if found and not is_handing_over(view.regions[view.region].current):
+            count = view.ring.replicas_in_force
+            self._replicas.clear_lost(p for p, nodes in found.items() if len(nodes) == count)
+
+    async def _in_sync_primaries(self, partitions: Sequence[int]) -> dict[int, list[bytes]]:
+        """Ask which other primaries are in sync. Return nothing if the ring changes meanwhile."""
+        view = self._view()
+        in_sync: dict[int, list[bytes]] = {partition: [] for partition in partitions}
         for node in sorted(view.local_up - {view.me}) if in_sync else ():
             if shared := view.placement.partitions_of(node).intersection(in_sync):
                 with suppress(DynamoError):
                     for partition in shared.intersection((await self._progress_of(node)).in_sync):
                         in_sync[partition].append(node)
-        if self._view().placement is not view.placement:
-            return
-        for partition, nodes in in_sync.items():
-            if overlap_every_majority(view, len(nodes)):
-                # Copy them again, because they may not have been in sync at the first exchange.
-                self._replicas.hold(partition, nodes)
+        return in_sync if self._view().placement is view.placement else {}
 
     async def _progress_of(self, node: bytes) -> Progress:
         view = self._view()
