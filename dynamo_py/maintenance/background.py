@@ -120,7 +120,8 @@ class Background:
         """Construct the parts that fill new replicas and delete old ones."""
         copies, exchanges = self._copies, self.anti_entropy
         self._handover = handover = ProposalHandover(proposals, peers, self._view)
-        logs = LogHandover(copies.change_log, peers, self._view, self.throttle.permit)
+        extend = DepartingLogs(copies.change_log, exchanges).extend_in_transfer
+        logs = LogHandover(copies.change_log, peers, self._view, self.throttle.permit, extend)
         self.receiver = TransferReceiver(exchanges, copies.store, handover, logs)
         self.cleanup = Cleanup(exchanges, self.receiver, handover)
         self.bootstrap = Bootstrap(in_sync_replicas, exchanges, self.receiver, handover, logs)

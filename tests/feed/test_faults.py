@@ -16,7 +16,7 @@ from dynamo_py.testing.machines.clocks import EPOCH_MS
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_CHANGES
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
-from simulated_feeds import NO_REPAIR, fill, roll_back_all, simulated, until
+from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated, until
 
 DAY_S = 86_400
 KEYS = 12
@@ -395,3 +395,14 @@ async def test_an_inherited_downtime_and_one_more_failure_leave_a_cursor_valid(
         sim.host(2).disk.wipe()
         await restart(sim, 2)
     await write_and_read(bucket, cursor, 2)
+
+
+@pytest.mark.parametrize("wiped", [(1, 2), (2, 3)], ids=str)
+@simulated(partitions=16)
+async def test_a_transfer_does_not_replace_a_long_log_with_a_short_log(sim, bucket, wiped):
+    cursor = await cursor_now(bucket)
+    values = await fill(bucket, 3 * KEYS)
+    await trio.sleep(10)
+    await rolling_restart(sim, *wiped, wipe=True)
+    await grow(sim, 2)
+    assert dict((await read_all(bucket, cursor))[0]) == values

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 
-async def _nothing(*args):
+async def _nothing(*args, **named):
     pass
 
 

@@ -57,8 +57,15 @@ class LogHandover:
     """Receives the change logs of the partitions that are transferred to this node."""
 
     def __init__(
-        self, log: ChangeLog, peers: PeerAsking, view: Callable[[], ClusterView], permit: Permit
+        self,
+        log: ChangeLog,
+        peers: PeerAsking,
+        view: Callable[[], ClusterView],
+        permit: Permit,
+        extend: Callable[[int, bytes], Awaitable[None]],
     ) -> None:
+        """``extend`` adds older entries from a partition's primaries other than the giver."""
+        self._extend = extend
         self._log = log
         self._peers = peers
         self._view = view
@@ -83,12 +90,13 @@ class LogHandover:
             ):
                 self._copied[partition] = copied
 
-    async def take_over(self, partition: int, giver: bytes) -> None:
+    async def take_over(self, partition: int, giver: bytes, *, replaces_giver: bool) -> None:
         """Continue the giver's log on this node. Raises `DynamoError`."""
         log = self._log
         async with self._locks[partition]:
             if self._is_primary(partition):
                 return
+            is_contested = partition in log.coverage  # Another giver's transfer may win.
             log.stop(partition)  # An earlier attempt has missed the changes since it failed.
             copied = await self._resume(partition, giver, trio.lowlevel.checkpoint)
             if copied is None:
@@ -102,6 +110,8 @@ class LogHandover:
                 partition, Coverage(min(copied.start, own.start), own.start, copied.downtimes)
             )
             await flush(log)
+            if is_contested or not replaces_giver:
+                await self._extend(partition, giver)
 
     def end(self, partition: int) -> None:
         """Drop the state of a transfer that has finished or was abandoned."""

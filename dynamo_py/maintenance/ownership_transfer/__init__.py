@@ -17,6 +17,6 @@ remaining modules handle special cases:
 - leave.py ends the membership of a leaving node when it no longer holds any data.
 - regrouping.py moves keys that an earlier release placed in a different partition.
 - replica_steps.py changes the number of replicas.
-- departing_logs.py copies the change logs that lowering this number would drop.
+- departing_logs.py copies the change logs that lowering this number or a transfer would drop.
 - zone_switch.py starts spreading replicas over zones in a cluster with fewer zones than replicas.
 """

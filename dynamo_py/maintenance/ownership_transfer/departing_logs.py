@@ -12,14 +12,20 @@ earlier, the remaining primary extends its own log backwards:
 4. When all these entries are on disk, it declares its log complete from the earlier start.
 
 An interrupted attempt leaves the start of the log unchanged, so it cannot cause a gap.
+
+The receiver of a transfer takes the same steps if the giver may not be the primary that departs.
+Otherwise, a giver that has recently lost its disk could replace a long log with its short log.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
+
+import trio
 
 from dynamo_py.causality.hlc import timestamp_at
-from dynamo_py.errors import NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.change_log.handover import inherit_clock_and_restores
 from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
@@ -32,11 +38,17 @@ SEARCH_MARGIN = timestamp_at(5000)
 """How far beyond the period of a fetched page the own log is searched for the page's keys. If a key
 is not found, readers receive it once more."""
 
+TRANSFER_S_MAX = 1.0
+"""Maximum time for which a transfer waits for a longer log, because strong writes wait too."""
+GAIN_MIN = 0.1
+"""A transfer copies a second log only if it reaches back further by this share. Nodes trim their
+logs at different times, so the starts nearly always differ slightly."""
+
 Period = tuple[int, int]
 
 
 class DepartingLogs:
-    """Extends this node's change logs with the logs that a step down of N would drop."""
+    """Extends this node's change logs with the logs of departing primaries."""
 
     def __init__(self, log: ChangeLog, anti_entropy: AntiEntropy) -> None:
         self._log, self._entries = log, log.entries
@@ -71,6 +83,19 @@ class DepartingLogs:
                 self._log.cover(partition, own)
                 await flush(self._log)
         self._finished[partition, source] = own
+
+    async def extend_in_transfer(self, partition: int, giver: bytes) -> None:
+        """Try to extend the log from each other primary whose log is clearly longer."""
+        view = self._anti_entropy.view()
+        others = set(view.preference_list(partition).primaries) - {giver, view.me}
+        with trio.move_on_after(TRANSFER_S_MAX):
+            for node in sorted(others & view.up):
+                with suppress(DynamoError):
+                    now = self._log.clock.now()
+                    start = (await self._page(node, partition, now)).start
+                    own = self._log.coverage.get(partition)
+                    if own and own.start - start > GAIN_MIN * (now - own.start):
+                        await self.extend(partition, node)
 
     async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
         peers, view = self._anti_entropy.peers, self._anti_entropy.view()

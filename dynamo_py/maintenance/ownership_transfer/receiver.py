@@ -327,7 +327,9 @@ class TransferReceiver:
         )
         if outcome.failed:
             raise NodeUnavailable("some records could not be copied")
-        await self._logs.take_over(request.partition, request.giver)
+        await self._logs.take_over(
+            request.partition, request.giver, replaces_giver=bool(request.next_placement)
+        )
         # Sync regardless of the durability setting, because the sender will delete its replica.
         await commit(self._store, (), durable=True)
         if self._confirming.get(request.partition) is not request:
