@@ -403,3 +403,14 @@ async def test_a_former_primary_remembers_its_damage_and_its_successor_refills(s
     await eventually(lambda: all(refilling(n.view, n.in_sync_replicas) for n in successors))
     sim.heal()
     await eventually(lambda: is_in_sync(sim) and not sim.nodes[1].in_sync_replicas.lost)
+
+
+@in_regions({"eu": 3}, **NO_CHECKS)
+async def test_each_damage_during_a_long_bootstrap_repeats_the_finished_sources(sim, eu):
+    node = sim.nodes[1]
+    sim.crash(3)
+    await eventually(lambda: len(node.view.up) == 2)
+    for _ in range(3):
+        node.replica.report_damage(0)
+        assert len(node.in_sync_replicas.sources(0)) == 2
+        await eventually(lambda: len(node.in_sync_replicas.sources(0)) == 1)

@@ -87,7 +87,7 @@ class Bootstrap:
         self._added_by_step: dict[int, int] = {}
         """The placement digest of each replica that bootstraps only because of a step up of N."""
         self._damaged: set[int] = set()
-        """The partitions whose current bootstrap was started or restarted because of damage."""
+        """The partitions that are copying their live sources because of damage."""
         in_sync_replicas.on_in_sync.subscribe(self._damaged.discard)
         in_sync_replicas.on_dropped.subscribe(self._damaged.discard)
 
@@ -180,7 +180,7 @@ class Bootstrap:
                 replicas.mark_lost([partition])
                 self._work.set()
         # A bootstrap restarts too, because the record may have come from a finished source. It does
-        # so only once, because its own exchanges report the same damage again.
+        # so once per pass over its live sources, because the exchanges report the damage again.
         elif not (sources := replicas.sources(partition)) or partition not in self._damaged:
             log.error("damaged record", partition=partition)
             self._damaged.add(partition)
@@ -250,6 +250,7 @@ class Bootstrap:
                 except DynamoError as error:
                     name = self._view().name_of(source)
                     log.debug("copies not filled", source=name, reason=error.message)
+            self._damaged &= set(filter(self.is_bootstrapping, self._damaged))
             stalled = list(filter(self._stand_ins, self._added_by_step))
             if stalled:
                 await for_each(stalled, self._bootstrap_from_majority, at_once=PARTITIONS_MAX)

@@ -257,7 +257,7 @@ async def test_a_copy_with_a_damaged_record_is_filled_again_before_it_votes(
     assert {node for _, node in found.anti_entropy.exchanged} == {node_id(1)}
 
 
-async def test_damage_restarts_a_bootstrap_only_once(start, node_id, autojump_clock):
+async def test_damage_restarts_a_bootstrap_once_per_pass(start, node_id, autojump_clock):
     found = start([0, 1, 2, 3])
     found.in_sync_replicas.hold(0, [node_id(3)])
     found.bootstrap.on_damage(0)
