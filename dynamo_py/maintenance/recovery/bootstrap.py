@@ -250,7 +250,7 @@ class Bootstrap:
                 except DynamoError as error:
                     name = self._view().name_of(source)
                     log.debug("copies not filled", source=name, reason=error.message)
-            self._damaged &= set(filter(self.is_bootstrapping, self._damaged))
+            self._damaged -= {p for p in self._damaged if not self.is_bootstrapping(p)}
             stalled = list(filter(self._stand_ins, self._added_by_step))
             if stalled:
                 await for_each(stalled, self._bootstrap_from_majority, at_once=PARTITIONS_MAX)
