@@ -406,3 +406,16 @@ async def test_a_transfer_does_not_replace_a_long_log_with_a_short_log(sim, buck
     await rolling_restart(sim, *wiped, wipe=True)
     await grow(sim, 2)
     assert dict((await read_all(bucket, cursor))[0]) == values
+
+
+@pytest.mark.parametrize(("skipped", "wiped"), [(1, 2), (2, 3), (3, 1)])
+@simulated(partitions=16)
+async def test_a_transfer_does_not_copy_one_outage_into_two_logs(sim, bucket, skipped, wiped):
+    await fill(bucket, 3 * KEYS)
+    sim.crash(skipped)
+    await trio.sleep(10)
+    cursor = await cursor_now(bucket)
+    await restart(sim, skipped)
+    await rolling_restart(sim, wiped, wipe=True)
+    await grow(sim, 2)
+    await write_and_read(bucket, cursor, 1)

@@ -85,16 +85,24 @@ class DepartingLogs:
         self._finished[partition, source] = own
 
     async def extend_in_transfer(self, partition: int, giver: bytes) -> None:
-        """Try to extend the log from each other primary whose log is clearly longer."""
+        """Try to extend the log from each other primary whose log is clearly longer.
+
+        The giver may remain a primary, so its downtimes are reduced as in `_shared_downtimes`.
+        """
         view = self._anti_entropy.view()
         others = set(view.preference_list(partition).primaries) - {giver, view.me}
         with trio.move_on_after(TRANSFER_S_MAX):
             for node in sorted(others & view.up):
                 with suppress(DynamoError):
                     now = self._log.clock.now()
-                    start = (await self._page(node, partition, now)).start
+                    theirs = await self._page(node, partition, now)
                     own = self._log.coverage.get(partition)
-                    if own and own.start - start > GAIN_MIN * (now - own.start):
+                    if own is None:
+                        return
+                    if own.downtimes:
+                        shared = tuple(_while_not_running(own.downtimes, theirs))
+                        self._log.cover(partition, own._replace(downtimes=shared))
+                    if own.start - theirs.start > GAIN_MIN * (now - own.start):
                         await self.extend(partition, node)
 
     async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
@@ -175,8 +183,13 @@ class DepartingLogs:
         for node in view.preference_list(partition).primaries:
             if downtimes and node != view.me:
                 other = await self._page(node, partition, self._log.clock.now())
-                downtimes = _overlaps(downtimes, [(0, other.start), *other.downtimes])
+                downtimes = _while_not_running(downtimes, other)
         return downtimes
+
+
+def _while_not_running(periods: Sequence[Period], log: LogEntries) -> list[Period]:
+    """Return the parts of ``periods`` in which ``log`` had not started or had no running owner."""
+    return _overlaps(periods, [(0, log.start), *log.downtimes])
 
 
 def _overlaps(first: Sequence[Period], second: Sequence[Period]) -> list[Period]:
