@@ -254,12 +254,22 @@ class _PageReader:
         if not self._sweep.position.backlog.nodes:
             return False
         suspects = {at for (at, _), log in self._states.items() if log is LogState.TRIMMED}
-        for logs in map(self._logs, suspects):
-            trimmed = sum(log is LogState.TRIMMED for log in logs.values())
-            witnesses = [log for node, log in logs.items() if not self._sweep.was_skipped(node)]
-            if trimmed >= majority(len(logs)) or LogState.COMPLETE not in witnesses:
+        for partition in suspects:
+            logs = self._logs(partition)
+            trimmed = [node for node, log in logs.items() if log is LogState.TRIMMED]
+            doubtful = max(self._sweep.since(partition, node) for node in trimmed)
+            if len(trimmed) >= majority(len(logs)) or not any(
+                log is LogState.COMPLETE and self._has_answered_at(doubtful, partition, node)
+                for node, log in logs.items()
+            ):
                 return False
         return bool(suspects)
+
+    def _has_answered_at(self, timestamp: int, partition: int, node: bytes) -> bool:
+        """Return whether the reader had not yet started to skip ``node`` at ``timestamp``."""
+        promised = promised_by(node, self._asked.position)
+        read_until = self._sweep.since(partition, node)
+        return not self._sweep.was_skipped(node) or timestamp <= min(promised, read_until)
 
     def _check_cursor(self) -> None:
         asked = self._asked

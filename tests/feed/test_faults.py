@@ -419,3 +419,26 @@ async def test_a_transfer_does_not_copy_one_outage_into_two_logs(sim, bucket, sk
     await rolling_restart(sim, wiped, wipe=True)
     await grow(sim, 2)
     await write_and_read(bucket, cursor, 1)
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@simulated(4)
+async def test_a_node_that_was_skipped_later_still_tells_an_outage_from_a_rollback(
+    sim, bucket, is_rolled_back
+):
+    await fill(bucket, 3 * KEYS)
+    cursor = await cursor_now(bucket)
+    sim.crash(1)
+    for host in sim.hosts:
+        host.copy_disk()
+    await trio.sleep(10)
+    feed = bucket.changes(await write_and_read(bucket, cursor, 1))
+    sim.crash(2)
+    sim.crash(3)
+    with trio.move_on_after(20):
+        async for _ in feed:
+            pass
+    await (roll_back_all(sim) if is_rolled_back else restart(sim, 1, 2, 3))
+    await rolling_restart(sim, 3, wipe=True)
+    await leave(sim, 1)
+    assert await is_expired(bucket, feed.cursor) == is_rolled_back
