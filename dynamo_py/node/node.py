@@ -256,6 +256,7 @@ class Node:
             on_unexpected=self.unexpected_errors.note,
         )
         self.copies.on_damage.subscribe(self.background.on_damage)
+        self.replica.on_replacing_damage.subscribe(self.background.bootstrap.on_replacing_damage)
         self._reports = NodeReports(
             config,
             self.membership,

@@ -103,6 +103,8 @@ class Replica:
         """Called with the records that a write or a merge has changed."""
         self.on_purged: Subscribers[[RecordChange]] = Subscribers()
         """Called after tombstone collection has removed a whole record."""
+        self.on_replacing_damage: Subscribers[[int]] = Subscribers()
+        """Called with the partition before a write or a merge replaces a damaged record."""
         self.mirror = WriteMirror()
         self.records = RecordMaker(
             minter,
@@ -241,6 +243,7 @@ class Replica:
                         found[address] = self.get(*address)
                 except Damaged:
                     self.records.record_loss(address[0])
+                    self.on_replacing_damage(address[0])
         return found
 
     def merge(

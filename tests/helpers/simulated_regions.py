@@ -35,14 +35,14 @@ def in_regions(regions=TWO, **options):
     return decorate
 
 
-async def eventually(condition, timeout_s=60):
+async def eventually(condition, timeout_s=60, poll_s=0.1):
     """Wait until ``condition()``, which may be a coroutine function, is true."""
     with trio.fail_after(timeout_s):
         while True:
             result = condition()
             if await result if inspect.isawaitable(result) else result:
                 return
-            await trio.sleep(0.1)
+            await trio.sleep(poll_s)
 
 
 async def caught_up(sim):

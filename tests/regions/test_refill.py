@@ -11,6 +11,8 @@ from dynamo_py import DynamoError
 from dynamo_py.cluster.changes.replica_count import is_changing
 from dynamo_py.maintenance.recovery.refill import refilling
 from dynamo_py.storage.engine import Space
+from dynamo_py.wire.peer.replicas import ReplicaPut
+from simulated_feeds import rolling_restart
 from simulated_regions import caught_up, eventually, in_regions, records_in
 
 KEYS = [f"k{at}" for at in range(16)]
@@ -414,3 +416,23 @@ async def test_each_damage_during_a_long_bootstrap_repeats_the_finished_sources(
         node.replica.report_damage(0)
         assert len(node.in_sync_replicas.sources(0)) == 2
         await eventually(lambda: len(node.in_sync_replicas.sources(0)) == 1)
+
+
+@in_regions({"eu": 3}, **NO_CHECKS)
+async def test_a_second_damage_during_a_running_copy_does_not_leave_an_older_value(sim, eu):
+    node, rows = sim.nodes[1], sim.host(1).rows
+    await eu.bucket("b").put("k", b"old", w=3)
+    _, partition, key = address = next(at for at in rows.current() if at[0] == Space.RECORDS)
+    old = node.replica.get(partition, key)
+    await eu.bucket("b").put("k", b"new", w=3)
+    new = node.replica.get(partition, key)
+    await rolling_restart(sim, 1)  # Otherwise, the row cache would hide the damage.
+    node = sim.nodes[1]
+    replicas = node.in_sync_replicas
+    node.replica.report_damage(partition)
+    await eventually(lambda: len(replicas.sources(partition)) == 1, poll_s=0.0001)
+    rows.corrupt(address)
+    node.replica.merge([ReplicaPut(partition, key, 0, old)], None)
+    assert len(replicas.sources(partition)) == 2
+    await eventually(lambda: is_in_sync(sim))
+    assert node.replica.get(partition, key) == new

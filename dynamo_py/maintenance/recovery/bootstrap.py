@@ -181,13 +181,22 @@ class Bootstrap:
                 self._work.set()
         # A bootstrap restarts too, because the record may have come from a finished source. It does
         # so once per pass over its live sources, because the exchanges report the damage again.
-        elif not (sources := replicas.sources(partition)) or partition not in self._damaged:
+        elif not replicas.sources(partition) or partition not in self._damaged:
             log.error("damaged record", partition=partition)
             self._damaged.add(partition)
-            primaries = view.preference_list(partition).primaries
-            self._wait_for(partition, (*primaries, *sources, *remote_sources(view, partition)))
+            self._repeat_sources(partition)
             # A scan that has found the damage must not start again, or it would never end.
             self._anti_entropy.tree_builder.trees.damage_found(partition)
+
+    def on_replacing_damage(self, partition: int) -> None:
+        """Ask all sources again, because the record that hides the damage may be an older one."""
+        if self._in_sync_replicas.is_held(partition):
+            self._repeat_sources(partition)
+
+    def _repeat_sources(self, partition: int) -> None:
+        view, sources = self._view(), self._in_sync_replicas.sources(partition)
+        primaries = view.preference_list(partition).primaries
+        self._wait_for(partition, (*primaries, *sources, *remote_sources(view, partition)))
 
     def restart_all(self) -> None:
         """Bootstrap all replicas from the other primaries, after the data was rolled back."""
