@@ -203,7 +203,8 @@ def _read_description(place: BackupPlace, wanted: Unfinished) -> Unfinished:
     except FileNotFoundError:
         raise BackupError(f"another command has just finished or removed {place}") from None
     except (BackupError, msgspec.MsgspecError):
-        raise BackupError(f"{UNFINISHED} is damaged: name another folder") from None
+        hint = "" if MANIFEST in place.names() else f", or remove the unfinished backup {place}"
+        raise BackupError(f"{UNFINISHED} is damaged: name another folder{hint}") from None
     if description.format != wanted.format:
         difference = f"has format {description.format}"
     elif (description.cluster_id, description.partitions) != (wanted.cluster_id, wanted.partitions):

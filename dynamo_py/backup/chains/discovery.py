@@ -21,6 +21,7 @@ from dynamo_py.backup.reading import FileFault, read_manifest
 NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z-(\d{6,})-[0-9a-f]{4}")
 """Matches the name that ``backup --keep`` gives a folder. Its group is the serial number."""
 NAME_TIME = "%Y-%m-%dT%H%M%SZ"
+FILE_STEM = re.compile(rf"{re.escape(MANIFEST)}|records-\d{{6}}|{INCREMENT.pattern}")
 DEPTH_MAX = 3
 """Number of folder levels that are searched. This limit also ends cycles of symbolic links."""
 
@@ -66,10 +67,13 @@ def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundB
     The best copy of a backup comes last: a complete copy, and if possible the original. Raises
     `BackupError` if there is no readable backup.
     """
-    is_backup = any(name == MANIFEST or INCREMENT.match(name) for name in place.names())
-    found = [] if is_backup else list(_search(place, 1, warn))
+    names = place.names()
+    found = [] if MANIFEST in names else list(_search(place, 1, warn))
     if not any(backup.chain.links for _, backup in found):
         return [read_backup(place)]
+    if not is_unfinished(names) and (evidence := min(filter(_shows_a_backup, names), default="")):
+        warn(f"{place} counts as a backup with a lost manifest, because it contains {evidence}")
+        found.append((0, _without_manifest(place, "")))
     found.sort(key=lambda each: (-each[0], bool(NAME.fullmatch(each[1].name)), each[1].serial or 0))
     backups = [backup for _, backup in found]
     copies = Counter(link.digest for backup in backups for link in backup.chain.links)
@@ -118,10 +122,10 @@ def _search(
 
 
 def _shows_a_backup(name: str) -> bool:
-    # Many other programs have a `settings.json`.
-    return name == MANIFEST or (
-        name != SETTINGS and bool(DATA.fullmatch(name) or INCREMENT.match(name))
-    )
+    """Return whether a backup has such a file, which may since have been compressed or unpacked."""
+    if name == SETTINGS:  # Many other programs have such a file.
+        return False
+    return bool(DATA.fullmatch(name) or FILE_STEM.match(name))
 
 
 def _read_or_warn(folder: BackupPlace, name: str, warn: Callable[[str], object]) -> FoundBackup:
@@ -129,8 +133,15 @@ def _read_or_warn(folder: BackupPlace, name: str, warn: Callable[[str], object])
         return read_backup(folder, name)
     except (BackupError, PermissionError) as error:  # For example, an archived object.
         warn(f"{folder} cannot be used: {error}")
-        chain = _lost_chain()
-        return FoundBackup(name, folder, chain, _detached(folder, chain))
+        return _without_manifest(folder, name)
+
+
+def _without_manifest(folder: BackupPlace, name: str) -> FoundBackup:
+    chain = _lost_chain()
+    links = _detached(folder, chain)
+    with suppress(BackupError, PermissionError):  # The folder may be a copy of one increment.
+        links.insert(0, ChainLink(1, folder, read_manifest(folder)))
+    return FoundBackup(name, folder, chain, links)
 
 
 def _lost_chain() -> Chain:

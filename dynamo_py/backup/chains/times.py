@@ -93,6 +93,8 @@ def _may_be_newer(backup: FoundBackup, chosen: FoundBackup) -> bool:
         return True
     # Start times have whole seconds, so the serial numbers break ties.
     wins_tie = not _has_higher_serial(chosen, backup)
+    if backup.detached and is_dated_before(backup.detached[0], chosen.links[0]):
+        return False
     if backup.chain.links:
         own, other = backup.links[0], chosen.links[0]
         return is_dated_before(other, own) or (wins_tie and not is_dated_before(own, other))

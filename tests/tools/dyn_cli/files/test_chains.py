@@ -467,7 +467,6 @@ def test_a_partial_copy_does_not_hide_a_complete_backup(dyn_cli, lost):
     for _ in range(2):
         dyn_cli("backup", CHAIN / "kept", "--incremental")
     (copytree(CHAIN / "kept", CHAIN / "kept.bak") / lost).unlink()
-    (CHAIN / "records-000001.jsonl.zst").touch()
     (CHAIN / "config").mkdir()
     (CHAIN / "config" / "settings.json").write_text("{}")
     ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
@@ -544,3 +543,40 @@ def test_a_denied_increment_does_not_hide_its_chain(dyn_cli, access, restored_us
     deny_reading(monkeypatch, f"{second['folder']}/{FIRST.name}")
     for each in (first, second):
         assert restored_users("--at", each["time"]) == ["ann"]
+
+
+@pytest.mark.parametrize("folder", [CHAIN, CHAIN / "renamed"], ids=str)
+@pytest.mark.parametrize("suffix", ["", ".gz"])
+def test_a_backup_without_a_readable_manifest_is_noticed_at_any_level(
+    dyn_cli, store, folder, suffix
+):
+    store.bucket("carts").overwrite("a", b"1")
+    older, newer = (dyn_cli("backup", each, "--json").document for each in ("older", folder))
+    (folder / MANIFEST).unlink()
+    for path in list(folder.iterdir()):
+        path.rename(f"{path}{suffix}")
+    Path("older").rename(CHAIN / "older")
+    assert "nothing was restored" in dyn_cli("restore", CHAIN, "--at", newer["time"]).err
+    assert dyn_cli("restore", CHAIN, "--dry-run", "--at", older["time"]).status == 0
+
+
+@pytest.mark.parametrize("is_lone_increment", [False, True])
+def test_the_remains_of_an_older_chain_do_not_block_a_restore(dyn_cli, is_lone_increment):
+    for name in ("old", "old", "new"):
+        dyn_cli("backup", CHAIN / name, "--incremental")
+    if is_lone_increment:
+        copytree(CHAIN / "old" / FIRST.name, CHAIN / "old" / f"{FIRST.name}.bak")
+    else:
+        (CHAIN / "old" / MANIFEST).unlink()
+    ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
+    assert ran.status == 0, ran.err
+    assert f"from {CHAIN / 'new'}" in ran.err
+
+
+def test_the_error_for_a_damaged_unfinished_increment_names_its_folder(dyn_cli):
+    dyn_cli(*ADD)
+    FIRST.mkdir()
+    (FIRST / UNFINISHED).touch()
+    assert f"remove the unfinished backup {FIRST}" in dyn_cli(*ADD).err
+    rmtree(FIRST)
+    assert dyn_cli(*ADD).status == 0
