@@ -54,7 +54,7 @@ def test_a_value_that_only_a_hint_holds_is_found():
         done = await put(sim, b"old", w="all")
         sim.crash(a_primary(sim))
         await trio.sleep(10)
-        await put(sim, b"new", context=done.context)
+        await put(sim, b"new", context=done.context, w="all")
         hinting = [k for k, node in sim.nodes.items() if not node.committer.is_empty(Space.HINTS)]
         assert hinting
         for k in set(sim.nodes) - set(hinting):
