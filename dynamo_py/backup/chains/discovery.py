@@ -14,14 +14,17 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from dynamo_py.backup.chains.chain import INCREMENT, Chain, ChainLink, is_unfinished, read_chain
-from dynamo_py.backup.format import DATA, MANIFEST, SETTINGS, UNFINISHED, BackupError
+from dynamo_py.backup.format import DATA, MANIFEST, RUN_SUFFIX, SETTINGS, UNFINISHED, BackupError
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.reading import FileFault, read_manifest
 
 NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z-(\d{6,})-[0-9a-f]{4}")
 """Matches the name that ``backup --keep`` gives a folder. Its group is the serial number."""
 NAME_TIME = "%Y-%m-%dT%H%M%SZ"
-FILE_STEM = re.compile(rf"{re.escape(MANIFEST)}|records-\d{{6}}|{INCREMENT.pattern}")
+BACKUP_FILE = re.compile(
+    rf"({re.escape(MANIFEST)}|records-0\d{{5}}{RUN_SUFFIX}\.jsonl|{INCREMENT.pattern})(\D.*)?"
+)
+"""Matches a backup's files with any suffix. The leading zero excludes names that contain a date."""
 DEPTH_MAX = 3
 """Number of folder levels that are searched. This limit also ends cycles of symbolic links."""
 
@@ -71,7 +74,7 @@ def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundB
     found = [] if MANIFEST in names else list(_search(place, 1, warn))
     if not any(backup.chain.links for _, backup in found):
         return [read_backup(place)]
-    if not is_unfinished(names) and (evidence := min(filter(_shows_a_backup, names), default="")):
+    if evidence := _evidence(names):
         warn(f"{place} counts as a backup with a lost manifest, because it contains {evidence}")
         found.append((0, _without_manifest(place, "")))
     found.sort(key=lambda each: (-each[0], bool(NAME.fullmatch(each[1].name)), each[1].serial or 0))
@@ -111,21 +114,27 @@ def _search(
             warn(f"{folder} cannot be used: {problem}")
             yield depth, FoundBackup(name, folder, _lost_chain())
             continue
-        if is_unfinished(names):
-            if UNFINISHED in names:
-                warn(f"{folder} cannot be used: this backup is unfinished")
-            elif NAME.search(name):  # A run that is killed early leaves such a folder too.
-                warn(f"{folder} has no data: any state and revocations that it had are ignored")
-        elif NAME.search(name) or any(map(_shows_a_backup, names)):
+        if _evidence(names) or (NAME.search(name) and not is_unfinished(names)):
             yield depth, _read_or_warn(folder, name, warn)
+        elif UNFINISHED in names:
+            warn(f"{folder} cannot be used: this backup is unfinished")
+        elif NAME.search(name):  # A run that is killed early leaves such a folder too.
+            warn(f"{folder} has no data: any state and revocations that it had are ignored")
         yield from _search(folder, depth + 1, warn)
+
+
+def _evidence(names: Sequence[str]) -> str:
+    """Return one of a folder's entries that belongs to a finished backup, or an empty string."""
+    if UNFINISHED in names and is_unfinished(names):
+        return ""
+    return min(filter(_shows_a_backup, names), default="")
 
 
 def _shows_a_backup(name: str) -> bool:
     """Return whether a backup has such a file, which may since have been compressed or unpacked."""
     if name == SETTINGS:  # Many other programs have such a file.
         return False
-    return bool(DATA.fullmatch(name) or FILE_STEM.match(name))
+    return bool(DATA.fullmatch(name) or BACKUP_FILE.fullmatch(name))
 
 
 def _read_or_warn(folder: BackupPlace, name: str, warn: Callable[[str], object]) -> FoundBackup:

@@ -50,7 +50,9 @@ def state_at(
     if not usable:
         raise BackupError(f"there is no cut at or before {at.isoformat()}; {_available(states)}")
     time, backup, link = chosen = usable[-1]
-    if len({each.link.manifest.identity for each in usable}) > 1:
+    # A backup whose manifest is lost may be the one that the operator means.
+    remains = [link for each in backups if not each.chain.links for link in each.detached]
+    if len({each.manifest.identity for each in (*(s.link for s in usable), *remains)}) > 1:
         raise BackupError(
             "these backups are of different clusters, buckets or prefixes: name one of them, such"
             f" as {backup.place}"
@@ -93,13 +95,14 @@ def _may_be_newer(backup: FoundBackup, chosen: FoundBackup) -> bool:
         return True
     # Start times have whole seconds, so the serial numbers break ties.
     wins_tie = not _has_higher_serial(chosen, backup)
-    if backup.detached and is_dated_before(backup.detached[0], chosen.links[0]):
-        return False
     if backup.chain.links:
         own, other = backup.links[0], chosen.links[0]
         return is_dated_before(other, own) or (wins_tie and not is_dated_before(own, other))
     time, start = backup.named_time, chosen.named_time or _start_of(chosen.links[0])
-    return time is None or time > start or (wins_tie and time == start)
+    if time is not None:
+        return time > start or (wins_tie and time == start)
+    are_older = [is_dated_before(link, chosen.links[0]) for link in backup.detached]
+    return not (are_older and all(are_older))
 
 
 def later_links(backups: Sequence[FoundBackup], chosen: Chain) -> list[ChainLink]:

@@ -467,6 +467,7 @@ def test_a_partial_copy_does_not_hide_a_complete_backup(dyn_cli, lost):
     for _ in range(2):
         dyn_cli("backup", CHAIN / "kept", "--incremental")
     (copytree(CHAIN / "kept", CHAIN / "kept.bak") / lost).unlink()
+    (CHAIN / "records-202701.jsonl").touch()
     (CHAIN / "config").mkdir()
     (CHAIN / "config" / "settings.json").write_text("{}")
     ran = dyn_cli("restore", CHAIN, "--dry-run", "--at", datetime.now(UTC).isoformat())
@@ -573,10 +574,27 @@ def test_the_remains_of_an_older_chain_do_not_block_a_restore(dyn_cli, is_lone_i
     assert f"from {CHAIN / 'new'}" in ran.err
 
 
-def test_the_error_for_a_damaged_unfinished_increment_names_its_folder(dyn_cli):
-    dyn_cli(*ADD)
+def test_the_error_for_a_damaged_unfinished_increment_names_its_folder(dyn_cli, save):
+    save(STATES[0])
     FIRST.mkdir()
     (FIRST / UNFINISHED).touch()
     assert f"remove the unfinished backup {FIRST}" in dyn_cli(*ADD).err
     rmtree(FIRST)
     assert dyn_cli(*ADD).status == 0
+
+
+@pytest.mark.parametrize("folder", [CHAIN, CHAIN / "own"], ids=str)
+def test_another_clusters_backup_never_stands_in_for_a_lost_one(dyn_cli, folder):
+    dyn_cli("backup", "other")
+    times = [dyn_cli("backup", folder, "--incremental", "--json").document["time"] for _ in "12"]
+    edit_manifest(Path("other").rename(CHAIN / "other"), cluster_id="other")
+    (folder / MANIFEST).unlink()
+    for time in times:
+        assert "different clusters" in dyn_cli("restore", CHAIN, "--at", time).err
+
+
+def test_a_misplaced_increment_does_not_make_its_chain_look_older(dyn_cli):
+    for name in ("old", "old", "new", "new"):
+        last = dyn_cli("backup", CHAIN / name, "--incremental", "--json").document
+    copytree(CHAIN / "old" / FIRST.name, CHAIN / "new" / FIRST.name, dirs_exist_ok=True)
+    assert "nothing was restored" in dyn_cli("restore", CHAIN, "--at", last["time"]).err
