@@ -151,9 +151,9 @@ class _PageReader:
         sweep = self._sweep = Sweep(await self._open())
         first = max(self._partitions.start, sweep.position.offset.partition)
         self._partitions = range(first, self._partitions.stop)
-        self._judge(await self._list(checks_rollback=True))
+        self._judge(await self._list(ignores_inherited=False))
         if (self._deferred or self._expired) and self._may_be_outage():
-            self._judge(await self._list(checks_rollback=False))
+            self._judge(await self._list(ignores_inherited=True))
         self._check_cursor()
         end = common_end(each.end for each in self._lists.values())
         keys = self._keys(end)
@@ -195,7 +195,7 @@ class _PageReader:
         lists = {self._view.route(partition).replicas for partition in self._partitions}
         return all(len(set(each) - self._rounds.silent) >= majority(len(each)) for each in lists)
 
-    async def _list(self, *, checks_rollback: bool) -> dict[bytes, ChangedKeys]:
+    async def _list(self, *, ignores_inherited: bool) -> dict[bytes, ChangedKeys]:
         sweep = self._sweep
         wanted: defaultdict[bytes, list[tuple[int, int, int]]] = defaultdict(list)
         for partition in self._partitions:
@@ -214,12 +214,10 @@ class _PageReader:
             offset=sweep.position.offset,
             limit=self._limit,
             cut=self._asked.cut,
+            ignores_inherited=ignores_inherited,
         )
         requests = {
-            node: request(
-                partitions=its,
-                promised=promised_by(node, self._asked.position) if checks_rollback else 0,
-            )
+            node: request(partitions=its, promised=promised_by(node, self._asked.position))
             for node, its in wanted.items()
         }
         return await self._rounds.ask(requests, ChangedKeys)
@@ -359,9 +357,12 @@ class _PageReader:
             sweep.skip_node(node)
         for partition in self._deferred.intersection(visited):
             logs = self._logs(partition).items()
+            # A skipped node must not turn into a witness against the signs of a rollback.
+            is_suspect = any(log is LogState.TRIMMED for _, log in logs)
             for node, log in logs:
-                if log is LogState.UNKNOWN and sweep.was_skipped(node):
+                if (is_suspect or log is LogState.UNKNOWN) and sweep.was_skipped(node):
                     sweep.skip_node(node)  # Its older entries for this partition are still unread.
+                    sweep.keep_promise(node, promised_by(node, self._asked.position))
             sweep.defer(partition, [node for node, log in logs if log is LogState.COMPLETE])
         for partition in sweep.resumed_partitions:
             if partition in visited and partition not in self._deferred:

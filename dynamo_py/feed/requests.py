@@ -101,6 +101,7 @@ class LogRequests:
                 # The reader has not seen this log since it moved, so check its earlier owners.
                 or (
                     0 < asked.promised <= coverage.taken_over
+                    and not asked.ignores_inherited
                     and coverage.had_no_owner_at(since)
                     and partition not in asked.unscanned
                 )

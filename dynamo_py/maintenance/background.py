@@ -120,7 +120,8 @@ class Background:
         """Construct the parts that fill new replicas and delete old ones."""
         copies, exchanges = self._copies, self.anti_entropy
         self._handover = handover = ProposalHandover(proposals, peers, self._view)
-        extend = DepartingLogs(copies.change_log, exchanges).extend_in_transfer
+        self._displaced_logs = DepartingLogs(copies.change_log, exchanges)
+        extend = self._displaced_logs.extend_in_transfer
         logs = LogHandover(copies.change_log, peers, self._view, self.throttle.permit, extend)
         self.receiver = TransferReceiver(exchanges, copies.store, handover, logs)
         self.cleanup = Cleanup(exchanges, self.receiver, handover)
@@ -243,6 +244,7 @@ class Background:
         self.bootstrap.on_placement(before)
         # This must come after `bootstrap`, which asks the receiver for its confirmed replicas.
         self.receiver.on_placement()
+        self._displaced_logs.on_placement(before)
         self.cleanup.on_placement()
         self.hint_delivery.on_placement()
 

@@ -15,8 +15,8 @@ from dynamo_py.replica.change_log.clock import PROMISE_AHEAD
 from dynamo_py.testing.machines.clocks import EPOCH_MS
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_CHANGES
 from dynamo_py.wire.peer.replicas import ReplicaPut
-from feeds import cursor_now, read_all
-from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated, until
+from feeds import cursor_now, is_expired, read_all
+from simulated_feeds import NO_REPAIR, fill, grow, roll_back_all, rolling_restart, simulated, until
 
 DAY_S = 86_400
 KEYS = 12
@@ -35,13 +35,6 @@ async def restart(sim, *numbers, level=LEVEL):
         sim.crash(k)
         sim.host(k).level = level
         sim.restart(k)
-    await sim.wait_converged()
-
-
-async def grow(sim, count):
-    for _ in range(count):
-        sim.add()
-    await until(lambda: all(len(node.view.nodes) == len(sim.hosts) for node in sim.nodes.values()))
     await sim.wait_converged()
 
 
@@ -353,14 +346,6 @@ async def test_a_rollback_is_detected_after_partitions_have_moved(
         await leave(sim, *((1, 2, 3) if moved == "all" else (1, 2)))
     cursors = (earlier, after_sweep, within_sweep, within_scan)
     assert [await is_expired(bucket, each) for each in cursors] == [False, *[is_rolled_back] * 3]
-
-
-async def is_expired(bucket, cursor):
-    try:
-        await read_all(bucket, cursor)
-    except CursorExpired:
-        return True
-    return False
 
 
 @simulated(5)

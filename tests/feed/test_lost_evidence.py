@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 import trio
 
 from dynamo_py import CursorExpired
 from dynamo_py.feed.sweep import Sweep, started
 from dynamo_py.wire.client.changes import Backlog, ExpireCursors, FeedPosition
-from feeds import cursor_now, read_all
-from simulated_feeds import fill, roll_back_all, rolling_restart, simulated, until
+from feeds import cursor_now, is_expired, read_all
+from simulated_feeds import fill, grow, roll_back_all, rolling_restart, simulated, until
 
 KEYS = 24
 
@@ -78,10 +80,7 @@ async def test_a_restore_is_remembered_after_all_nodes_are_replaced(sim, bucket)
     before = await cursor_now(bucket)
     await mark_restored(sim)
     after = await cursor_now(bucket)
-    for _ in range(3):
-        sim.add()
-    await until(lambda: all(len(node.view.nodes) == 6 for node in sim.nodes.values()))
-    await sim.wait_converged()
+    await grow(sim, 3)
     await cursor_now(bucket)  # The client learns of the new nodes.
     for k in (1, 2, 3):
         await sim.store.admin.leave(f"n{k}")
@@ -122,3 +121,56 @@ async def test_a_restore_is_remembered_after_n_is_lowered(sim, bucket):
     await sim.wait_converged()
     with pytest.raises(CursorExpired, match="restored"):
         await read_all(bucket, cursor, "g/")
+
+
+@pytest.mark.parametrize("added", [0, 2])
+@pytest.mark.parametrize("is_caught_up", [False, True])
+@simulated()
+async def test_a_skipped_node_does_not_hide_a_rollback_while_another_is_down(
+    sim, bucket, is_caught_up, added
+):
+    await fill(bucket, KEYS)
+    feed = bucket.changes(await cursor_now(bucket))
+    sim.crash(3)
+    for host in sim.hosts:
+        host.copy_disk()
+    await trio.sleep(10)
+    await fill(bucket, KEYS, "lost")
+    while await feed.poll(3) and is_caught_up:
+        pass
+    await roll_back_all(sim)
+    await grow(sim, added)
+    sim.crash(2)
+    feed = bucket.changes(feed.cursor)
+    with suppress(CursorExpired):
+        while await feed.poll(10):
+            pass
+    await rolling_restart(sim, 2)
+    assert await is_expired(bucket, feed.cursor)
+
+
+@pytest.mark.parametrize("paused", [1, 2, 3])
+@simulated(partitions=16)
+async def test_a_join_keeps_the_evidence_of_a_majoritys_rollback(sim, bucket, paused):
+    # The feed of one group reads a single partition, so each partition needs its own evidence.
+    bucket, groups = sim.store.bucket("sorted/b"), [f"g{at}/" for at in range(KEYS)]
+    await bucket.overwrite_many(dict.fromkeys(groups, b"v"))
+    cursors = {group: await cursor_now(bucket, group) for group in groups}
+    others = [host for host in sim.hosts if host is not sim.host(paused)]
+    sim.pause(paused)
+    await trio.sleep(20)
+    for host in others:
+        host.copy_disk()
+    await trio.sleep(20)
+    cursors = {group: (await read_all(bucket, cursors[group], group))[1] for group in groups}
+    for host in others:
+        host.crash()
+        host.roll_back(host.copies[-1])
+    await trio.sleep(20)
+    sim.resume(paused)
+    for host in others:
+        host.start()
+    await grow(sim, 2)
+    for group, cursor in cursors.items():
+        with pytest.raises(CursorExpired):
+            await read_all(bucket, cursor, group)

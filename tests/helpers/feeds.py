@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+from dynamo_py import CursorExpired
+
 
 async def _nothing(*args, **named):
     pass
@@ -25,3 +27,11 @@ async def cursor_now(bucket, prefix=""):
     feed = bucket.changes("now", prefix)
     await feed.start()
     return feed.cursor
+
+
+async def is_expired(bucket, cursor):
+    try:
+        await read_all(bucket, cursor)
+    except CursorExpired:
+        return True
+    return False

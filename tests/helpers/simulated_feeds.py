@@ -57,6 +57,13 @@ async def roll_back_all(sim):
     await sim.wait_converged()
 
 
+async def grow(sim, count):
+    for _ in range(count):
+        sim.add()
+    await until(lambda: all(len(node.view.nodes) == len(sim.hosts) for node in sim.nodes.values()))
+    await sim.wait_converged()
+
+
 async def until(condition):
     for _ in range(1200):
         if condition():

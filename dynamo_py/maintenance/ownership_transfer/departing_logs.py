@@ -23,8 +23,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.causality.hlc import timestamp_at
+from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.change_log.handover import inherit_clock_and_restores
@@ -56,6 +58,9 @@ class DepartingLogs:
         self._permit = anti_entropy.throttle.permit
         self._finished: dict[tuple[int, bytes], Coverage] = {}
         """The own coverage after each successful `extend`, by partition and source."""
+        self._displaceable: dict[int, tuple[int, dict[bytes, LogEntries]]] = {}
+        """For each partition in transfer, its `Coverage.taken_over` and the other primaries' logs,
+        without their entries."""
 
     def reset(self) -> None:
         """Compare all logs again, because the step or the placement has changed."""
@@ -85,25 +90,40 @@ class DepartingLogs:
         self._finished[partition, source] = own
 
     async def extend_in_transfer(self, partition: int, giver: bytes) -> None:
-        """Try to extend the log from each other primary whose log is clearly longer.
-
-        The giver may remain a primary, so its downtimes are reduced as in `_shared_downtimes`.
-        """
-        view = self._anti_entropy.view()
+        """Try to extend the log from each other primary whose log is clearly longer."""
+        view, own = self._anti_entropy.view(), self._log.coverage.get(partition)
+        if own is None:
+            return
         others = set(view.preference_list(partition).primaries) - {giver, view.me}
+        logs: dict[bytes, LogEntries] = {}
+        self._displaceable[partition] = own.taken_over, logs
+        now = self._log.clock.now()
         with trio.move_on_after(TRANSFER_S_MAX):
             for node in sorted(others & view.up):
                 with suppress(DynamoError):
-                    now = self._log.clock.now()
-                    theirs = await self._page(node, partition, now)
-                    own = self._log.coverage.get(partition)
-                    if own is None:
-                        return
-                    if own.downtimes:
-                        shared = tuple(_while_not_running(own.downtimes, theirs))
-                        self._log.cover(partition, own._replace(downtimes=shared))
-                    if own.start - theirs.start > GAIN_MIN * (now - own.start):
+                    logs[node] = replace(await self._page(node, partition, now), entries=[])
+            for node in sorted(logs, key=lambda each: logs[each].start):
+                own = self._log.coverage.get(partition)
+                if own and own.start - logs[node].start > GAIN_MIN * (now - own.start):
+                    with suppress(DynamoError):
                         await self.extend(partition, node)
+
+    def on_placement(self, before: Placement) -> None:
+        """Give each transferred log the downtimes of the primary that this node has displaced.
+
+        If the giver remains a primary, its downtimes would otherwise count twice, and those of the
+        displaced primary not at all. An outage could then look like a rollback, or the reverse.
+        """
+        view = self._anti_entropy.view()
+        for partition in sorted(view.placement.partitions_of(view.me) & self._displaceable.keys()):
+            taken_over, logs = self._displaceable.pop(partition)
+            own = self._log.coverage.get(partition)
+            gone = set(before.preference_list(partition).primaries)
+            gone -= set(view.preference_list(partition).primaries)
+            theirs = logs.get(gone.pop()) if len(gone) == 1 else None
+            if own and theirs and own.taken_over == taken_over:
+                downtimes = (*_overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
+                self._log.cover(partition, own._replace(downtimes=downtimes))
 
     async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
         peers, view = self._anti_entropy.peers, self._anti_entropy.view()
@@ -183,13 +203,8 @@ class DepartingLogs:
         for node in view.preference_list(partition).primaries:
             if downtimes and node != view.me:
                 other = await self._page(node, partition, self._log.clock.now())
-                downtimes = _while_not_running(downtimes, other)
+                downtimes = _overlaps(downtimes, [(0, other.start), *other.downtimes])
         return downtimes
-
-
-def _while_not_running(periods: Sequence[Period], log: LogEntries) -> list[Period]:
-    """Return the parts of ``periods`` in which ``log`` had not started or had no running owner."""
-    return _overlaps(periods, [(0, log.start), *log.downtimes])
 
 
 def _overlaps(first: Sequence[Period], second: Sequence[Period]) -> list[Period]:

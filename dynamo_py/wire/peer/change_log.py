@@ -91,6 +91,8 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     promised: Stamp = 0
     """The ``until`` of the node's last reply to this reader, or 0 if unknown. A node that was down
     at that time, according to its data directory, has been rolled back."""
+    ignores_inherited: bool = False
+    """Whether to ignore the downtimes of a log's earlier owners. The node's own still count."""
 
 
 @message(159, since=3)
