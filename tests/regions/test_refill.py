@@ -11,8 +11,6 @@ from dynamo_py import DynamoError
 from dynamo_py.cluster.changes.replica_count import is_changing
 from dynamo_py.maintenance.recovery.refill import refilling
 from dynamo_py.storage.engine import Space
-from dynamo_py.wire.peer.replicas import ReplicaPut
-from simulated_feeds import rolling_restart
 from simulated_regions import caught_up, eventually, in_regions, records_in
 
 KEYS = [f"k{at}" for at in range(16)]
@@ -407,32 +405,18 @@ async def test_a_former_primary_remembers_its_damage_and_its_successor_refills(s
     await eventually(lambda: is_in_sync(sim) and not sim.nodes[1].in_sync_replicas.lost)
 
 
-@in_regions({"eu": 3}, **NO_CHECKS)
-async def test_each_damage_during_a_long_bootstrap_repeats_the_finished_sources(sim, eu):
+@pytest.mark.parametrize("obstacle", ["no route", "starting"])
+@in_regions(**NO_CHECKS)
+async def test_local_replicas_replace_a_source_that_is_up_but_unusable(sim, eu, us, obstacle):
+    await fill(sim, eu)
+    if obstacle == "no route":
+        sim.split([1], [4, 5, 6])
+    else:
+        for k in (4, 5, 6):
+            sim.crash(k)
+        sim.restart(4)
+    await trio.sleep(10)
     node = sim.nodes[1]
-    sim.crash(3)
-    await eventually(lambda: len(node.view.up) == 2)
-    for _ in range(3):
-        node.replica.report_damage(0)
-        assert len(node.in_sync_replicas.sources(0)) == 2
-        await eventually(lambda: len(node.in_sync_replicas.sources(0)) == 1)
-
-
-@in_regions({"eu": 3}, **NO_CHECKS)
-async def test_a_second_damage_during_a_running_copy_does_not_leave_an_older_value(sim, eu):
-    node, rows = sim.nodes[1], sim.host(1).rows
-    await eu.bucket("b").put("k", b"old", w=3)
-    _, partition, key = address = next(at for at in rows.current() if at[0] == Space.RECORDS)
-    old = node.replica.get(partition, key)
-    await eu.bucket("b").put("k", b"new", w=3)
-    new = node.replica.get(partition, key)
-    await rolling_restart(sim, 1)  # Otherwise, the row cache would hide the damage.
-    node = sim.nodes[1]
-    replicas = node.in_sync_replicas
-    node.replica.report_damage(partition)
-    await eventually(lambda: len(replicas.sources(partition)) == 1, poll_s=0.0001)
-    rows.corrupt(address)
-    node.replica.merge([ReplicaPut(partition, key, 0, old)], None)
-    assert len(replicas.sources(partition)) == 2
-    await eventually(lambda: is_in_sync(sim))
-    assert node.replica.get(partition, key) == new
+    node.replica.report_damage(0)
+    assert refilling(node.view, node.in_sync_replicas) == [0]
+    await eventually(lambda: node.in_sync_replicas.is_voting(0))

@@ -157,14 +157,16 @@ class Refill:
                 self._replicas.hold(partition, (*sources, *remote))
 
     def stalled(self) -> list[int]:
-        """Return the partitions that wait only for remote sources that are down."""
+        """Return the partitions that wait only for remote sources.
+
+        Call this after trying all sources that are up, because gossip also reports a node as up if
+        it is still starting, or if only other nodes can reach it.
+        """
         view = self._view()
         return [
             partition
             for partition in self._replicas.incomplete()
-            if all(
-                is_remote(view, n) and not view.is_up(n) for n in self._replicas.sources(partition)
-            )
+            if all(is_remote(view, node) for node in self._replicas.sources(partition))
         ]
 
     async def use_local_majorities(self) -> None:
