@@ -255,8 +255,6 @@ class Node:
             on_left=self.removal.on_left,
             on_unexpected=self.unexpected_errors.note,
         )
-        self.copies.on_damage.subscribe(self.background.on_damage)
-        self.replica.on_replacing_damage.subscribe(self.background.bootstrap.on_replacing_damage)
         self._reports = NodeReports(
             config,
             self.membership,
@@ -285,6 +283,8 @@ class Node:
 
     def _subscribe_and_join(self) -> None:
         """Subscribe the parts to each other's events, and start acting as a member."""
+        self.copies.on_damage.subscribe(self.background.on_damage)
+        self.replica.on_replacing_damage.subscribe(self.background.bootstrap.on_replacing_damage)
         # Damage ends the Paxos term, because repair may refill the replica from the other nodes'
         # replicas, which may be older.
         self.copies.on_damage.subscribe(self.coordinators.strong.terms.end)
@@ -293,6 +293,10 @@ class Node:
         self.connections.join(self.membership, self._second_cluster)
         self.copies.change_log.follow(self.in_sync_replicas)
         self.background.bootstrap.start_missing()
+        self.in_sync_replicas.on_in_sync.subscribe(self.proposals.clear_damage)
+        # Loading the Paxos state may have found damage before the bootstrap could subscribe.
+        for partition in self.proposals.damaged_partitions():
+            self.background.on_damage(partition)
         self.membership.observe(self._on_view)
         self.membership.on_placement.subscribe(self.background.on_placement)
         terms = self.coordinators.strong.terms

@@ -70,12 +70,14 @@ class Proposals:
         self._obsolete: list[RowChange] = []
         """Pending deletions of the rows of proposals that have become regular records. They are
         added to the next commit."""
+        self._damaged_rows: dict[int, list[bytes]] = {}
+        """The keys of each partition's rows that could not be loaded."""
         self.load()
         replica.on_strong.subscribe(self._on_copy)
 
     def load(self) -> None:
         """Load all promises and proposals from the store. Call it again after a failed commit."""
-        self._obsolete = []
+        self._obsolete, self._damaged_rows = [], {}
         self._acceptors = [self._loaded(partition) for partition in range(self._partitions)]
 
     def _loaded(self, partition: int) -> Acceptor:
@@ -86,12 +88,12 @@ class Proposals:
             if row is not None:
                 acceptor.promise = Promise(*_decoder.decode(row))
         except (Damaged, msgspec.MsgspecError):
-            self._replica.report_damage(partition)
+            self._report_damage(partition, [_BALLOT])
         start: bytes | None = PROPOSAL
         while start is not None:
             page = self._store.scan(Space.META, partition, start, LOAD_ROWS)
             if page.damaged_keys:
-                self._replica.report_damage(partition)
+                self._report_damage(partition, page.damaged_keys)
             for row_key, record in page.rows:
                 if not row_key.startswith(PROPOSAL):
                     return acceptor
@@ -102,6 +104,25 @@ class Proposals:
                     self._obsolete.append(RowChange(Space.META, partition, row_key, None))
             start = page.next_start
         return acceptor
+
+    def _report_damage(self, partition: int, row_keys: Iterable[bytes]) -> None:
+        self._replica.report_damage(partition)
+        self._damaged_rows.setdefault(partition, []).extend(row_keys)
+
+    def damaged_partitions(self) -> list[int]:
+        """Return the partitions whose promise or proposals `load` could not read."""
+        return sorted(self._damaged_rows)
+
+    def clear_damage(self, partition: int) -> None:
+        """Delete the damaged rows of a replica that is in sync again, unless they were replaced."""
+        for row_key in self._damaged_rows.pop(partition, ()):
+            if row_key == _BALLOT:
+                is_unused = self.promised(partition) == Promise()
+            else:
+                key = row_key.removeprefix(PROPOSAL)
+                is_unused = key != row_key and not self.is_undecided(partition, key)
+            if is_unused:
+                self._obsolete.append(RowChange(Space.META, partition, row_key, None))
 
     def _copy_number(self, partition: int, key: bytes) -> int:
         return number_of(self._replica.record_or_none(partition, key))

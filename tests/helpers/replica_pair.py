@@ -84,6 +84,7 @@ class Side:
             on_damage=self._on_damage,
             on_changes=self.trees.note_changes,
         )
+        self.replica.on_replacing_damage.subscribe(self.trees.mark_dirty)
         self.throttle = Throttle()
         self.tree_builder = TreeBuilder(self.trees, self.throttle)
         self.leaf_reader = build_leaf_reader(self.replica, self.throttle)

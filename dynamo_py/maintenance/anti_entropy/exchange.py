@@ -348,9 +348,6 @@ class _Exchange:
                 inner = await self._differing_children(0, [0])
                 if inner:
                     await self._repair_below(inner, roots)
-        if trees.has_damage(self._partition) and self.outcome.fetched:
-            # A fetched record may have replaced the damaged record.
-            trees.mark_dirty(self._partition)
 
     async def _becomes_equal(self, size_bytes: int) -> bool:
         """Wait for writes in flight, and return whether the replicas are then known to be equal.

@@ -588,6 +588,10 @@ class DamagedRow:
             raise Damaged("a row fails its checksum")
         return self._engine.get(space, partition, key)
 
+    def get_records(self, addresses):
+        readable = [at for at in addresses if not (self.is_damaged and at[1] == self._key)]
+        return self._engine.get_records(readable)
+
     def scan(self, *asked, **named):
         page = self._engine.scan(*asked, **named)
         if not self.is_damaged or self._key not in dict(page.rows):
