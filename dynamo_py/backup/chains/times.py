@@ -99,9 +99,11 @@ def _may_be_newer(backup: FoundBackup, chosen: FoundBackup) -> bool:
         own, other = backup.links[0], chosen.links[0]
         return is_dated_before(other, own) or (wins_tie and not is_dated_before(own, other))
     time, start = backup.named_time, chosen.named_time or _start_of(chosen.links[0])
+    are_older = [is_dated_before(link, chosen.links[0]) for link in backup.detached]
+    if are_older and not any(are_older):
+        return True  # Only the folder's name says that it is older, and the name may be wrong.
     if time is not None:
         return time > start or (wins_tie and time == start)
-    are_older = [is_dated_before(link, chosen.links[0]) for link in backup.detached]
     return not (are_older and all(are_older))
 
 

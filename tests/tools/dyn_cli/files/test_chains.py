@@ -598,3 +598,11 @@ def test_a_misplaced_increment_does_not_make_its_chain_look_older(dyn_cli):
         last = dyn_cli("backup", CHAIN / name, "--incremental", "--json").document
     copytree(CHAIN / "old" / FIRST.name, CHAIN / "new" / FIRST.name, dirs_exist_ok=True)
     assert "nothing was restored" in dyn_cli("restore", CHAIN, "--at", last["time"]).err
+
+
+def test_a_folders_date_does_not_outweigh_its_increments(dyn_cli):
+    folder = CHAIN / "2020-01-01T000000Z-000001-abcd.moved"
+    dyn_cli("backup", CHAIN / "old")
+    lost, _ = (dyn_cli("backup", folder, "--incremental", "--json").document for _ in range(2))
+    (folder / MANIFEST).unlink()
+    assert "nothing was restored" in dyn_cli("restore", CHAIN, "--at", lost["time"]).err
