@@ -215,6 +215,7 @@ class _PageReader:
             limit=self._limit,
             cut=self._asked.cut,
             ignores_inherited=ignores_inherited,
+            last_read=sorted(sweep.last_read.items()),
         )
         requests = {
             node: request(partitions=its, promised=promised_by(node, self._asked.position))
@@ -249,25 +250,24 @@ class _PageReader:
         If such a node has handed a log over, the new owner only knows that the log was not running
         at the cursor's time. A rollback affects a majority, and leaves no log that was running.
         """
-        if not self._sweep.position.backlog.nodes:
+        if not (self._sweep.position.backlog.nodes or self._sweep.last_read):
             return False
         suspects = {at for (at, _), log in self._states.items() if log is LogState.TRIMMED}
         for partition in suspects:
             logs = self._logs(partition)
-            trimmed = [node for node, log in logs.items() if log is LogState.TRIMMED]
-            doubtful = max(self._sweep.since(partition, node) for node in trimmed)
-            if len(trimmed) >= majority(len(logs)) or not any(
-                log is LogState.COMPLETE and self._has_answered_at(doubtful, partition, node)
+            trimmed = sum(log is LogState.TRIMMED for log in logs.values())
+            if trimmed >= majority(len(logs)) or not any(
+                log is LogState.COMPLETE and self._was_running(partition, node)
                 for node, log in logs.items()
             ):
                 return False
         return bool(suspects)
 
-    def _has_answered_at(self, timestamp: int, partition: int, node: bytes) -> bool:
-        """Return whether the reader had not yet started to skip ``node`` at ``timestamp``."""
-        promised = promised_by(node, self._asked.position)
-        read_until = self._sweep.since(partition, node)
-        return not self._sweep.was_skipped(node) or timestamp <= min(promised, read_until)
+    def _was_running(self, partition: int, node: bytes) -> bool:
+        """Return whether a complete log is known to have been running at the last read."""
+        if partition in self._sweep.last_read:  # The cursor no longer says which nodes answered.
+            return partition not in self._lists[node].was_down
+        return not self._sweep.was_skipped(node)
 
     def _check_cursor(self) -> None:
         asked = self._asked
@@ -357,12 +357,9 @@ class _PageReader:
             sweep.skip_node(node)
         for partition in self._deferred.intersection(visited):
             logs = self._logs(partition).items()
-            # A skipped node must not turn into a witness against the signs of a rollback.
-            is_suspect = any(log is LogState.TRIMMED for _, log in logs)
             for node, log in logs:
-                if (is_suspect or log is LogState.UNKNOWN) and sweep.was_skipped(node):
+                if log is LogState.UNKNOWN and sweep.was_skipped(node):
                     sweep.skip_node(node)  # Its older entries for this partition are still unread.
-                    sweep.keep_promise(node, promised_by(node, self._asked.position))
             sweep.defer(partition, [node for node, log in logs if log is LogState.COMPLETE])
         for partition in sweep.resumed_partitions:
             if partition in visited and partition not in self._deferred:

@@ -11,6 +11,7 @@ from dynamo_py.feed.listing import SORTED_ENTRIES, Listing
 from dynamo_py.feed.sweep import is_before
 from dynamo_py.feed.watches import LogWatches
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.replica.change_log.rows import Coverage
 from dynamo_py.replica.snapshots import PartitionSnapshot
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
@@ -85,6 +86,7 @@ class LogRequests:
         snapshots = self._snapshots_to_list(asked) if asked.cut else {}
         listing = Listing(log.entries, self._replica, asked, snapshots)
         unfit, late, trimmed = [], [], []
+        last_read = dict(asked.last_read)
         lost = asked.promised if log.was_down_at(asked.promised) else 0
         for partition, _, since in asked.partitions:
             coverage = log.coverage.get(partition)
@@ -98,13 +100,7 @@ class LogRequests:
             elif (
                 log.entries.trimmed > since
                 or (lost and lost > max(coverage.start, coverage.taken_over))
-                # The reader has not seen this log since it moved, so check its earlier owners.
-                or (
-                    0 < asked.promised <= coverage.taken_over
-                    and not asked.ignores_inherited
-                    and coverage.had_no_owner_at(since)
-                    and partition not in asked.unscanned
-                )
+                or _had_no_owner(coverage, asked, partition, since, last_read.get(partition))
             ):
                 trimmed.append(partition)
             elif coverage.start > since:
@@ -117,9 +113,20 @@ class LogRequests:
         restored = log.last_restore(asked.prefix)
         counted = self._counted(asked.cut, snapshots)
         uncut = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
+        was_down = self._down_at(last_read)
         return ChangedKeys(
-            listing.keys, listing.end, undecided, unfit, late, trimmed, restored, uncut
+            listing.keys, listing.end, undecided, unfit, late, trimmed, restored, uncut, was_down
         )
+
+    def _down_at(self, times: dict[int, int]) -> list[int]:
+        """Return the partitions whose log this node owned at their time, but while it was down."""
+        outages = set(filter(self._log.was_down_at, set(times.values())))
+        coverage = self._log.coverage
+        return [
+            partition
+            for partition, time in times.items()
+            if time in outages and partition in coverage and coverage[partition].taken_over < time
+        ]
 
     def _snapshot(self, cut: bytes, partition: int, prefix: bytes) -> PartitionSnapshot | None:
         primaries = len(self._view().route(partition).primaries)
@@ -234,3 +241,15 @@ class LogRequests:
             if each[1] != placement.digest(each[0]):
                 return OtherPlacement(placement.deciding_entries(each[0]))
         return None
+
+
+def _had_no_owner(
+    coverage: Coverage, asked: ListChanges, partition: int, since: int, last_read: int | None
+) -> bool:
+    """Return whether a log has moved, and its earlier owner was down at the reader's last read."""
+    if asked.ignores_inherited or not coverage.downtimes:
+        return False
+    if last_read is not None:
+        return coverage.had_no_owner_at(last_read)
+    has_moved = 0 < asked.promised <= coverage.taken_over
+    return has_moved and coverage.had_no_owner_at(since) and partition not in asked.unscanned

@@ -14,7 +14,13 @@ from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.wire.client.changes import BACKLOG_TIMES_MAX, Backlog, FeedPosition, SweepOffset
+from dynamo_py.wire.client.changes import (
+    BACKLOG_TIMES_MAX,
+    Backlog,
+    FeedPosition,
+    PartitionsByTime,
+    SweepOffset,
+)
 from dynamo_py.wire.peer.change_log import ListingEnd
 
 
@@ -110,22 +116,16 @@ class _OpenBacklog:
     def __init__(self, backlog: Backlog) -> None:
         self.nodes = dict(backlog.nodes)
         self.promises = dict(backlog.promises)
-        self.partitions = {
-            partition: since for since, each in backlog.partitions for partition in _members(each)
-        }
+        self.partitions = _times_of(backlog.partitions)
+        self.last_read = _times_of(backlog.last_read)
         self.unscanned = set(_members(backlog.unscanned))
         self.unwitnessed = set(_members(backlog.unwitnessed))
 
     def encoded(self) -> Backlog:
-        # Resuming from an earlier time is safe, so the latest times are merged if there are many.
-        latest = max(sorted(set(self.partitions.values()))[:BACKLOG_TIMES_MAX], default=0)
-        by_time: defaultdict[int, list[int]] = defaultdict(list)
-        for partition, since in self.partitions.items():
-            by_time[min(since, latest)].append(partition)
-        partitions = tuple((since, _bitmap(each)) for since, each in sorted(by_time.items()))
+        partitions, last_read = _by_time(self.partitions), _by_time(self.last_read)
         nodes, promises = (tuple(sorted(each.items())) for each in (self.nodes, self.promises))
         unscanned, unwitnessed = _bitmap(self.unscanned), _bitmap(self.unwitnessed)
-        return Backlog(nodes, partitions, unscanned, promises, unwitnessed)
+        return Backlog(nodes, partitions, unscanned, promises, unwitnessed, last_read)
 
 
 class Sweep:
@@ -137,6 +137,9 @@ class Sweep:
         self._next = _OpenBacklog(position.next_backlog)
         self.unscanned = self._backlog.unscanned
         """The partitions whose existing keys this sweep lists, instead of their changes."""
+        self.last_read = self._backlog.last_read
+        """The time of the last read of each waiting partition. A rollback is checked against this
+        time, because the partition may resume from an earlier time for a skipped node's sake."""
         self.oldest = min((position.since, *self._backlog.nodes.values()))
         """The earliest time up to which any node's log has been read."""
 
@@ -179,11 +182,20 @@ class Sweep:
         )
         if partition in self.unscanned:
             self._next.unscanned.add(partition)
+        if last_read := self._last_read_of(partition):
+            self._next.last_read[partition] = last_read
         # The next sweep no longer knows which of the nodes that have answered were skipped.
         if partition in self._backlog.unwitnessed or (
             answered and not self.has_witness(partition, answered)
         ):
             self._next.unwitnessed.add(partition)
+
+    def _last_read_of(self, partition: int) -> int:
+        offset = self.position.offset
+        if offset.partition == partition and (offset.key or offset.floor):
+            return self.position.until
+        previous = 0 if partition in self.unscanned else self.position.since
+        return self.last_read.get(partition, previous)
 
     def record_read(self, partition: int, silent: Iterable[bytes]) -> None:
         """Record that a partition is being read without the primaries in ``silent``."""
@@ -219,6 +231,19 @@ class Sweep:
         if offset is None:
             return FeedPosition(self.position.until, backlog=self._next.encoded())
         return self.position._replace(offset=offset, next_backlog=self._next.encoded())
+
+
+def _by_time(times: dict[int, int]) -> PartitionsByTime:
+    # An earlier time never skips a change, so the latest times are merged if there are many.
+    latest = max(sorted(set(times.values()))[:BACKLOG_TIMES_MAX], default=0)
+    by_time: defaultdict[int, list[int]] = defaultdict(list)
+    for partition, time in times.items():
+        by_time[min(time, latest)].append(partition)
+    return tuple((time, _bitmap(each)) for time, each in sorted(by_time.items()))
+
+
+def _times_of(groups: PartitionsByTime) -> dict[int, int]:
+    return {partition: time for time, each in groups for partition in _members(each)}
 
 
 def _bitmap(partitions: Iterable[int]) -> bytes:

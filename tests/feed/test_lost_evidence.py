@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import trio
@@ -149,20 +149,28 @@ async def test_a_skipped_node_does_not_hide_a_rollback_while_another_is_down(
     assert await is_expired(bucket, feed.cursor)
 
 
+async def group_feeds(sim):
+    """Return a bucket and a cursor per group. Each has only one partition to find evidence in."""
+    bucket, groups = sim.store.bucket("sorted/b"), [f"g{at}/" for at in range(KEYS)]
+    await bucket.overwrite_many(dict.fromkeys(groups, b"v"))
+    return bucket, {group: await cursor_now(bucket, group) for group in groups}
+
+
+async def advanced(bucket, cursors):
+    return {group: (await read_all(bucket, cursor, group))[1] for group, cursor in cursors.items()}
+
+
 @pytest.mark.parametrize("paused", [1, 2, 3])
 @simulated(partitions=16)
 async def test_a_join_keeps_the_evidence_of_a_majoritys_rollback(sim, bucket, paused):
-    # The feed of one group reads a single partition, so each partition needs its own evidence.
-    bucket, groups = sim.store.bucket("sorted/b"), [f"g{at}/" for at in range(KEYS)]
-    await bucket.overwrite_many(dict.fromkeys(groups, b"v"))
-    cursors = {group: await cursor_now(bucket, group) for group in groups}
+    bucket, cursors = await group_feeds(sim)
     others = [host for host in sim.hosts if host is not sim.host(paused)]
     sim.pause(paused)
     await trio.sleep(20)
     for host in others:
         host.copy_disk()
     await trio.sleep(20)
-    cursors = {group: (await read_all(bucket, cursors[group], group))[1] for group in groups}
+    cursors = await advanced(bucket, cursors)
     for host in others:
         host.crash()
         host.roll_back(host.copies[-1])
@@ -174,3 +182,41 @@ async def test_a_join_keeps_the_evidence_of_a_majoritys_rollback(sim, bucket, pa
     for group, cursor in cursors.items():
         with pytest.raises(CursorExpired):
             await read_all(bucket, cursor, group)
+
+
+@pytest.mark.parametrize("down", [(1,), (1, 4), (4, 5)], ids=str)
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@simulated(partitions=16)
+async def test_a_waiting_partition_remembers_its_last_read(sim, bucket, is_rolled_back, down):
+    bucket, cursors = await group_feeds(sim)
+    sim.crash(3)
+    for host in sim.hosts:
+        host.copy_disk()
+    await trio.sleep(20)
+    cursors = await advanced(bucket, cursors)
+    await (roll_back_all(sim) if is_rolled_back else rolling_restart(sim, 3))
+    await grow(sim, 2)
+    for k in down:
+        sim.crash(k)
+    await trio.sleep(8)
+    for group, cursor in cursors.items():
+        feed = bucket.changes(cursor, group)
+        with suppress(CursorExpired):
+            await feed.poll(1.2)
+        cursors[group] = feed.cursor
+    await rolling_restart(sim, *down)
+    for group, cursor in cursors.items():
+        with pytest.raises(CursorExpired) if is_rolled_back else nullcontext():
+            await read_all(bucket, cursor, group)
+
+
+@pytest.mark.parametrize("skipped", [1, 2, 3])
+@simulated(partitions=16)
+async def test_nodes_that_join_together_do_not_inherit_the_same_outage(sim, bucket, skipped):
+    await fill(bucket, KEYS)
+    sim.crash(skipped)
+    await trio.sleep(20)
+    cursor = await cursor_now(bucket)
+    await rolling_restart(sim, skipped)
+    await grow(sim, 3)
+    assert not await is_expired(bucket, cursor)

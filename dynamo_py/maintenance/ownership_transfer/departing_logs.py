@@ -118,9 +118,12 @@ class DepartingLogs:
         for partition in sorted(view.placement.partitions_of(view.me) & self._displaceable.keys()):
             taken_over, logs = self._displaceable.pop(partition)
             own = self._log.coverage.get(partition)
-            gone = set(before.preference_list(partition).primaries)
-            gone -= set(view.preference_list(partition).primaries)
-            theirs = logs.get(gone.pop()) if len(gone) == 1 else None
+            was, now = (
+                set(each.preference_list(partition).primaries) for each in (before, view.placement)
+            )
+            # If several nodes join together, each stands in for a different primary.
+            displaced = dict(zip(sorted(now - was), sorted(was - now), strict=False))
+            theirs = logs.get(displaced.get(view.me, b""))
             if own and theirs and own.taken_over == taken_over:
                 downtimes = (*_overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
                 self._log.cover(partition, own._replace(downtimes=downtimes))

@@ -34,6 +34,7 @@ BACKLOG_TIMES_MAX: Final = 16
 
 Stamp = Annotated[int, Meta(ge=0, le=2**62)]
 Bitmap = Annotated[bytes, Meta(max_length=512)]
+PartitionsByTime = Annotated[tuple[tuple[Stamp, Bitmap], ...], Meta(max_length=BACKLOG_TIMES_MAX)]
 
 
 class SweepOffset(NamedTuple):
@@ -55,7 +56,7 @@ class Backlog(NamedTuple):
 
     nodes: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
     """Each node that did not answer, with the time up to which its log has been read."""
-    partitions: Annotated[tuple[tuple[Stamp, Bitmap], ...], Meta(max_length=BACKLOG_TIMES_MAX)] = ()
+    partitions: PartitionsByTime = ()
     """The partitions that had no majority, by the time up to which they have been read."""
     unscanned: Bitmap = b""
     """The partitions whose existing keys have not been listed yet."""
@@ -63,6 +64,8 @@ class Backlog(NamedTuple):
     """Each node that has yet to be checked for a rollback, with a time at which it answered."""
     unwitnessed: Bitmap = b""
     """The waiting partitions whose only complete logs were on nodes that the reader had skipped."""
+    last_read: PartitionsByTime = ()
+    """The waiting partitions, by the time of the last sweep that has read any of their changes."""
 
 
 class FeedPosition(NamedTuple):

@@ -57,6 +57,8 @@ class ChangedKeys(Message, frozen=True):
     """The time of the last `ExpireCursors` that overlaps the prefix, or 0."""
     without_cut: list[Counter] = []
     """The partitions for which the node has no complete snapshot of the requested cut."""
+    was_down: list[Counter] = []
+    """The partitions whose log was on this node at their ``last_read`` time, while it was down."""
 
 
 @node_request(156, since=3)
@@ -93,6 +95,8 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     at that time, according to its data directory, has been rolled back."""
     ignores_inherited: bool = False
     """Whether to ignore the downtimes of a log's earlier owners. The node's own still count."""
+    last_read: list[tuple[Counter, Stamp]] = []
+    """Each partition that has been waiting, with the time at which a majority last answered."""
 
 
 @message(159, since=3)
