@@ -103,6 +103,8 @@ class Replica:
         """Called with the records that a write or a merge has changed."""
         self.on_purged: Subscribers[[RecordChange]] = Subscribers()
         """Called after tombstone collection has removed a whole record."""
+        self.on_unreadable: Subscribers[[int, Sequence[bytes]]] = Subscribers()
+        """Called with the partition and the keys whenever a read finds damaged records."""
         self.on_replacing_damage: Subscribers[[int]] = Subscribers()
         """Called with the partition before a write or a merge replaces a damaged record."""
         self.mirror = WriteMirror()
@@ -125,6 +127,7 @@ class Replica:
         try:
             return self._store.get(Space.RECORDS, partition, key)
         except Damaged:
+            self.on_unreadable(partition, (key,))
             self._on_damage(partition)
             raise
 
@@ -161,6 +164,7 @@ class Replica:
         """Return a page of the partition's records, in key order."""
         page = self._store.scan(Space.RECORDS, partition, start, limit, within)
         if page.damaged_keys:
+            self.on_unreadable(partition, page.damaged_keys)
             self._on_damage(partition)
         return page
 

@@ -83,13 +83,13 @@ class StoredCopies:
             Minter(random.Random(environment.random.getrandbits(64))),
             clock,
             wall_ms=wall_ms,
-            on_damage=self._on_damage,
+            on_damage=self.on_damage,
             on_changes=self._on_changes,
             derive=self._index_changes,
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
-        self.replica.on_replacing_damage.subscribe(self.trees.mark_dirty)
+        self.replica.on_unreadable.subscribe(self.trees.damage_found)
         self.change_log = self._open_change_log(clock)
         self.replica.records.is_alone = True  # Until the node learns of another member.
         if config.peer_listen is None:
@@ -151,10 +151,6 @@ class StoredCopies:
         for change in changes:
             if is_sorted(change.key) and change.after is not None:
                 self.on_sorted(change.partition, change.key)
-
-    def _on_damage(self, partition: int) -> None:
-        self.trees.damage_found(partition)
-        self.on_damage(partition)
 
     def _is_delete(self, change: RowChange) -> bool:
         """Return whether a change is still accepted when the disk is nearly full.

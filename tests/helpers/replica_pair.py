@@ -81,10 +81,10 @@ class Side:
             Minter(random.Random(number)),
             HybridClock(clock.wall_ms),
             wall_ms=clock.wall_ms,
-            on_damage=self._on_damage,
+            on_damage=self.damaged.append,
             on_changes=self.trees.note_changes,
         )
-        self.replica.on_replacing_damage.subscribe(self.trees.mark_dirty)
+        self.replica.on_unreadable.subscribe(self.trees.damage_found)
         self.throttle = Throttle()
         self.tree_builder = TreeBuilder(self.trees, self.throttle)
         self.leaf_reader = build_leaf_reader(self.replica, self.throttle)
@@ -106,10 +106,6 @@ class Side:
             self.tree_builder.run,
             self.leaf_reader.run,
         )
-
-    def _on_damage(self, partition: int) -> None:
-        self.damaged.append(partition)
-        self.trees.damage_found(partition)
 
     def write(
         self,

@@ -185,8 +185,6 @@ class Bootstrap:
             log.error("damaged record", partition=partition)
             self._damaged.add(partition)
             self._repeat_sources(partition)
-            # A scan that has found the damage must not start again, or it would never end.
-            self._anti_entropy.tree_builder.trees.damage_found(partition)
 
     def on_replacing_damage(self, partition: int) -> None:
         """Ask all sources again, because the record that hides the damage may be an older one."""

@@ -59,7 +59,7 @@ class _Tree:
     ``cursor`` is the last key that the building scan has read, or None if the scan has finished.
     """
 
-    __slots__ = ("bytes", "cursor", "groups", "has_damage", "hashes", "keys", "ranges")
+    __slots__ = ("bytes", "cursor", "damaged", "groups", "hashes", "keys", "ranges")
 
     def __init__(self) -> None:
         self.hashes = HashTree()
@@ -67,7 +67,8 @@ class _Tree:
         self.groups: Counter[bytes] = Counter()
         """The number of range boundaries in each group of a sorted bucket, to estimate its size."""
         self.cursor: bytes | None = b""
-        self.has_damage = False
+        self.damaged: set[bytes] = set()
+        """The keys that the tree omits, because the scan could not read their records."""
         self.keys = 0
         self.bytes = 0
         """The total size of the keys and records."""
@@ -119,6 +120,9 @@ class Trees:
             if tree is None or not (tree.cursor is None or key <= tree.cursor):
                 continue
             old, new = change.before, change.after
+            if tree.damaged and key in tree.damaged:
+                tree.damaged.remove(key)
+                old = None  # The tree omits the record, even if it has become readable again.
             if old is not None and new is not None:
                 tree.bytes += len(new) - len(old)
             elif new is not None:
@@ -175,9 +179,12 @@ class Trees:
             self._drop_unhashed(partition)
             self.on_wanted()
 
-    def damage_found(self, partition: int) -> None:
-        """Rebuild the tree after a read found damage, unless its scan already found damage."""
-        if not self.has_damage(partition):
+    def damage_found(self, partition: int, keys: Iterable[bytes]) -> None:
+        """Rebuild the tree if it includes one of these records, which a read has found damaged."""
+        tree = self._trees.get(partition)
+        if tree is not None and any(
+            key not in tree.damaged and (tree.cursor is None or key <= tree.cursor) for key in keys
+        ):
             self.mark_dirty(partition)
 
     def mark_all_dirty(self) -> None:
@@ -226,7 +233,7 @@ class Trees:
             tree.add(key, record)
         tree.cursor = page.next_start
         if page.damaged_keys:
-            tree.has_damage = True
+            tree.damaged.update(page.damaged_keys)
             self._on_damage(partition)
 
     def read_range(self, partition: int) -> bool:
@@ -245,21 +252,16 @@ class Trees:
         page = self._store.scan(Space.RECORDS, partition, unread.cursor, PAGE_ROWS, within)
         tree.ranges.take(unread, page.rows, page.next_start)
         if page.damaged_keys:
-            self.damage_found(partition)
+            self.damage_found(partition, page.damaged_keys)
             self._on_damage(partition)
         return True
 
     # --- reading --------------------------------------------------------------------------------
 
     def is_built(self, partition: int) -> bool:
-        """Return whether the tree includes every record: it is complete and found no damage."""
+        """Return whether the tree includes every record: it is complete and omits none."""
         tree = self._trees.get(partition)
-        return tree is not None and self._is_complete(partition, tree) and not tree.has_damage
-
-    def has_damage(self, partition: int) -> bool:
-        """Return whether the scan found a damaged record, which is missing from the tree."""
-        tree = self._trees.get(partition)
-        return tree is not None and tree.has_damage
+        return tree is not None and self._is_complete(partition, tree) and not tree.damaged
 
     def tree(self, partition: int) -> HashTree | None:
         """Return the partition's Merkle tree, or None if it is not built yet.

@@ -28,9 +28,7 @@ class ScriptedExchanges:
         self.compared: list[tuple[bytes, list[int]]] = []
         self.exchanged: list[tuple[int, bytes]] = []
         self.rebuilt: list[int] = []
-        self.tree_builder = SimpleNamespace(
-            trees=SimpleNamespace(mark_dirty=self.rebuilt.append, damage_found=self.rebuilt.append)
-        )
+        self.tree_builder = SimpleNamespace(trees=SimpleNamespace(mark_dirty=self.rebuilt.append))
         self.at_once = 0
         self.at_once_max = 0
         self.meanwhile = lambda: None
@@ -251,7 +249,6 @@ async def test_a_copy_with_a_damaged_record_is_filled_again_before_it_votes(
     found = start([0, 1, 2, 3])
     found.in_sync_replicas.hold(0, ())
     found.bootstrap.on_damage(0)
-    assert found.anti_entropy.rebuilt == [0]
     assert found.in_sync_replicas.sources(0) == (node_id(1),)
     await wait_voting(found, 0)
     assert {node for _, node in found.anti_entropy.exchanged} == {node_id(1)}

@@ -55,19 +55,26 @@ async def test_a_second_damage_during_a_running_copy_does_not_leave_an_older_val
 
 
 @in_regions({"eu": 3}, **NO_REPAIR)
-async def test_a_tree_is_rebuilt_when_a_write_replaces_its_damaged_record(sim, eu):
-    # Otherwise, the tree would ignore the next damage, and keep the digest of the lost record.
-    await eu.bucket("b").put("k", b"v", w=3)
+async def test_a_tree_is_rebuilt_for_each_new_damage_but_not_for_a_repair(sim, eu):
+    for key in ("g/a", "g/b"):
+        await eu.bucket("sorted/b").put(key, b"v", w=3)
     await rolling_restart(sim, 1)
-    _, partition, key = address = addresses(sim.host(1), Space.RECORDS)[0]
-    copies, record = sim.nodes[1].copies, sim.nodes[2].replica.get(partition, key)
     sim.split([1], [2, 3])
-    sim.host(1).rows.corrupt(address)
-    copies.trees.want(partition)
-    assert copies.replica.scan(partition, b"", 1).damaged_keys
-    await eventually(lambda: copies.trees.has_damage(partition))
-    copies.replica.merge([ReplicaPut(partition, key, 0, record)], None)
-    await eventually(lambda: copies.trees.is_built(partition))
+    damaged, copies = addresses(sim.host(1), Space.RECORDS), sim.nodes[1].copies
+    partition, trees = damaged[0][1], copies.trees
+    root = (await sim.nodes[1].background.anti_entropy.tree_builder.wait_built(partition)).root()
+    for address in damaged:
+        sim.host(1).rows.corrupt(address)
+        copies.replica.scan(partition, b"", 2)
+        assert trees.is_building(partition)
+        await eventually(lambda: not trees.is_building(partition))
+    # If each repair restarted the scan, steady writes would keep the tree from ever being built.
+    for _, _, key in damaged:
+        assert not trees.is_built(partition)
+        record = sim.nodes[2].replica.get(partition, key)
+        copies.replica.merge([ReplicaPut(partition, key, 0, record)], None)
+    assert trees.is_built(partition)
+    assert trees.tree(partition).root() == root
 
 
 @pytest.mark.parametrize("row", [PROPOSAL, b"ballot"])

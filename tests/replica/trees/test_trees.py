@@ -44,9 +44,10 @@ class Home:
             Minter(random.Random(1)),
             HybridClock(lambda: 0),
             wall_ms=lambda: 0,
-            on_damage=self.trees.damage_found,
+            on_damage=lambda partition: None,
             on_changes=self.trees.note_changes,
         )
+        self.replica.on_unreadable.subscribe(self.trees.damage_found)
 
     def merge(self, key: bytes, number: int) -> None:
         merge_one(self.replica, P, key, record(number))
@@ -265,7 +266,7 @@ def test_after_a_failed_commit_every_tree_is_built_again(home):
     assert home.tree().root() == EMPTY_HASH
 
 
-def test_a_damaged_record_is_reported_and_left_out_until_a_scan_finds_it_repaired(home):
+def test_a_damaged_record_is_reported_and_left_out_until_it_is_replaced(home):
     home.merge(b"b\0a", 1)
     home.merge(b"b\0b", 2)
     home.store.damage(Space.RECORDS, P, b"b\0a")
@@ -277,9 +278,6 @@ def test_a_damaged_record_is_reported_and_left_out_until_a_scan_finds_it_repaire
     assert home.tree().root() == root_of((b"b\0b", record(2)))
     home.merge(b"b\0a", 1)
     assert home.tree().root() == root_of((b"b\0a", record(1)), (b"b\0b", record(2)))
-    assert not home.trees.is_built(P)
-    home.trees.mark_dirty(P)
-    home.build()
     assert home.trees.is_built(P)
 
 
