@@ -32,7 +32,7 @@ from itertools import chain, groupby
 from operator import itemgetter, lt
 from pathlib import Path
 from struct import Struct
-from typing import NamedTuple, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 from zlib import crc32
 
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -333,20 +333,26 @@ class SqliteTables:
         """Return a page of a partition's rows. See `Engine.scan`."""
         assert limit >= 1
         left = within.after(start)
-        stored = self._reader.rows_up_to(
-            _SCAN[within.is_reversed][space],
-            (partition, left.low, left.high, limit),
-            total_max=SCAN_BYTES_MAX,
-        )
-        rows: list[tuple[bytes, bytes]] = []
-        damaged: list[bytes] = []
-        for key, value, stored_checksum, _ in stored:
-            if _is_intact(value, space, partition, key, stored_checksum):
-                rows.append((key, value))
-            else:
-                damaged.append(key)
+        query, bounds = _SCAN[within.is_reversed][space], (partition, left.low, left.high)
+        stored = self._reader.rows_up_to(query, (*bounds, limit), total_max=SCAN_BYTES_MAX)
         is_cut = len(stored) == limit or sum(row[-1] for row in stored) >= SCAN_BYTES_MAX
-        return RowPage(tuple(rows), tuple(damaged), stored[-1][0] if is_cut else None)
+        page = _checked_page(space, partition, stored, is_cut=is_cut)
+        if not page.damaged_keys:
+            return page
+        # A damaged key can be out of order, and can make SQLite start before the range. Resuming
+        # from such a row would skip rows or repeat them forever, so the page grows past it.
+        while (last := page.next_start) is not None and (
+            last in page.damaged_keys or last not in left
+        ):
+            total_max = sum(row[-1] for row in stored) + 1
+            longer = self._reader.rows_up_to(query, (*bounds, len(stored) + 1), total_max=total_max)
+            keys = [row[0] for row in longer[-3:]]
+            if last in left and keys == sorted(keys, reverse=within.is_reversed):
+                break
+            page = _checked_page(space, partition, longer, is_cut=len(longer) > len(stored))
+            stored = longer
+        rows = tuple(row for row in page.rows if row[0] in left)
+        return RowPage(rows, page.damaged_keys, page.next_start)
 
     def value_bytes(self, space: Space, partition: int, key: bytes) -> int | None:
         """Return the length of a row's value, even if it is damaged, or None if there is no row."""
@@ -667,6 +673,20 @@ class SqliteTables:
 def checksum(space: Space, partition: int, key: bytes, value: bytes) -> int:
     """Return the CRC-32 that is stored with a row."""
     return crc32(value, crc32(_CHECKSUM_HEADER.pack(space, partition, len(key)) + key))
+
+
+def _checked_page(
+    space: Space, partition: int, stored: Sequence[Sequence[Any]], *, is_cut: bool
+) -> RowPage:
+    """Return the rows of a scan as a page, after verifying their checksums."""
+    rows: list[tuple[bytes, bytes]] = []
+    damaged: list[bytes] = []
+    for key, value, stored_checksum, _ in stored:
+        if _is_intact(value, space, partition, key, stored_checksum):
+            rows.append((key, value))
+        else:
+            damaged.append(key)
+    return RowPage(tuple(rows), tuple(damaged), stored[-1][0] if is_cut else None)
 
 
 def _is_intact(

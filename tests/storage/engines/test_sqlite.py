@@ -237,6 +237,23 @@ def test_damage_of_any_column_is_noticed(path: Path, change: str):
         assert len(damaged) == 1
 
 
+@pytest.mark.parametrize("flipped", [b"jey", b"oey"])
+@pytest.mark.parametrize("position", [9, 19, 49])
+@pytest.mark.parametrize("limit", [2, 10])
+def test_a_scan_does_not_resume_from_a_damaged_key(path: Path, limit, position, flipped):
+    keys = [b"key%03d" % number for number in range(50)]
+    with closing(SqliteTables(path)) as engine:
+        engine.apply([put(key, b"value") for key in keys])
+    lost = keys.pop(position)
+    path.write_bytes(path.read_bytes().replace(lost, flipped + lost[3:]))
+    found, start = [], b""
+    with closing(SqliteTables(path)) as engine:
+        while start is not None and len(found) <= len(keys):
+            page = engine.scan(Space.RECORDS, 1, start, limit)
+            found, start = [*found, *dict(page.rows)], page.next_start
+    assert found == keys
+
+
 def test_a_checksum_covers_space_partition_and_the_length_of_the_key():
     sums = {
         checksum(Space.RECORDS, 1, b"ab", b"c"),
