@@ -103,6 +103,8 @@ class Replica:
         """Called with the records that a write or a merge has changed."""
         self.on_purged: Subscribers[[RecordChange]] = Subscribers()
         """Called after tombstone collection has removed a whole record."""
+        self.on_scanned: Subscribers[[int, Sequence[tuple[bytes, bytes]]]] = Subscribers()
+        """Called with the partition and the readable rows of each page of `scan`."""
         self.on_unreadable: Subscribers[[int, Sequence[bytes]]] = Subscribers()
         """Called with the partition and the keys whenever a read finds damaged records."""
         self.on_replacing_damage: Subscribers[[int]] = Subscribers()
@@ -163,6 +165,7 @@ class Replica:
     ) -> RowPage:
         """Return a page of the partition's records, in key order."""
         page = self._store.scan(Space.RECORDS, partition, start, limit, within)
+        self.on_scanned(partition, page.rows)
         if page.damaged_keys:
             self.on_unreadable(partition, page.damaged_keys)
             self._on_damage(partition)

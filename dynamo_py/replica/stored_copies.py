@@ -89,7 +89,7 @@ class StoredCopies:
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
-        self.replica.on_unreadable.subscribe(self.trees.damage_found)
+        self._report_reads_to_trees()
         self.change_log = self._open_change_log(clock)
         self.replica.records.is_alone = True  # Until the node learns of another member.
         if config.peer_listen is None:
@@ -151,6 +151,10 @@ class StoredCopies:
         for change in changes:
             if is_sorted(change.key) and change.after is not None:
                 self.on_sorted(change.partition, change.key)
+
+    def _report_reads_to_trees(self) -> None:
+        self.replica.on_unreadable.subscribe(self.trees.damage_found)
+        self.replica.on_scanned.subscribe(self.trees.add_recovered)
 
     def _is_delete(self, change: RowChange) -> bool:
         """Return whether a change is still accepted when the disk is nearly full.

@@ -111,8 +111,8 @@ class DepartingLogs:
     def on_placement(self, before: Placement) -> None:
         """Give each transferred log the downtimes of the primary that this node has displaced.
 
-        If the giver remains a primary, its downtimes would otherwise count twice, and those of the
-        displaced primary not at all. An outage could then look like a rollback, or the reverse.
+        If the giver remains a primary, its downtimes would otherwise count twice, and the displaced
+        primary's not at all. An outage could then look like a rollback, or the reverse.
         """
         view = self._anti_entropy.view()
         for partition in sorted(view.placement.partitions_of(view.me) & self._displaceable.keys()):

@@ -187,6 +187,15 @@ class Trees:
         ):
             self.mark_dirty(partition)
 
+    def add_recovered(self, partition: int, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        """Add those of these current records that the tree omits because of an earlier bad read."""
+        tree = self._trees.get(partition)
+        if tree is not None and tree.damaged:
+            for key, record in rows:
+                if key in tree.damaged:
+                    tree.damaged.remove(key)
+                    tree.add(key, record)
+
     def mark_all_dirty(self) -> None:
         """Rebuild all trees, because a failed commit has lost records that they include."""
         for partition in list(self._trees):
@@ -250,7 +259,8 @@ class Trees:
             return False
         within = ALL_KEYS.until(unread.end)
         page = self._store.scan(Space.RECORDS, partition, unread.cursor, PAGE_ROWS, within)
-        tree.ranges.take(unread, page.rows, page.next_start)
+        included = [row for row in page.rows if row[0] not in tree.damaged]
+        tree.ranges.take(unread, included, page.next_start)
         if page.damaged_keys:
             self.damage_found(partition, page.damaged_keys)
             self._on_damage(partition)

@@ -26,7 +26,7 @@ from dynamo_py.replica.trees.hash_tree import EMPTY_HASH, STEP_BYTES, HashTree, 
 from dynamo_py.replica.trees.range_digests import ends_range
 from dynamo_py.replica.trees.trees import PAGE_ROWS, Trees
 from dynamo_py.replica.writes import Write
-from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowPage, Space
+from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, RowPage, Space
 from single_steps import merge_one, write_one
 
 P = 3
@@ -48,6 +48,7 @@ class Home:
             on_changes=self.trees.note_changes,
         )
         self.replica.on_unreadable.subscribe(self.trees.damage_found)
+        self.replica.on_scanned.subscribe(self.trees.add_recovered)
 
     def merge(self, key: bytes, number: int) -> None:
         merge_one(self.replica, P, key, record(number))
@@ -279,6 +280,17 @@ def test_a_damaged_record_is_reported_and_left_out_until_it_is_replaced(home):
     home.merge(b"b\0a", 1)
     assert home.tree().root() == root_of((b"b\0a", record(1)), (b"b\0b", record(2)))
     assert home.trees.is_built(P)
+
+
+def test_a_record_that_becomes_readable_again_returns_to_the_tree(home):
+    home.merge(b"b\0a", 1)
+    home.store.damage(Space.RECORDS, P, b"b\0a")
+    home.trees.want(P)
+    home.build()
+    home.store.submit([RowChange(Space.RECORDS, P, b"b\0a", record(1))], lambda error: None)
+    for _ in range(2):
+        home.replica.scan(P, b"", 1)
+        assert home.tree().root() == root_of((b"b\0a", record(1)))
 
 
 def test_a_tree_is_built_again_after_a_read_has_found_damage(home):
