@@ -86,6 +86,9 @@ def _may_hide_state(damaged: FoundBackup, chosen: _State, at: datetime) -> bool:
     if any(chosen.time < _time_of(link) <= at for link in damaged.detached):
         return True
     earliest = _time_of(damaged.chain.last) if damaged.chain.links else damaged.named_time
+    starts = map(_start_of, damaged.detached)
+    if earliest and not damaged.chain.links and any(start < earliest for start in starts):
+        earliest = None  # The increments contradict the folder's name.
     return (earliest is None or earliest <= at) and _may_be_newer(damaged, chosen.backup)
 
 

@@ -600,8 +600,9 @@ def test_a_misplaced_increment_does_not_make_its_chain_look_older(dyn_cli):
     assert "nothing was restored" in dyn_cli("restore", CHAIN, "--at", last["time"]).err
 
 
-def test_a_folders_date_does_not_outweigh_its_increments(dyn_cli):
-    folder = CHAIN / "2020-01-01T000000Z-000001-abcd.moved"
+@pytest.mark.parametrize("year", [2020, 2099])
+def test_a_folders_date_does_not_outweigh_its_increments(dyn_cli, year):
+    folder = CHAIN / f"{year}-01-01T000000Z-000001-abcd.moved"
     dyn_cli("backup", CHAIN / "old")
     lost, _ = (dyn_cli("backup", folder, "--incremental", "--json").document for _ in range(2))
     (folder / MANIFEST).unlink()
