@@ -257,17 +257,18 @@ class _PageReader:
             logs = self._logs(partition)
             trimmed = sum(log is LogState.TRIMMED for log in logs.values())
             if trimmed >= majority(len(logs)) or not any(
-                log is LogState.COMPLETE and self._was_running(partition, node)
+                log is LogState.COMPLETE and self._is_witness(partition, node)
                 for node, log in logs.items()
             ):
                 return False
         return bool(suspects)
 
-    def _was_running(self, partition: int, node: bytes) -> bool:
-        """Return whether a complete log is known to have been running at the last read."""
-        if partition in self._sweep.last_read:  # The cursor no longer says which nodes answered.
-            return partition not in self._lists[node].was_down
-        return not self._sweep.was_skipped(node)
+    def _is_witness(self, partition: int, node: bytes) -> bool:
+        """Return whether a complete log took part in the partition's last read."""
+        sweep = self._sweep
+        if partition not in sweep.last_read:
+            return not sweep.was_skipped(node)
+        return partition not in sweep.unwitnessed and partition not in self._lists[node].absent
 
     def _check_cursor(self) -> None:
         asked = self._asked

@@ -113,14 +113,15 @@ class LogRequests:
         restored = log.last_restore(asked.prefix)
         counted = self._counted(asked.cut, snapshots)
         uncut = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
-        was_down = self._down_at(last_read)
+        absent = self._absent_at(last_read, asked.promised)
         return ChangedKeys(
-            listing.keys, listing.end, undecided, unfit, late, trimmed, restored, uncut, was_down
+            listing.keys, listing.end, undecided, unfit, late, trimmed, restored, uncut, absent
         )
 
-    def _down_at(self, times: dict[int, int]) -> list[int]:
-        """Return the partitions whose log this node owned at their time, but while it was down."""
-        outages = set(filter(self._log.was_down_at, set(times.values())))
+    def _absent_at(self, times: dict[int, int], promised: int) -> list[int]:
+        """Return the partitions whose log this node owned at their time, but did not serve."""
+        # A node that hung or was cut off has no downtime, but the reader has no later promise.
+        outages = {at for at in set(times.values()) if at > promised or self._log.was_down_at(at)}
         coverage = self._log.coverage
         return [
             partition

@@ -137,6 +137,8 @@ class Sweep:
         self._next = _OpenBacklog(position.next_backlog)
         self.unscanned = self._backlog.unscanned
         """The partitions whose existing keys this sweep lists, instead of their changes."""
+        self.unwitnessed = self._backlog.unwitnessed
+        """The waiting partitions whose only complete logs were on skipped nodes."""
         self.last_read = self._backlog.last_read
         """The time of the last read of each waiting partition. A rollback is checked against this
         time, because the partition may resume from an earlier time for a skipped node's sake."""

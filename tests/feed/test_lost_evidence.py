@@ -160,9 +160,22 @@ async def advanced(bucket, cursors):
     return {group: (await read_all(bucket, cursor, group))[1] for group, cursor in cursors.items()}
 
 
-@pytest.mark.parametrize("paused", [1, 2, 3])
+async def poll_without(sim, down, bucket, cursors):
+    """Advance ``cursors`` during an outage of the nodes in ``down``."""
+    for k in down:
+        sim.crash(k)
+    await trio.sleep(8)
+    for group, cursor in cursors.items():
+        feed = bucket.changes(cursor, group)
+        with suppress(CursorExpired):
+            await feed.poll(1.2)
+        cursors[group] = feed.cursor
+    await rolling_restart(sim, *down)
+
+
+@pytest.mark.parametrize(("paused", "down"), [(1, ()), (2, ()), (3, ()), (3, (1, 2))], ids=str)
 @simulated(partitions=16)
-async def test_a_join_keeps_the_evidence_of_a_majoritys_rollback(sim, bucket, paused):
+async def test_a_join_keeps_the_evidence_of_a_majoritys_rollback(sim, bucket, paused, down):
     bucket, cursors = await group_feeds(sim)
     others = [host for host in sim.hosts if host is not sim.host(paused)]
     sim.pause(paused)
@@ -179,6 +192,7 @@ async def test_a_join_keeps_the_evidence_of_a_majoritys_rollback(sim, bucket, pa
     for host in others:
         host.start()
     await grow(sim, 2)
+    await poll_without(sim, down, bucket, cursors)
     for group, cursor in cursors.items():
         with pytest.raises(CursorExpired):
             await read_all(bucket, cursor, group)
@@ -196,15 +210,7 @@ async def test_a_waiting_partition_remembers_its_last_read(sim, bucket, is_rolle
     cursors = await advanced(bucket, cursors)
     await (roll_back_all(sim) if is_rolled_back else rolling_restart(sim, 3))
     await grow(sim, 2)
-    for k in down:
-        sim.crash(k)
-    await trio.sleep(8)
-    for group, cursor in cursors.items():
-        feed = bucket.changes(cursor, group)
-        with suppress(CursorExpired):
-            await feed.poll(1.2)
-        cursors[group] = feed.cursor
-    await rolling_restart(sim, *down)
+    await poll_without(sim, down, bucket, cursors)
     for group, cursor in cursors.items():
         with pytest.raises(CursorExpired) if is_rolled_back else nullcontext():
             await read_all(bucket, cursor, group)

@@ -57,8 +57,8 @@ class ChangedKeys(Message, frozen=True):
     """The time of the last `ExpireCursors` that overlaps the prefix, or 0."""
     without_cut: list[Counter] = []
     """The partitions for which the node has no complete snapshot of the requested cut."""
-    was_down: list[Counter] = []
-    """The partitions whose log was on this node at their ``last_read`` time, while it was down."""
+    absent: list[Counter] = []
+    """The partitions whose log was on this node at their ``last_read`` time, but was not read."""
 
 
 @node_request(156, since=3)
