@@ -333,26 +333,37 @@ class SqliteTables:
         """Return a page of a partition's rows. See `Engine.scan`."""
         assert limit >= 1
         left = within.after(start)
-        query, bounds = _SCAN[within.is_reversed][space], (partition, left.low, left.high)
-        stored = self._reader.rows_up_to(query, (*bounds, limit), total_max=SCAN_BYTES_MAX)
-        is_cut = len(stored) == limit or sum(row[-1] for row in stored) >= SCAN_BYTES_MAX
-        page = _checked_page(space, partition, stored, is_cut=is_cut)
+        asked = partition, left.low, left.high, limit
+        query = _SCAN[within.is_reversed][space]
+        stored = self._reader.rows_up_to(query, asked, total_max=SCAN_BYTES_MAX)
+        page = _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
         if not page.damaged_keys:
             return page
-        # A damaged key can be out of order, and can make SQLite start before the range. Resuming
-        # from such a row would skip rows or repeat them forever, so the page grows past it.
-        while (last := page.next_start) is not None and (
-            last in page.damaged_keys or last not in left
-        ):
+        outside = [key for key in page.damaged_keys if key not in left]
+        page = self._scan_with_damage(space, partition, left, limit)
+        return RowPage(page.rows, (*outside, *page.damaged_keys), page.next_start)
+
+    def _scan_with_damage(
+        self, space: Space, partition: int, left: KeyRange, limit: int
+    ) -> RowPage:
+        """Return a page of rows among which a damaged key may be out of order."""
+        # Such a key can make SQLite start before the range. A unary plus makes it test every row.
+        query = _SCAN[left.is_reversed][space].replace(
+            " ORDER", " AND +key >= ? AND +key < ? ORDER"
+        )
+        bounds = partition, left.low, left.high, left.low, left.high
+        stored = self._reader.rows_up_to(query, (*bounds, limit), total_max=SCAN_BYTES_MAX)
+        page = _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
+        # Resuming from such a key would skip or repeat rows, so the page grows past it.
+        while page.next_start in page.damaged_keys:
             total_max = sum(row[-1] for row in stored) + 1
             longer = self._reader.rows_up_to(query, (*bounds, len(stored) + 1), total_max=total_max)
             keys = [row[0] for row in longer[-3:]]
-            if last in left and keys == sorted(keys, reverse=within.is_reversed):
+            if keys == sorted(keys, reverse=left.is_reversed):
                 break
             page = _checked_page(space, partition, longer, is_cut=len(longer) > len(stored))
             stored = longer
-        rows = tuple(row for row in page.rows if row[0] in left)
-        return RowPage(rows, page.damaged_keys, page.next_start)
+        return page
 
     def value_bytes(self, space: Space, partition: int, key: bytes) -> int | None:
         """Return the length of a row's value, even if it is damaged, or None if there is no row."""
@@ -673,6 +684,10 @@ class SqliteTables:
 def checksum(space: Space, partition: int, key: bytes, value: bytes) -> int:
     """Return the CRC-32 that is stored with a row."""
     return crc32(value, crc32(_CHECKSUM_HEADER.pack(space, partition, len(key)) + key))
+
+
+def _is_full(stored: Sequence[Sequence[Any]], limit: int) -> bool:
+    return len(stored) == limit or sum(row[-1] for row in stored) >= SCAN_BYTES_MAX
 
 
 def _checked_page(

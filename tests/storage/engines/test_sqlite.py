@@ -239,7 +239,7 @@ def test_damage_of_any_column_is_noticed(path: Path, change: str):
 
 @pytest.mark.parametrize("flipped", [b"jey", b"oey"])
 @pytest.mark.parametrize("position", [9, 19, 49])
-@pytest.mark.parametrize("limit", [2, 10])
+@pytest.mark.parametrize("limit", [1, 2, 10])
 def test_a_scan_does_not_resume_from_a_damaged_key(path: Path, limit, position, flipped):
     keys = [b"key%03d" % number for number in range(50)]
     with closing(SqliteTables(path)) as engine:
