@@ -36,7 +36,7 @@ def overlaid(page: RowPage, newer: Newer, left: KeyRange) -> RowPage:
     rows = [row for row in page.rows if row[0] not in changed and row[0] in seen]
     rows += [(key, value) for key, value in changed.items() if value is not None and key in seen]
     rows.sort(reverse=left.is_reversed)
-    damaged = tuple(key for key in page.damaged_keys if key not in changed and key in seen)
+    damaged = tuple(key for key in _damaged_until(end, page, left) if key not in changed)
     return RowPage(tuple(rows), damaged, end)
 
 
@@ -58,4 +58,15 @@ def cut(page: RowPage, limit: int, within: KeyRange = ALL_KEYS) -> RowPage:
     last = sizes[number - 1][0]
     seen = within.until(last)
     rows = tuple(row for row in page.rows if row[0] in seen)
-    return RowPage(rows, tuple(key for key in page.damaged_keys if key in seen), last)
+    return RowPage(rows, _damaged_until(last, page, within), last)
+
+
+def _damaged_until(end: bytes | None, page: RowPage, within: KeyRange) -> tuple[bytes, ...]:
+    """Return the damaged keys up to ``end``, and those that damage has moved out of the page.
+
+    No later page would report such a key.
+    """
+    if not page.damaged_keys:
+        return ()
+    seen, whole = within.until(end), within.until(page.next_start)
+    return tuple(key for key in page.damaged_keys if key in seen or key not in whole)

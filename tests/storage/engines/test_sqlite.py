@@ -17,6 +17,7 @@ from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull, DynamoError, StorageError, SyncFailed
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, RowChange, Space
 from dynamo_py.storage.engines import sqlite as sqlite_module
+from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite import (
     INLINE_BYTES_MAX,
     INSERTED_MIN,
@@ -252,6 +253,17 @@ def test_a_scan_does_not_resume_from_a_damaged_key(path: Path, limit, position, 
             page = engine.scan(Space.RECORDS, 1, start, limit)
             found, start = [*found, *dict(page.rows)], page.next_start
     assert found == keys
+
+
+@pytest.mark.parametrize("has_newer_row", [False, True])
+def test_a_damaged_key_at_the_end_of_a_page_is_reported(path: Path, has_newer_row):
+    with closing(SqliteTables(path)) as engine:
+        engine.apply([put(b"key%03d" % number, b"value") for number in range(50)])
+    path.write_bytes(path.read_bytes().replace(b"key009", b"oey009"))
+    with closing(LoggedEngine(path)) as engine:
+        if has_newer_row:
+            engine.apply([put(b"key000", b"newer")])
+        assert engine.scan(Space.RECORDS, 1, b"", 10).damaged_keys == (b"oey009",)
 
 
 def test_a_checksum_covers_space_partition_and_the_length_of_the_key():
