@@ -19,6 +19,11 @@ PARTITIONS = 8
 
 @pytest.mark.parametrize(("first", "last"), [(1, 3), (5, 3)])
 def test_no_quorum_misses_a_write_while_some_replicas_lag(first, last):
+    for seed in (1, 2, 3):  # In some schedules, repair is fast enough to hide a fault.
+        change_n_while_some_replicas_lag(seed, first, last)
+
+
+def change_n_while_some_replicas_lag(seed, first, last):
     puts = HistoryWorkload("b", numbered("k", 16))
 
     async def write(client, key):
@@ -42,4 +47,4 @@ def test_no_quorum_misses_a_write_while_some_replicas_lag(first, last):
         assert {node.view.ring.replicas for node in sim.nodes.values()} == {last}
         assert monitor.check() == []
 
-    Simulation(nodes=max(first, last), replicas=first, partitions=PARTITIONS).run(main)
+    Simulation(seed, nodes=max(first, last), replicas=first, partitions=PARTITIONS).run(main)
