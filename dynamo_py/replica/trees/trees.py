@@ -188,7 +188,7 @@ class Trees:
             self.mark_dirty(partition)
 
     def add_recovered(self, partition: int, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        """Add those of these current records that the tree omits because of an earlier bad read."""
+        """Add each of ``rows`` to the tree if an earlier read of its record had failed."""
         tree = self._trees.get(partition)
         if tree is not None and tree.damaged:
             for key, record in rows:
@@ -269,7 +269,7 @@ class Trees:
     # --- reading --------------------------------------------------------------------------------
 
     def is_built(self, partition: int) -> bool:
-        """Return whether the tree includes every record: it is complete and omits none."""
+        """Return whether the tree is complete and omits no damaged record."""
         tree = self._trees.get(partition)
         return tree is not None and self._is_complete(partition, tree) and not tree.damaged
 
