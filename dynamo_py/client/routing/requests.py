@@ -492,10 +492,13 @@ class RemoteRequests:
             self._links.request(address, GetRing(), wait_s=wait_s, on_reply=answer)
             try:
                 reply = await answer.wait()
-            except DynamoError:
+            except NodeUnavailable:
+                # Retry even after a handshake, because its link becomes usable a little later.
                 may_answer = self._links.is_new(address) or self._region.node_at(address)
-                if is_connected or not may_answer:
+                if not may_answer or self.monotonic() >= deadline:
                     return ""
+            except DynamoError:
+                return ""
             else:
                 return reply.region if isinstance(reply, Ring) else ""
             await self._sleep(DIAL_POLL_S)

@@ -7,7 +7,8 @@ import trio
 
 from dynamo_py import DynamoError, InvalidRequest, WrongState
 from dynamo_py.client.connecting import connect_in
-from dynamo_py.client.routing.region_guard import FAR_CHECK_S
+from dynamo_py.client.routing.region_guard import FAR_CHECK_S, RegionGuard
+from dynamo_py.net.links.outgoing_links import OutgoingLinks
 from dynamo_py.testing import simulation
 from simulated_regions import caught_up, in_regions
 
@@ -30,6 +31,41 @@ async def test_wrong_nodes_are_listed_by_region(sim, eu, us, monkeypatch, number
     with pytest.raises(WrongState, match=text):
         async with client_of(sim, monkeypatch, numbers, region):
             pass
+
+
+@in_regions()
+async def test_a_node_is_checked_if_its_link_opens_long_after_its_handshake(
+    sim, eu, us, monkeypatch
+):
+    dial = OutgoingLinks._dial
+
+    async def dial_slowly(links, destination, connect):
+        made = await dial(links, destination, connect)
+        if destination.address == sim.host(4).config.listen:
+            await trio.sleep(FAR_CHECK_S / 2)
+        return made
+
+    monkeypatch.setattr(OutgoingLinks, "_dial", dial_slowly)
+    with pytest.raises(WrongState, match="is in us"):
+        async with client_of(sim, monkeypatch, [1, 4]):
+            pass
+
+
+@in_regions()
+async def test_a_node_that_dies_after_its_handshake_does_not_block_the_client(
+    sim, eu, us, monkeypatch
+):
+    on_welcome = RegionGuard.on_welcome
+
+    def crash_on_welcome(guard, address, node):
+        on_welcome(guard, address, node)
+        if address == sim.host(4).config.listen:
+            sim.crash(4)
+
+    monkeypatch.setattr(RegionGuard, "on_welcome", crash_on_welcome)
+    with trio.fail_after(FAR_CHECK_S + 0.5):
+        async with client_of(sim, monkeypatch, [1, 4]) as store:
+            assert (await store.admin.ring()).region == "eu"
 
 
 @in_regions()
