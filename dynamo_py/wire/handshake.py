@@ -49,6 +49,8 @@ class Identity(msgspec.Struct, frozen=True):
     standing: str = ""
     """The node's rank, which decides who shuts down if two nodes have removed each other. It is
     sent when this node rejects a removed node. See `dynamo_py.cluster.joining.removal`."""
+    region: str = "main"
+    """The name of the node's region. Clients use it to reject nodes of other regions."""
 
 
 class Login(NamedTuple):
@@ -138,7 +140,7 @@ def answer(
         identity.name,
         encode_terms(address=remote, process=identity.process)
         if hello.role == PEER
-        else encode_terms(),
+        else encode_terms(region=identity.region),
     )
     return Caller(hello.role, hello.node, hello.name), welcome
 

@@ -93,6 +93,8 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     cluster. The node with the lower rank shuts down. See `dynamo_py.cluster.joining.removal`."""
     credential: str = ""
     """A client's credential: ``user:password`` or ``token:…``. It is sent only over TLS."""
+    region: str = "main"
+    """The name of the node's region, in a `Welcome` to a client."""
 
     def __repr__(self) -> str:
         """Omit the credential."""

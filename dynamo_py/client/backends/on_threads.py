@@ -175,11 +175,11 @@ class ThreadedRequests(RemoteRequests):
             except queue.Empty:  # For example, because a DNS lookup is slow.
                 break
             if error is None:
-                ends_s = self.monotonic() + OTHERS_S
+                connected_s = self.monotonic()
                 for thread in threads:
                     if thread is not None:
-                        thread.join(max(0.0, ends_s - self.monotonic()))
-                self.run(self._fetch_ring())
+                        thread.join(max(0.0, connected_s + OTHERS_S - self.monotonic()))
+                self.run(self._fetch_first_ring(connected_s))
                 return
             reasons |= error.reasons
         raise self._why_no_node(reasons)

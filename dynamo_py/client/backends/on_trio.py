@@ -125,7 +125,7 @@ class TrioRequests(RemoteRequests):
         """
         if reasons := await self._open_links.wait_first(self._given):
             raise self._why_no_node(reasons)
-        await self._fetch_ring()
+        await self._fetch_first_ring(self.monotonic())
         if self._router.has_down:
             self._stale.set()  # `_refresh` started to wait before a node was known to be down.
 

@@ -1,13 +1,13 @@
 """Keeps a client in the region that it first connected to. Pure.
 
-A handshake tells a node's id, but only a ring tells a region. A node that the client's ring does
-not list is therefore *unverified*: it may have just joined, or belong to another region. Its
-address gets only ring requests, until a ring shows that the node belongs to the client's region.
+A node states its region in the handshake, and the client rejects the connection if the region is
+wrong. Checking each address once would not be enough, because a host name or a load balancer can
+lead to a different region with every connection.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.wire.client.cluster import Ring
@@ -32,68 +32,45 @@ def check_timeout_s(ring: Ring) -> float:
 
 
 class RegionGuard:
-    """Tracks which addresses lead to the client's region. Threads may share it."""
+    """Checks the region in each of a client's handshakes. Threads may share it."""
 
-    def __init__(self) -> None:
-        self.required = ""
-        """The region that the user asked for, or an empty string to accept any one region."""
-        self.name = ""
-        """The client's region, or an empty string until it has connected."""
-        self.unverified: dict[str, bool] = {}
-        """The unverified addresses, and whether each has since been asked for its ring."""
-        self._node_at: dict[str, bytes] = {}
-        self._local: frozenset[bytes] = frozenset()
+    def __init__(self, required: str = "") -> None:
+        """``required`` is the region that the user asked for, or empty to accept any one region."""
+        self._required = required
+        self._names = [required] if required else []
+        """The first element is the client's region. Appending lets concurrent handshakes agree on
+        it without a lock, which a forked process could inherit in the locked state."""
+        self._accepted: set[str] = set()
+        self._rejected: dict[str, str] = {}
+        """The region of the last node that was rejected at each address."""
 
-    def node_at(self, address: str) -> bytes | None:
-        """Return the id of the node that last completed a handshake at ``address``."""
-        return self._node_at.get(address)
+    @property
+    def name(self) -> str:
+        """The client's region, or an empty string while it is unknown."""
+        return self._names[0] if self._names else ""
 
-    def settle(self, ring: Ring, regions: Mapping[str, str]) -> None:
-        """Adopt the region of the first ring. ``regions`` has the region of each given address.
-
-        Raises `WrongState` if they differ from each other, or from the required region.
-        """
-        if {ring.region, *regions.values()} != {self.required or ring.region}:
-            found = ", ".join(f"{address} is in {name}" for address, name in regions.items())
-            wanted = f"region {self.required}" if self.required else "one region"
-            raise WrongState(
-                f"all nodes must be in {wanted}, but {found or f'one is in {ring.region}'}: correct"
-                f" the addresses{', or region= or DYN_REGION' if self.required else ''}"
-            )
-        known = (node for address in regions if (node := self.node_at(address)))
-        self._local = frozenset([*known, *(each.node for each in ring.nodes)])
-        self.name = ring.region
-        for address, node in self._node_at.copy().items():
-            if node not in self._local:
-                self.unverified[address] = False
-
-    def on_welcome(self, address: str, node: bytes) -> None:
+    def on_welcome(self, address: str, region: str) -> None:
         """Record a handshake. Raises `NodeUnavailable` if the connection must not be used."""
-        self._node_at[address] = node
-        if not self.name or node in self._local:
-            self.unverified.pop(address, None)
-        elif not self.unverified.setdefault(address, False):
-            # A request for a key may already be waiting for this connection.
-            raise self.refusal(address)
+        if not self._names:
+            self._names.append(region)
+        if region != self.name:
+            self._rejected[address] = region
+            text = f"{address} is in region {region}, but this client stays in {self.name}"
+            raise NodeUnavailable(text, outcome="not_applied")
+        self._accepted.add(address)
 
-    def on_ring_request(self, address: str) -> None:
-        """Allow connections to an unverified address, so that it can tell its region."""
-        if address in self.unverified:
-            self.unverified[address] = True
-
-    def checked(self, address: str, ring: Ring) -> Ring | NodeUnavailable:
-        """Return the ring that ``address`` sent, or an error if it describes another region."""
-        if ring.region != self.name:
-            self.unverified[address] = True
-            text = f"{address} is in region {ring.region}, but this client stays in {self.name}"
-            return NodeUnavailable(text, outcome="not_applied")
-        self._local |= {self._node_at.get(address, b""), *(each.node for each in ring.nodes)}
-        for each in self.unverified.copy():
-            if self.node_at(each) in self._local:
-                self.unverified.pop(each, None)
-        return ring
-
-    def refusal(self, address: str) -> NodeUnavailable:
-        """Return the error for a request that was not sent to an unverified address."""
-        text = f"{address} is not a known node of region {self.name}, in which this client stays"
-        return NodeUnavailable(text, outcome="not_applied")
+    def mismatch(self, addresses: Iterable[str]) -> WrongState | None:
+        """Return an error if one of the addresses has only led to another region."""
+        regions = {
+            address: region
+            for address in addresses
+            if (region := self.name if address in self._accepted else self._rejected.get(address))
+        }
+        if set(regions.values()) <= {self.name}:
+            return None
+        found = ", ".join(f"{address} is in {name}" for address, name in regions.items())
+        wanted = f"region {self._required}" if self._required else "one region"
+        return WrongState(
+            f"all nodes must be in {wanted}, but {found}: correct the addresses"
+            f"{', or region= or DYN_REGION' if self._required else ''}"
+        )

@@ -76,6 +76,7 @@ from dynamo_py.wire.handshake import hello_from_client
 from dynamo_py.wire.key_requests import (
     BULK,
 )
+from dynamo_py.wire.levels import decode_terms
 from dynamo_py.wire.messages import DECLARED, Hello, Message, Request, Welcome
 
 TIMEOUT_S = 5.0
@@ -104,7 +105,7 @@ PROBE_S = 1.0
 GRACE_S = 1.0
 """Maximum time by which `Requests.run_to_end` delays a cancellation."""
 DIAL_POLL_S = 0.005
-"""Interval at which the check of regions retries an address that is still being dialled."""
+"""Interval at which the check of regions looks for addresses that are still being dialled."""
 RING_S = 5.0
 """Timeout for fetching the ring."""
 CONTACT_NODES_MAX = 5
@@ -379,7 +380,7 @@ class RemoteRequests:
 
     def require_region(self, name: str) -> None:
         """Make connecting fail unless the nodes are in this region. An empty name allows any."""
-        self._region.required = name
+        self._region = RegionGuard(name)
 
     async def _sleep(self, seconds: float) -> None:
         raise NotImplementedError
@@ -460,48 +461,33 @@ class RemoteRequests:
 
     # --- the cluster -------------------------------------------------------------------------
 
-    async def _fetch_ring(self) -> None:
+    async def _fetch_ring(self) -> Ring:
         ring = await ask_for(self, GetRing(), timeout_s=RING_S)
         self.writes.lanes.observe_time(ring.now_ms)
         self._learn(ring)
-        if not self._region.name:
-            self._region.settle(ring, await self._regions_of_given(ring))
+        return ring
 
-    async def _regions_of_given(self, ring: Ring) -> dict[str, str]:
-        """Return the region of each given address, except for those that do not answer in time."""
-        if len(self._given) == 1:
-            return {self._given[0]: ring.region}
-        addresses = {each.client_address for each in ring.nodes}
-        nodes = {each.node for each in ring.nodes}
-        deadline, found = self.monotonic() + check_timeout_s(ring), {}
-        for address in self._given:
-            node = self._region.node_at(address)
-            is_local = node in nodes if node else address in addresses
-            if region := ring.region if is_local else await self._region_at(address, deadline):
-                found[address] = region
-        return found
+    async def _fetch_first_ring(self, connected_s: float) -> None:
+        """Fetch the ring, and raise `WrongState` if a given address is in the wrong region.
 
-    async def _region_at(self, address: str, deadline: float) -> str:
-        """Ask a node for its region. Return an empty string if it does not connect in time."""
-        while True:
-            is_connected = self._region.node_at(address) is not None
-            wait_s = RING_S if is_connected else deadline - self.monotonic()
-            if wait_s <= 0:
-                return ""
-            answer = self._answer()
-            self._links.request(address, GetRing(), wait_s=wait_s, on_reply=answer)
-            try:
-                reply = await answer.wait()
-            except NodeUnavailable:
-                # Retry even after a handshake, because its link becomes usable a little later.
-                may_answer = self._links.is_new(address) or self._region.node_at(address)
-                if not may_answer or self.monotonic() >= deadline:
-                    return ""
-            except DynamoError:
-                return ""
-            else:
-                return reply.region if isinstance(reply, Ring) else ""
+        ``connected_s`` is the time at which the first link was opened.
+        """
+        try:
+            ring = await self._fetch_ring()
+        except DynamoError as error:
+            if mismatch := self._region.mismatch(self._given):
+                raise mismatch from error
+            raise
+        unlisted = set(self._given) - {node.client_address for node in ring.nodes}
+        deadline = connected_s + check_timeout_s(ring)
+        while self.monotonic() < deadline:
+            # Wait for the listed addresses only to include them in an error.
+            awaited = self._given if self._region.mismatch(self._given) else unlisted
+            if not any(map(self._links.is_new, awaited)):
+                break
             await self._sleep(DIAL_POLL_S)
+        if mismatch := self._region.mismatch(self._given):
+            raise mismatch
 
     def _learn(self, ring: Ring) -> None:
         self._router.learn(ring)
@@ -523,7 +509,7 @@ class RemoteRequests:
         )
 
     def _on_welcome(self, address: str, welcome: Welcome) -> None:
-        """Record the cluster's id from the first handshake, and reject nodes of any other cluster.
+        """Adopt the cluster and the region of the first handshake, and reject nodes of any other.
 
         The check is needed because two concurrent handshakes may reach different clusters.
         """
@@ -532,7 +518,7 @@ class RemoteRequests:
             self._cluster_id, self.cluster = welcome.cluster_id, welcome.cluster
         elif welcome.cluster_id != self._cluster_id:
             raise WrongState(f"node {welcome.name} belongs to another cluster")
-        self._region.on_welcome(address, welcome.node)
+        self._region.on_welcome(address, decode_terms(welcome.challenge).region)
 
     def _on_lost(self, address: str) -> None:
         self._router.failed(address, self.monotonic())
@@ -549,7 +535,9 @@ class RemoteRequests:
         credential too.
         """
         denied = next((self._denials[each] for each in reasons if each in self._denials), None)
-        return no_node_answered(reasons) if denied is None else PermissionDenied(denied)
+        if denied is not None:
+            return PermissionDenied(denied)
+        return self._region.mismatch(reasons) or no_node_answered(reasons)
 
     # --- sending requests -------------------------------------------------------------------------
 
@@ -713,10 +701,7 @@ class RemoteRequests:
         for address, group in self._by_first_address(gets, now).items():
             # The sync client may have blocked to connect to the previous address.
             wait_s = _attempt_s(timeout_s, deadline - self.monotonic())
-            if address in self._region.unverified:
-                for key, get in group:
-                    window.split_off(key, partial(self.ask, get, timeout_s=timeout_s))
-            elif wait_s > 0:
+            if wait_s > 0:
                 sent = SentGets(window, group, address, self._router, self.monotonic, retry)
                 messages = [get for _, get in group]
                 self._links.request_all(address, messages, wait_s=wait_s, on_reply=sent.on_reply)
@@ -820,12 +805,6 @@ class RemoteRequests:
         on_reply: OnReply,
     ) -> None:
         """Send a request to one node, and record its latency in ``measured``, if that is given."""
-        if type(message) is GetRing and self._region.name:
-            self._region.on_ring_request(address)
-            on_reply = partial(self._on_ring, address, on_reply)
-        elif address in self._region.unverified:
-            on_reply(self._region.refusal(address))
-            return
         if measured is None:
             self._links.request(address, message, wait_s=wait_s, on_reply=on_reply)
             return
@@ -837,9 +816,6 @@ class RemoteRequests:
 
         measured.sent(address, now)
         self._links.request(address, message, wait_s=wait_s, on_reply=measure)
-
-    def _on_ring(self, address: str, on_reply: OnReply, reply: Message | DynamoError) -> None:
-        on_reply(self._region.checked(address, reply) if isinstance(reply, Ring) else reply)
 
     def _order(
         self,

@@ -109,7 +109,16 @@ class Handshakes:
             self._ports.advertised.get("peer", ""),
             self._process,
             self._removal.standing,
+            self._region_name,
         )
+
+    @property
+    def _region_name(self) -> str:
+        """The name of this node's region, or an empty string until the node has joined."""
+        if not self._is_member:
+            return ""
+        view = self._membership.view
+        return view.regions[view.region].name
 
     @property
     def _peer_level_min(self) -> int:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 import trio
 
-from dynamo_py import DynamoError, InvalidRequest, WrongState
+from dynamo_py import DynamoError, InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.client.connecting import connect_in
 from dynamo_py.client.routing.region_guard import FAR_CHECK_S, RegionGuard
+from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.outgoing_links import OutgoingLinks
 from dynamo_py.testing import simulation
 from simulated_regions import caught_up, in_regions
@@ -51,21 +54,40 @@ async def test_a_node_is_checked_if_its_link_opens_long_after_its_handshake(
             pass
 
 
+@pytest.mark.parametrize("regions", [["eu", "us", "eu", "us"], ["us", "us", "eu"]])
+def test_each_connection_to_one_address_is_checked_separately(regions):
+    guard, accepted = RegionGuard("eu"), []
+    for region in regions:
+        with suppress(NodeUnavailable):
+            guard.on_welcome("balancer:7700", region)
+            accepted.append(region)
+    assert accepted == ["eu"] * regions.count("eu")
+    assert guard.mismatch(["balancer:7700"]) is None
+
+
 @in_regions()
-async def test_a_node_that_dies_after_its_handshake_does_not_block_the_client(
+async def test_a_client_recovers_when_its_addresses_return_from_another_region(
     sim, eu, us, monkeypatch
 ):
-    on_welcome = RegionGuard.on_welcome
-
-    def crash_on_welcome(guard, address, node):
-        on_welcome(guard, address, node)
-        if address == sim.host(4).config.listen:
-            sim.crash(4)
-
-    monkeypatch.setattr(RegionGuard, "on_welcome", crash_on_welcome)
-    with trio.fail_after(FAR_CHECK_S + 0.5):
-        async with client_of(sim, monkeypatch, [1, 4]) as store:
-            assert (await store.admin.ring()).region == "eu"
+    connect, redirects = Links._connect, {}
+    monkeypatch.setattr(
+        Links,
+        "_connect",
+        lambda links, address, endpoint: connect(links, address, redirects.get(address, endpoint)),
+    )
+    async with client_of(sim, monkeypatch, [1]) as store:
+        numbers = sim.numbers_in("eu")
+        for number in numbers:
+            redirects[sim.host(number).config.listen] = sim.host(4).config.listen
+            sim.crash(number)
+        await trio.sleep(5)
+        with pytest.raises(NodeUnavailable, match="stays"):
+            await store.bucket("b").put("k", b"v")
+        redirects.clear()
+        for number in numbers:
+            sim.restart(number)
+        await caught_up(sim)
+        assert (await store.bucket("b").get("k")).one() is None
 
 
 @in_regions()
