@@ -138,10 +138,11 @@ class ThreadedRequests(RemoteRequests):
         with _restart_locks.setdefault(process_id(), threading.RLock()):
             if self._process == process_id():  # Another thread has already done it.
                 return
-            links, before, writes, region = self._links, self._pool, self.writes, self._region
+            links, before, writes = self._links, self._pool, self.writes
+            identity = self._cluster_id, self.cluster, self._region
             self._start(self._given, self._cluster, self._access)
             self.writes = writes  # Keep the cluster's time. It starts new lanes by itself.
-            self._region = region
+            self._cluster_id, self.cluster, self._region = identity
             self._pool.take_over_from(before)
             if isinstance(links, ClosedLinks):
                 self._links = links

@@ -9,13 +9,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import trio
 
-from dynamo_py import sync
+from dynamo_py import open_node, sync
 from dynamo_py.client.backends import on_threads
 from dynamo_py.client.backends.blocking_sockets import look_up
-from dynamo_py.errors import NodeUnavailable, WrongState
+from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
+from ports import free_ports
 
 FOUND = Fetched(None, 0, ["n1"], False, 1)
 STORED = Stored(b"", ["n1"], [], False, 1, 1)
@@ -163,3 +165,14 @@ def test_once_connected_no_thread_is_left_that_a_fork_could_meet(cluster, monkey
     monkeypatch.setattr(on_threads, "OTHERS_S", PLENTY_S)
     with sync.connect(*cluster.addresses):
         assert not [each for each in threading.enumerate() if each.name == "dynamo_py client"]
+
+
+async def test_a_forked_client_rejects_another_cluster_at_the_same_address(tmp_path, monkeypatch):
+    address = f"127.0.0.1:{free_ports(1)}"
+    async with open_node(tmp_path / "first", listen=address):
+        store = await trio.to_thread.run_sync(sync.connect, address)
+    monkeypatch.setattr(on_threads, "process_id", lambda: -1)
+    async with open_node(tmp_path / "second", listen=address) as second:
+        with store, pytest.raises(DynamoError):
+            await trio.to_thread.run_sync(lambda: store.bucket("b").put("k", b"v", timeout=0.5))
+        assert (await second.store.bucket("b").get("k")).one() is None
