@@ -30,6 +30,10 @@ class WorkerRequests(ThreadedRequests):
         self._router = Router(contact.addresses, self._stats)
         self._distances_s: dict[str, float] = {}
 
+    async def _fetch_first_ring(self, connected_s: float) -> None:
+        """Fetch the ring, and skip any addresses of other regions, as the part's store does."""
+        await self._fetch_ring()
+
     async def read_page(
         self, partition: int, prefix: bytes, start: bytes, wait_s: float
     ) -> ScanPage:

@@ -54,6 +54,8 @@ def test_clients_reject_nodes_of_the_wrong_region(cli):
     cli("dev stop 2")
     with sync.connect(eu, us) as store:
         cli("dev start 2")
+        store.bucket("parts").put("k", b"v")
+        assert [each.key for part in store.bucket("parts").parts(2) for each in part] == ["k"]
         cli("dev stop 1")
         for _ in range(2):
             with pytest.raises(DynamoError, match=r"stays|refused"):
