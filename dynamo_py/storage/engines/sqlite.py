@@ -125,6 +125,13 @@ _SCAN = {
     )
     for is_reversed, order in ((False, "ASC"), (True, "DESC"))
 }
+_TWO_KEYS = {
+    is_reversed: _for_each_space(
+        "SELECT CAST(key AS BLOB) FROM {table} WHERE partition = ? AND key >= ? AND key < ?"
+        f" ORDER BY key {order} LIMIT 2"
+    )
+    for is_reversed, order in ((False, "ASC"), (True, "DESC"))
+}
 _COUNT = _for_each_space(
     f"SELECT count(*), coalesce(sum(length(key) + {_VALUE_BYTES}), 0) FROM {{table}}"
 )
@@ -337,21 +344,38 @@ class SqliteTables:
         query = _SCAN[within.is_reversed][space]
         stored = self._reader.rows_up_to(query, asked, total_max=SCAN_BYTES_MAX)
         page = _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
-        if not page.damaged_keys:
-            return page
         outside = [key for key in page.damaged_keys if key not in left]
-        page = self._scan_with_damage(space, partition, left, limit)
+        if page.damaged_keys:
+            page = self._scan_with_damage(space, partition, left, left, limit)
+        if page.next_start is None and left != (searched := _without_end(left)):
+            # SQLite stops at the first key beyond the range, even if damage has put it there.
+            rest = searched.after(page.rows[-1][0]) if page.rows else searched
+            if (misplaced := self._misplaced_key(space, partition, rest)) is not None:
+                longer = self._scan_with_damage(space, partition, searched, left, limit)
+                if len(longer.rows) > len(page.rows):
+                    page, outside = longer, [*outside, misplaced]
+        if not outside:
+            return page
         return RowPage(page.rows, (*outside, *page.damaged_keys), page.next_start)
 
+    def _misplaced_key(self, space: Space, partition: int, within: KeyRange) -> bytes | None:
+        """Return the first key of a range, if it should have come after the next row's key."""
+        query = _TWO_KEYS[within.is_reversed][space]
+        rows = self._reader.rows(query, (partition, within.low, within.high))
+        return None if rows == sorted(rows, reverse=within.is_reversed) else rows[0][0]
+
     def _scan_with_damage(
-        self, space: Space, partition: int, left: KeyRange, limit: int
+        self, space: Space, partition: int, searched: KeyRange, left: KeyRange, limit: int
     ) -> RowPage:
-        """Return a page of rows among which a damaged key may be out of order."""
+        """Return a page of the rows in ``left``, among which a damaged key may be out of order.
+
+        SQLite looks for them in ``searched``, which may be a wider range.
+        """
         # Such a key can make SQLite start before the range. A unary plus makes it test every row.
         query = _SCAN[left.is_reversed][space].replace(
             " ORDER", " AND +key >= ? AND +key < ? ORDER"
         )
-        bounds = partition, left.low, left.high, left.low, left.high
+        bounds = partition, searched.low, searched.high, left.low, left.high
         stored = self._reader.rows_up_to(query, (*bounds, limit), total_max=SCAN_BYTES_MAX)
         page = _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
         # Resuming from such a key would skip or repeat rows, so the page grows past it.
@@ -684,6 +708,11 @@ class SqliteTables:
 def checksum(space: Space, partition: int, key: bytes, value: bytes) -> int:
     """Return the CRC-32 that is stored with a row."""
     return crc32(value, crc32(_CHECKSUM_HEADER.pack(space, partition, len(key)) + key))
+
+
+def _without_end(within: KeyRange) -> KeyRange:
+    """Return the range that starts like ``within``, and continues to the end of the partition."""
+    return KeyRange(b"", within.high, True) if within.is_reversed else KeyRange(within.low)
 
 
 def _is_full(stored: Sequence[Sequence[Any]], limit: int) -> bool:

@@ -15,7 +15,7 @@ import pytest
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull, DynamoError, StorageError, SyncFailed
-from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, RowChange, Space
+from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, KeyRange, RowChange, Space
 from dynamo_py.storage.engines import sqlite as sqlite_module
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite import (
@@ -253,6 +253,27 @@ def test_a_scan_does_not_resume_from_a_damaged_key(path: Path, limit, position, 
             page = engine.scan(Space.RECORDS, 1, start, limit)
             found, start = [*found, *dict(page.rows)], page.next_start
     assert found == keys
+
+
+@pytest.mark.parametrize(("flipped", "is_reversed"), [(b"oey", False), (b"jey", True)])
+@pytest.mark.parametrize("position", [9, 24, 40])
+def test_a_damaged_key_does_not_end_a_range_early(path: Path, position, flipped, is_reversed):
+    keys = sorted((b"key%03d" % number for number in range(50)), reverse=is_reversed)
+    with closing(SqliteTables(path)) as engine:
+        engine.apply([put(key, b"value") for key in [b"a", *keys, b"z"]])
+    lost = keys.pop(position)
+    path.write_bytes(path.read_bytes().replace(lost, flipped + lost[3:]))
+    within = KeyRange(b"key", b"kez", is_reversed)
+    with closing(LoggedEngine(path)) as engine:
+        for limit in (1, 10, 100):
+            found, damaged, start = [], set(), b""
+            for _ in range(2 * len(keys)):
+                page = engine.scan(Space.RECORDS, 1, start, limit, within)
+                found += dict(page.rows)
+                damaged.update(page.damaged_keys)
+                if (start := page.next_start) is None:
+                    break
+            assert (found, damaged, start) == (keys, {flipped + lost[3:]}, None)
 
 
 @pytest.mark.parametrize("has_newer_row", [False, True])
