@@ -45,6 +45,7 @@ from dynamo_py.client.routing.requests import (
     Step,
     Task,
 )
+from dynamo_py.client.routing.router import Router
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.environment import ClockAndRandom
@@ -103,23 +104,21 @@ class ThreadedRequests(RemoteRequests):
         self._ring: Ring | None = None
         self._refresh_at = math.inf
         """Any call that runs after this time starts a background fetch of the ring."""
-        self._start(addresses, cluster, access)
-        self._process = process_id()
-        """The process that owns the connections, the random number generator and the locks."""
-
-    def _start(
-        self, addresses: tuple[str, ...], cluster: str | None, access: ClientSecurity
-    ) -> None:
-        environment = self._new_environment()
-        self._stats = of_all_threads(environment.random)
+        first = environment()
+        self._stats = of_all_threads(first.random)
         super().__init__(
-            environment.clock.monotonic,
-            environment.random,
+            first.clock.monotonic,
+            first.random,
             addresses,
             cluster=cluster,
             access=access,
             stats=self._stats,
         )
+        self._links = self._pool = self._new_pool(first)
+        self._process = process_id()
+        """The process that owns the connections, the random number generator and the locks."""
+
+    def _new_pool(self, environment: ClockAndRandom) -> Pool:
         links = Pool(
             environment,
             self._connect,
@@ -129,7 +128,7 @@ class ThreadedRequests(RemoteRequests):
             on_refused=self._on_refused,
             on_stale_ring=self._on_stale_ring,
         )
-        self._links = self._pool = recorder().links(links)
+        return recorder().links(links)
 
     def _restart_after_fork(self) -> None:
         """Reinitialize the client in a forked child, with its own connections and write ids."""
@@ -138,14 +137,16 @@ class ThreadedRequests(RemoteRequests):
         with _restart_locks.setdefault(process_id(), threading.RLock()):
             if self._process == process_id():  # Another thread has already done it.
                 return
-            links, before, writes = self._links, self._pool, self.writes
-            identity = self._cluster_id, self.cluster, self._region
-            self._start(self._given, self._cluster, self._access)
-            self.writes = writes  # Keep the cluster's time. It starts new lanes by itself.
-            self._cluster_id, self.cluster, self._region = identity
-            self._pool.take_over_from(before)
-            if isinstance(links, ClosedLinks):
-                self._links = links
+            # A signal handler may interrupt these steps, so each must be safe to repeat.
+            environment = self._new_environment()
+            self._random = environment.random
+            self._stats = of_all_threads(environment.random)
+            self._router = Router(self._given, self._stats)
+            pool = self._new_pool(environment)
+            pool.take_over_from(self._pool)
+            self._pool = pool
+            if not isinstance(self._links, ClosedLinks):
+                self._links = pool
             if self._ring is not None:
                 self._learn(self._ring)
             self._process = process_id()

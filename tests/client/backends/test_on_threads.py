@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -172,6 +173,11 @@ async def test_a_forked_client_rejects_another_cluster_at_the_same_address(tmp_p
     async with open_node(tmp_path / "first", listen=address):
         store = await trio.to_thread.run_sync(sync.connect, address)
     monkeypatch.setattr(on_threads, "process_id", lambda: -1)
+    with (
+        patch.object(on_threads, "Pool", side_effect=InterruptedError),
+        pytest.raises(InterruptedError),
+    ):
+        store._calls._requests._restart_after_fork()  # As if a signal handler raised.
     async with open_node(tmp_path / "second", listen=address) as second:
         with store, pytest.raises(DynamoError):
             await trio.to_thread.run_sync(lambda: store.bucket("b").put("k", b"v", timeout=0.5))
