@@ -7,11 +7,12 @@ import math
 from dynamo_py.client.arguments import ClusterContact, access_of
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.parts.pages import complete_page
+from dynamo_py.client.routing.attempts import no_node_answered
 from dynamo_py.client.routing.distances import FAR_S, TRIALS
 from dynamo_py.client.routing.node_stats import LockedDistances, NodeStats
 from dynamo_py.client.routing.requests import PROBE_S
 from dynamo_py.client.routing.router import Router
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.client.values import ScanPage
@@ -33,6 +34,11 @@ class WorkerRequests(ThreadedRequests):
     async def _fetch_first_ring(self, connected_s: float) -> None:
         """Fetch the ring, and skip any addresses of other regions, as the part's store does."""
         await self._fetch_ring()
+
+    def _why_no_node(self, reasons: dict[str, str]) -> DynamoError:
+        """Report an outage even if a node of another region has answered, so that jobs retry."""
+        error = super()._why_no_node(reasons)
+        return no_node_answered(reasons) if isinstance(error, WrongState) else error
 
     async def read_page(
         self, partition: int, prefix: bytes, start: bytes, wait_s: float

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from dynamo_py import DynamoError, WrongState, aio, sync
+from dynamo_py import DynamoError, NodeUnavailable, WrongState, aio, sync
 from ports import free_ports
 
 pytestmark = pytest.mark.long
@@ -55,8 +55,11 @@ def test_clients_reject_nodes_of_the_wrong_region(cli):
     with sync.connect(eu, us) as store:
         cli("dev start 2")
         store.bucket("parts").put("k", b"v")
-        assert [each.key for part in store.bucket("parts").parts(2) for each in part] == ["k"]
+        (part,) = store.bucket("parts").parts(1)
+        assert [each.key for each in part] == ["k"]
         cli("dev stop 1")
+        with pytest.raises(NodeUnavailable):
+            list(part)
         for _ in range(2):
             with pytest.raises(DynamoError, match=r"stays|refused"):
                 store.bucket("default").put("k", b"v", timeout=1)
