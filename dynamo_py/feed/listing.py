@@ -93,7 +93,7 @@ class Listing:
         while not self._is_full:
             rows = min(SCANNED_ROWS, self._limit - len(self.keys))
             page = scan(start, rows, within)
-            self.keys += [(partition, key) for key in (*dict(page.rows), *page.damaged_keys)]
+            self.keys += [(partition, key) for key in page.keys_in(within.after(start))]
             self._work += SCAN_WORK
             self._scanned_bytes += sum(len(key) + len(record) for key, record in page.rows)
             if page.next_start is None:

@@ -139,7 +139,13 @@ class RowPage(msgspec.Struct, frozen=True):
 
     rows: tuple[tuple[bytes, bytes], ...]
     damaged_keys: tuple[bytes, ...] = ()
+    """The keys of the rows that failed their checksums. If the damage is in the key itself, that
+    key can be outside the scanned range, and even equal a key of another bucket."""
     next_start: bytes | None = None
+
+    def keys_in(self, scanned: KeyRange) -> list[bytes]:
+        """Return the keys of the intact rows, followed by the damaged keys within ``scanned``."""
+        return [key for key, _ in self.rows] + [key for key in self.damaged_keys if key in scanned]
 
 
 class EngineStats(msgspec.Struct, frozen=True):

@@ -199,7 +199,7 @@ class EntryStore:
         """Return the partition's oldest packed row that is not being deleted, after a row's key."""
         within = rows.packed_range(partition).after(after)
         for key, value in rows.scan_rows(self._store, within, 1):
-            if key in self._queued:
+            if key in self._queued or key not in within:
                 continue
             last = rows.last_in(key)
             if value is None:
@@ -272,7 +272,7 @@ class EntryStore:
         last = self._packed_until.get(partition)
         if last is None:
             within = replace(rows.packed_range(partition), is_reversed=True)
-            keys = (key for key, _ in rows.scan_rows(self._store, within, 1))
+            keys = (key for key, _ in rows.scan_rows(self._store, within, 1) if key in within)
             last = self._packed_until[partition] = next(map(rows.last_in, keys), 0)
         return last
 

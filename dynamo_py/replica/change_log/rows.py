@@ -150,7 +150,10 @@ def packed_range(partition: int) -> KeyRange:
 def scan_rows(
     store: RowStore, within: KeyRange, page_rows: int
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the log's rows in a range, in scan order, with None as the value of a damaged row."""
+    """Yield the log's rows in a range, in scan order, with None as the value of a damaged row.
+
+    The key of a damaged row can be outside the range.
+    """
     start: bytes | None = b""
     while start is not None:
         page = store.scan(Space.META, CHANGES, start, page_rows, within)

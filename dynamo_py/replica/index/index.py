@@ -203,7 +203,7 @@ class Index:
         page = self._store.scan(Space.META, ENTRIES, b"", OVERSIZED_KEYS_MAX, with_prefix(prefix))
         found = Oversized([], [], is_complete=page.next_start is None)
         remaining_bytes = OVERSIZED_BYTES_MAX if found.is_complete else 0
-        for marker in (*(row for row, _ in page.rows), *page.damaged_keys):
+        for marker in page.keys_in(with_prefix(prefix)):
             key = bucket + marker[len(prefix) :]
             record = read(key) if remaining_bytes > 0 else None
             remaining_bytes -= len(record or b"")
@@ -258,8 +258,7 @@ class Index:
         within = with_prefix(prefix)
         while True:
             page = self._store.scan(Space.META, ENTRIES, b"", 1, within)
-            rows = [*(row for row, _ in page.rows), *page.damaged_keys]
-            if (first := min(rows, default=page.next_start)) is None:
+            if (first := min(page.keys_in(within), default=page.next_start)) is None:
                 return
             start = start_of(first[len(prefix) :])
             yield start
@@ -282,8 +281,9 @@ class Index:
         for _ in range(1 + EMPTY_SCANS_MAX):
             page = self._store.scan(Space.META, ENTRIES, start or b"", _limit(asked), within)
             # A damaged entry is still usable, because all of its information is in its key.
-            rows = (*(row for row, _ in page.rows), *page.damaged_keys)
-            entries = [row[len(prefix) :] for row in rows]
+            entries = [row[len(prefix) :] for row in page.keys_in(within)]
+            if page.damaged_keys:
+                entries = list(filter(key_of_entry, entries))
             if skips_times:
                 entries = [entry for entry in entries if not _is_time_text(entry)]
             start = page.next_start
