@@ -24,9 +24,9 @@ from dynamo_py.errors import UNREADABLE
 from dynamo_py.wire.client.values import Fetched, ScanPage
 from dynamo_py.wire.messages import FIELDS_BEFORE
 
-LEVEL = 3
+LEVEL = 4
 """The protocol level of this release."""
-RELEASES = ("0.1", "0.2", "0.3", "0.4")
+RELEASES = ("0.1", "0.2", "0.3", "0.4", "0.5")
 """The release that introduced each level, indexed by level."""
 LEVEL_WITH_FIELDS = 1
 """The first level at which nodes and clients can read records with named fields."""
@@ -142,7 +142,7 @@ def common_level(terms: bytes) -> int:
 def release_of(level: int) -> str:
     """Return the name of the release that introduced ``level``, or "" for `UNKNOWN_LEVEL`.
 
-    If the level is newer than this release, the result has the form "after 0.4".
+    If the level is newer than this release, the result has the form "after 0.5".
     """
     if level < 0:
         return ""

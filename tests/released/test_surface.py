@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 HERE = Path(__file__).parent
-RELEASES = ("ec85b52", "4aae3d3", "cfbaeca")
+RELEASES = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a")
 RESULTS = {"dynamo_py.aio.Scanned"}
 """What calls return. No program makes one: that takes the inside of a store."""
 SUGGESTIONS = {f"dynamo_py{client}.Bucket.expire" for client in ("", ".aio", ".sync")}

@@ -18,7 +18,7 @@
 #include <unistd.h>
 
 /* The newest protocol level. At a lower level, nodes would spend time on translating replies. */
-#define LEVEL 3
+#define LEVEL 4
 #define BUCKET "bench-c"
 #define WAIT_MS 5000
 #define HEAD_BYTES 30
