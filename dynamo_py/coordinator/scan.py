@@ -6,7 +6,8 @@ out, except that a scan which deletes keys also finds expired values.
 
 In a strong bucket, a write is acknowledged while most replicas still hold it only as a Paxos
 proposal, not as a regular record. Each replica's page therefore also lists its proposals. If a key
-has a proposal that is newer than all its records, the coordinator reads that key with a get.
+has a proposal that is newer than all its records, the coordinator reads that key with a get. It
+does the same for a strong value that looks expired (`dynamo_py.coordinator.strong_expiry`).
 
 A page of a consistent cut is the union of the snapshots on all primaries that answer. If these are
 not a majority, the page is read from the current records instead (docs/design/cuts.md).
@@ -19,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial, reduce
 from itertools import chain
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -51,11 +52,12 @@ from dynamo_py.coordinator.replicas.quorum import (
     needs_of_get,
 )
 from dynamo_py.coordinator.retries import PlacementChanged
+from dynamo_py.coordinator.strong_expiry import GetAll, decide_expiries
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
 from dynamo_py.runtime.environment import Clock, Phases
 from dynamo_py.storage.engine import KeyRange, RowPage
 from dynamo_py.storage.overlay import cut as cut_page
-from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.buckets import STRONG_KEYS, is_strong
 from dynamo_py.wire.client.values import Fetched, Get, Quorum, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
@@ -94,16 +96,6 @@ class MergedRow(NamedTuple):
     record: Record
     encoded: bytes
     """The record as a replica sent it, or empty if it was merged from several different records."""
-
-
-class GetAll(Protocol):
-    """The signature of `dynamo_py.coordinator.coordinator.Coordinator.get_all`."""
-
-    async def __call__(
-        self, gets: Sequence[Get], *, deadline: float
-    ) -> list[Fetched | DynamoError]:
-        """Return the result or the error of each get."""
-        ...
 
 
 class _Pages:
@@ -266,6 +258,9 @@ class ScanCoordinator:
             pages.append(await self._read_strong_keys(undecided, seen, deadline))
             is_degraded |= not pages[-1].complete
             seen = seen.until(pages[-1].next_start)
+        if STRONG_KEYS.startswith(scan.prefix[: len(STRONG_KEYS)]) and scan.quorum.answers != 1:
+            pages, is_decided = await self._with_decided_expiry(view, pages, seen, now_ms, deadline)
+            is_degraded |= not is_decided
         # A caller that asks for contexts in order to delete the keys must also see values that a
         # newer tombstone hides.
         has_one_winner = not scan.with_contexts and is_last_write_wins(bucket)
@@ -339,6 +334,20 @@ class ScanCoordinator:
         rows = [(key, each.record) for key, each in found.items() if each.record is not None]
         page = cut_page(RowPage(tuple(sorted(rows, reverse=seen.is_reversed))), LIMIT_MAX, seen)
         return Page(list(page.rows), page.next_start, [], complete=len(found) == len(keys))
+
+    async def _with_decided_expiry(
+        self, view: ClusterView, pages: list[Page], seen: KeyRange, now_ms: int, deadline: float
+    ) -> tuple[list[Page], bool]:
+        """Return ``pages`` with the strong values alive that only look expired, and whether every
+        expiry could be decided."""
+        rows = (row for page in pages for row in page.rows if row[0] in seen)
+        halfway = (self._monotonic() + deadline) / 2
+        expiries = await decide_expiries(self._get_all, view, rows, now_ms, halfway)
+        revised = [
+            msgspec.structs.replace(page, rows=[(k, expiries.shown(k, r)) for k, r in page.rows])
+            for page in pages
+        ]
+        return revised, not expiries.undecided
 
     def _seen_by_readers(
         self, view: ClusterView, found: Iterable[MergedRow], now_ms: int

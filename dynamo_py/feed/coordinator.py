@@ -28,6 +28,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import STARTS_MAX, PlacementChanged
 from dynamo_py.coordinator.scan import confirm_proposals
+from dynamo_py.coordinator.strong_expiry import decide_expiries
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, cursor_expired
 from dynamo_py.feed.rounds import Rounds
 from dynamo_py.feed.states import read_states
@@ -165,11 +166,14 @@ class _PageReader:
         states = await read_states(self._rounds, keys[: self._limit], size_bytes, self._asked.cut)
         self._deferred |= states.failed
         await confirm_proposals(self._coordinator.get_all, states.unconfirmed, self._deadline)
+        cut = self._asked.cut
+        now_ms = decode_cut_id(cut).time_ms if cut else self._coordinator.wall_ms()
+        records = await self._with_decided_expiry(keys, states.records, now_ms)
         offsets = [sweep.offset_after(end, *address) for address in keys[: len(states.records)]]
         following = None if end is None else sweep.offset_at(end)
         if len(offsets) < len(keys):
             following = offsets[-1]
-        return self._page(offsets, states.records, following)
+        return self._page(offsets, records, following, now_ms)
 
     async def _open(self) -> FeedPosition:
         asked, position = self._asked, self._asked.position
@@ -321,12 +325,26 @@ class _PageReader:
                 if isinstance(outcome, DynamoError):
                     self._deferred.add(partition)
 
+    async def _with_decided_expiry(
+        self, keys: list[KeyAddress], records: list[bytes | None], now_ms: int
+    ) -> list[bytes | None]:
+        """Return ``records`` with the strong values alive that only look expired."""
+        rows = [(key, record) for (_, key), record in zip(keys, records, strict=False)]
+        get_all, left_s = self._coordinator.get_all, self._coordinator.left_s(self._deadline)
+        halfway = self._deadline - left_s / 2
+        expiries = await decide_expiries(get_all, self._view, rows, now_ms, halfway)
+        self._deferred.update(map(self._view.partition_of, expiries.undecided))
+        return [record and expiries.shown(key, record) for key, record in rows]
+
     def _page(
-        self, offsets: list[SweepOffset], records: list[bytes | None], following: SweepOffset | None
+        self,
+        offsets: list[SweepOffset],
+        records: list[bytes | None],
+        following: SweepOffset | None,
+        now_ms: int,
     ) -> ChangePage:
         """Return the page with these keys, which resumes at ``following`` or ends the sweep."""
         sweep, cut = self._sweep, self._asked.cut
-        now_ms = decode_cut_id(cut).time_ms if cut else self._coordinator.wall_ms()
         stop = self._partitions.stop if following is None else following.partition + 1
         visited = range(self._partitions.start, stop)
         if following is not None and following.partition in self._deferred | self._expired:

@@ -30,6 +30,7 @@ from dynamo_py.coordinator.consensus import StrongRequest
 from dynamo_py.coordinator.put import REPLICA_BYTES_PER_S
 from dynamo_py.coordinator.retries import STARTS_MAX, BallotNeeded, RetryAlone
 from dynamo_py.coordinator.slow_requests import Timeline
+from dynamo_py.coordinator.strong_expiry import has_expired
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
@@ -303,12 +304,15 @@ class StrongCoordinator:
         """Handle the result of a read round, and store the record if it is newer than ``own``.
 
         If ``on_found`` is given, it receives the result. Otherwise the operation is added to
-        ``compared``, to be planned again.
+        ``compared``, to be planned again. So is a get that finds an expired value, because an
+        expiry has to be chosen before it is reported.
         """
         partition, key, _, answer = operation.request
         if not isinstance(found, Fetched):
             answer(found)
             return
+        if on_found is not None and found.record and has_expired(found.record, found.now_ms):
+            on_found = None
         try:
             if found.record is not None and found.record != own:
                 self._replica.merge([ReplicaPut(partition, key, 0, found.record)], _ignore)

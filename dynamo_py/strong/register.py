@@ -14,6 +14,9 @@ The first of these rules that applies decides a put:
    retry, it also becomes void, because an earlier attempt may still be in transit and could find
    the condition true.
 4. Otherwise, the put is applied.
+
+If the record is left with a value that has expired, the proposal deletes that value. Any result may
+reveal the expiry, and the next coordinator's clock may be behind, so the clock alone is not enough.
 """
 
 from __future__ import annotations
@@ -67,6 +70,8 @@ between the nodes' clocks. Only `StrongRegister._may_be_forgotten` uses that age
 ACTOR = 1
 """The actor id for all changes to strong counters, sets and maps. A single actor is enough, because
 Paxos orders the changes."""
+EXPIRY_ID = b"expired:"
+"""Prefix of the write id of a tombstone that replaces an expired value. Its number follows."""
 
 
 class Applied(NamedTuple):
@@ -142,6 +147,7 @@ class StrongRegister:
 
     def proposal(self) -> Proposal:
         """Return the record to propose. If nothing had to change, this is the original record."""
+        self._delete_expired()
         self._ensure_own_number()
         number = self._record.vector.number
         if not self._is_changed and self._held is not None:
@@ -269,9 +275,9 @@ class StrongRegister:
         """Apply a write to the record. If this raises, nothing has changed."""
         if write.data_type == EXPIRE:
             return self._change_expiry(write)
-        held, before = self._record, self._record.context()
+        held = self._record
         write = with_current_expiry(write, held, seen)
-        latest = max(seen.timestamp, before.timestamp)
+        latest = max(seen.timestamp, held.timestamp())
         # A write that only changes the expiry time does not make the value newer.
         timestamp = later(0, latest) if write.data_type == END else self._clock.after(latest)
         if write.data_type:
@@ -280,6 +286,18 @@ class StrongRegister:
             )
         if write.bounds is not None:
             self._check_bounds(write.bounds, write.value or b"")
+        dot = Dot(ORDERED, 0, self._proposer.issue())
+        sibling = Sibling(
+            dot, write.value, timestamp, write.write_id, write.retried, write.expires_ms
+        )
+        if write.fields:
+            sibling = with_fields(sibling, write.value_fields)
+        self._replace_siblings(sibling)
+        return _applied(self._receipt_of(sibling), write)
+
+    def _replace_siblings(self, sibling: Sibling) -> None:
+        """Make ``sibling`` the only sibling, and keep receipts for the writes that it replaces."""
+        held = self._record
         for replaced in held.siblings:
             has_lane = lane_of(replaced.write_id) != replaced.write_id
             if (has_lane or replaced.retried) and replaced.dot.boot == ORDERED:
@@ -287,16 +305,25 @@ class StrongRegister:
             if replaced.retried and self._limits.has_older_members:
                 # Its first attempt may still reach a coordinator that cannot read receipts.
                 self._receipts.add_plain_id(replaced.write_id)
-        self._receipts.discard_lane(write.write_id)
-        dot = Dot(ORDERED, 0, self._proposer.issue())
-        sibling = Sibling(
-            dot, write.value, timestamp, write.write_id, write.retried, write.expires_ms
-        )
-        if write.fields:
-            sibling = with_fields(sibling, write.value_fields)
-        self._record = Record(held.vector.with_dot(dot), (sibling,), held.retired, before.seen)
+        self._receipts.discard_lane(sibling.write_id)
+        vector = held.vector.with_dot(sibling.dot)
+        self._record = Record(vector, (sibling,), held.retired, held.context().seen)
         self._is_changed = True
-        return _applied(self._receipt_of(sibling), write)
+
+    def _delete_expired(self) -> None:
+        """Remove the values that have expired, so that no clock can bring them back."""
+        held, now_ms = self._record, self._limits.now_ms
+        kept = tuple(s for s in held.siblings if s.value is None or s.is_value_at(now_ms))
+        if len(kept) == len(held.siblings):
+            return
+        if kept:  # The key has siblings from before its bucket was strong.
+            self._record = replace(held, siblings=kept)
+            self._renumber()
+            return
+        dot = Dot(ORDERED, 0, self._proposer.issue())
+        write_id = EXPIRY_ID + dot.counter.to_bytes(8, "big")
+        # The tombstone keeps the value's age, because it is no client's write.
+        self._replace_siblings(Sibling(dot, None, later(0, held.timestamp()), write_id))
 
     def _change_expiry(self, write: Write) -> Applied:
         """Change the expiry time in place, so that contexts which cover the value still match."""

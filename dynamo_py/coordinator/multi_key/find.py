@@ -37,6 +37,7 @@ from dynamo_py.coordinator.bucket_kinds import older_members
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
+from dynamo_py.coordinator.strong_expiry import unexpired
 from dynamo_py.errors import DeadlineExceeded, DynamoError, InvalidRequest
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.replica.index.entries import has_long_term, key_of_entry
@@ -291,6 +292,8 @@ class FindCoordinator:
             for key in keys:
                 if record := agreed.get(key) or read[key].record:
                     routing_key = asked.bucket + key
+                    if asked.needs_home:  # The get has decided that the value has not expired.
+                        record = unexpired(record, now_ms)
                     positions = await match.positions(routing_key, record, now_ms)
                     found += [_Result(each, routing_key, record) for each in positions]
                     largest_bytes = max(largest_bytes, len(record))

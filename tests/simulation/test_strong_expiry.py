@@ -1,0 +1,174 @@
+"""A strong value that was reported as expired never comes back, whatever the clocks say."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+import trio
+
+from backups import add_increment, back_up
+from dynamo_py.backup.chains.chain import read_chain
+from dynamo_py.backup.chains.merging import MergedChain
+from dynamo_py.backup.places import Folder
+from dynamo_py.errors import ConditionFailed
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.keys import routing_key
+from feeds import read_all
+from simulated_regions import caught_up, eventually, in_regions
+
+SEATS, KEY = "strong/seats", "12A"
+HOLD = {"by": "carol"}
+SKEW_S, TTL_S = 12, 10
+"""The cluster tolerates this skew."""
+
+
+async def seats_with_index(sim):
+    await sim.store.admin.set_bucket(SEATS, codec="json", index="by")
+    return sim.store.bucket(SEATS, codec="json")
+
+
+def coordinator_in(sim) -> int:
+    view = sim.nodes[1].view
+    first = view.route(view.partition_of(routing_key(SEATS, KEY))).primaries[0]
+    return int(view.name_of(first)[1:])
+
+
+async def jump(sim, nodes, seconds) -> None:
+    for node in nodes:
+        sim.host(node).clock.jump(seconds)
+    await trio.sleep(1)  # A node reads its clock whenever it hears of another clock.
+
+
+async def is_missing_in_get(seats, hold):
+    return not await seats.get(KEY)
+
+
+async def is_missing_in_get_many(seats, hold):
+    return not (await seats.get_many([KEY]))[KEY]
+
+
+async def fails_a_condition(seats, hold):
+    with pytest.raises(ConditionFailed) as failed:
+        await seats.put(KEY, "sold", context=hold)
+    return not failed.value.found
+
+
+async def fails_a_delete(seats, hold):
+    with pytest.raises(ConditionFailed) as failed:
+        await seats.delete(KEY, context=hold)
+    return not failed.value.found
+
+
+async def is_missing_in_expire(seats, hold):
+    return not await seats.expire(KEY, 60)
+
+
+async def fails_a_bounded_addition(seats, hold):
+    with pytest.raises(ConditionFailed):
+        await seats.counter(KEY).add(-1, minimum=0)
+    return True
+
+
+async def is_missing_in_scan(seats, hold):
+    return [key async for key in seats.scan()] == []
+
+
+async def is_missing_in_find(seats, hold):
+    return [found async for found in seats.find("by", "carol")] == []
+
+
+async def is_missing_in_feed(seats, hold):
+    changes, _ = await read_all(seats)
+    return (KEY, HOLD) not in changes
+
+
+LISTINGS = [is_missing_in_scan, is_missing_in_find, is_missing_in_feed]
+
+
+async def assert_stays_expired(seats, hold) -> None:
+    assert not await seats.get(KEY)
+    for is_missing in LISTINGS:
+        assert await is_missing(seats, hold)
+    with pytest.raises(ConditionFailed):
+        await seats.put(KEY, "sold", context=hold)
+
+
+@pytest.mark.parametrize("then", ["crash", "step back"])
+@pytest.mark.parametrize(
+    "reports_expiry",
+    [
+        is_missing_in_get,
+        is_missing_in_get_many,
+        fails_a_condition,
+        fails_a_delete,
+        is_missing_in_expire,
+        fails_a_bounded_addition,
+        *LISTINGS,
+    ],
+)
+def test_a_reported_expiry_outlasts_the_clock_that_saw_it(reports_expiry, then):
+    async def main(sim):
+        seats, coordinator = await seats_with_index(sim), coordinator_in(sim)
+        hold = await seats.put(KEY, HOLD, if_absent=True, ttl=TTL_S)
+        await jump(sim, sim.nodes, SKEW_S)
+        assert await reports_expiry(seats, hold)
+        if then == "crash":
+            sim.crash(coordinator, lose="all")
+        await jump(sim, sim.nodes, -SKEW_S)
+        await assert_stays_expired(seats, hold)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("is_missing", LISTINGS)
+def test_a_listing_shows_a_value_that_has_expired_only_on_its_own_node(is_missing):
+    async def main(sim):
+        seats, coordinator = await seats_with_index(sim), coordinator_in(sim)
+        hold = await seats.put(KEY, HOLD, if_absent=True, ttl=TTL_S)
+        await jump(sim, set(sim.nodes) - {coordinator}, SKEW_S)
+        sim.network.block([("reader", f"n{coordinator}")])
+        async with sim.client("reader") as reader:
+            assert not await is_missing(reader.bucket(SEATS, codec="json"), hold)
+        await seats.put(KEY, "sold", context=hold)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("is_incremental", [False, True])
+def test_a_value_that_a_backup_omits_stays_expired(is_incremental, tmp_path):
+    async def main(sim):
+        seats, place = await seats_with_index(sim), Folder(tmp_path / "backup")
+        if is_incremental:
+            await back_up(place, sim.store)
+        hold = await seats.put(KEY, HOLD, ttl=TTL_S)
+        await jump(sim, sim.nodes, SKEW_S)
+        await (add_increment if is_incremental else back_up)(place, sim.store)
+        with closing(MergedChain(read_chain(place))) as backup:
+            assert not [row for link, file in backup.files for row in backup.rows(link, file)]
+        await jump(sim, sim.nodes, -SKEW_S)
+        await assert_stays_expired(seats, hold)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@in_regions(partitions=4)
+async def test_an_expiry_moves_with_the_home(sim, eu, us):
+    seats = await seats_with_index(sim)
+    hold = await seats.put(KEY, HOLD, ttl=TTL_S)
+    await jump(sim, sim.numbers_in("eu"), SKEW_S)
+    assert not await seats.get(KEY)
+    await eu.admin.set_home("us")
+    await eventually(lambda: all(sim.nodes[k].coordinators.main.home.is_here for k in (4, 5, 6)))
+    await assert_stays_expired(us.bucket(SEATS, codec="json"), hold)
+
+
+@in_regions(partitions=4)
+async def test_a_feed_outside_the_home_asks_the_home_unless_it_is_cut_off(sim, eu, us):
+    hold = await (await seats_with_index(sim)).put(KEY, HOLD, ttl=TTL_S)
+    await caught_up(sim)
+    await jump(sim, sim.numbers_in("us"), SKEW_S)
+    seats = us.bucket(SEATS, codec="json")
+    assert not await is_missing_in_feed(seats, hold)
+    sim.cut("us")
+    assert await is_missing_in_feed(seats, hold)
