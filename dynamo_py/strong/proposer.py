@@ -49,8 +49,11 @@ class Proposer:
         *,
         placement_digest: int,
         first_count: int,
+        has_former_primaries: bool,
     ) -> None:
         """The ballot is valid for one placement. Its counter starts at ``first_count`` + 1."""
+        self.has_former_primaries = has_former_primaries
+        """Whether the primaries may still inherit proposals from nodes that are no longer asked."""
         self.placement_digest = placement_digest
         self.ballot = promise.ballot
         self.name = promise.name
@@ -109,8 +112,10 @@ class Proposer:
             return PlannedStep.OUTBID
         is_own = self.has_issued(newest)
         # A primary that has not promised may hold a proposal that could surface after the get.
-        # Proposing the current record under this ballot makes that proposal obsolete.
-        if is_get and not is_undecided and (is_own or self.is_complete):
+        # So may a former primary. Proposing the current record under this ballot makes that
+        # proposal obsolete.
+        knows_all = self.is_complete and not self.has_former_primaries
+        if is_get and not is_undecided and (is_own or knows_all):
             return PlannedStep.READ
         return PlannedStep.PROPOSE if is_own or is_compared else PlannedStep.COMPARE
 

@@ -6,7 +6,8 @@ A *term* is the lifetime of one ballot on this node. It goes through these steps
     ask       it asks the other primaries for promises, and adopts their proposals
     use       requests run under the ballot as soon as a majority has promised
     complete  primaries that are late, or have lost their promise, are asked for the same ballot
-    end       another node has a higher ballot, the placement has changed, or this node lost data
+    end       another node has a higher ballot, the placement has changed, this node has lost data,
+              or the handover after a step down of N has finished
 
 There is no election and no lease. A node starts a term whenever it has to coordinate a request,
 unless it yields to another coordinator (`rivals`). Timing affects only progress, never safety.
@@ -22,6 +23,7 @@ from functools import partial
 
 import trio
 
+from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import Needs, because_of, missing_nodes
@@ -186,6 +188,8 @@ class BallotTerms:
             or not self._proposals.accepts(partition, proposer.name)
             or (view.me in proposer.promised_by and not self._is_voting(partition))
             or self._disk_refusal(view, partition) is not None
+            # Only a new round of promises reveals the proposals that the primaries have inherited.
+            or (proposer.has_former_primaries and not _has_former_primaries(view))
         ):
             self.end(partition)
             return None
@@ -209,9 +213,12 @@ class BallotTerms:
             raise refusal
         promise = Promise(self._proposals.promised(partition).ballot + 1, view.me)
         first_count = self._clock.wall_ms() * COUNTS_PER_S // 1000 % (1 << COUNT_BITS - 1)
-        digest = route.placement_digest
         proposer = Proposer(
-            promise, route.primaries, placement_digest=digest, first_count=first_count
+            promise,
+            route.primaries,
+            placement_digest=route.placement_digest,
+            first_count=first_count,
+            has_former_primaries=_has_former_primaries(view),
         )
         term = _Term(partition, proposer)
         on_commit = partial(self._on_own_promise, term)
@@ -318,6 +325,15 @@ class BallotTerms:
         if error is None:
             term.proposer.on_promise(node)
         self._stop_expecting(term, node)
+
+
+def _has_former_primaries(view: ClusterView) -> bool:
+    """Return whether the primaries count although they have yet to fetch from former primaries.
+
+    That happens only after a step down of N. After any other change, a replica that has a source
+    left is not in sync, so its promise is missing.
+    """
+    return is_handing_over(view.regions[view.region].current)
 
 
 def _no_majority(view: ClusterView, term: _Term) -> QuorumNotMet:

@@ -12,10 +12,15 @@ async def _take_over(source: bytes, partitions: Any) -> Any:
     return partitions
 
 
+async def _drop_leftovers(giver: bytes, partition: int) -> bool:
+    return False
+
+
 NO_PROPOSALS = cast(
     Any,
     SimpleNamespace(
         take_over=_take_over,
+        drop_leftovers=_drop_leftovers,
         holds_any=lambda partition: False,
         promised=lambda partition: Promise(),
         drop=lambda partition: None,

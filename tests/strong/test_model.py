@@ -233,7 +233,13 @@ class World:
         promise = Promise(node.acceptor.promise.ballot + 1, node.name)
         node.acceptor.apply(node.acceptor.grant(promise, is_established=False))
         node.terms_started += 1
-        proposer = Proposer(promise, primaries, placement_digest=node.placement, first_count=0)
+        proposer = Proposer(
+            promise,
+            primaries,
+            placement_digest=node.placement,
+            first_count=0,
+            has_former_primaries=False,
+        )
         node.term = Term((node.name, node.terms_started), proposer)
         node.after_commit.append(Message("on_own_promise", node.name, node.name, node.term.name))
 

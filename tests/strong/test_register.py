@@ -14,8 +14,11 @@ from dynamo_py.causality import (
     EMPTY,
     NOTHING_SEEN,
     Context,
+    Dot,
     HybridClock,
     Record,
+    Sibling,
+    VersionVector,
     decode_record,
     encode_record,
 )
@@ -54,7 +57,9 @@ class Key:
         self.now_ms = NOW_MS
         self.floor = 0
         self.has_older_members = False
-        self._proposer = Proposer(Promise(1, b"n"), [b"n"], placement_digest=0, first_count=0)
+        self._proposer = Proposer(
+            Promise(1, b"n"), [b"n"], placement_digest=0, first_count=0, has_former_primaries=False
+        )
         self._clock = HybridClock(lambda: self.now_ms)
         self._ticks = 0
 
@@ -496,3 +501,25 @@ def test_the_floor_always_leaves_room_for_new_writes(floor_ms: int) -> None:
     assert not floor.admits(floor.value, NOW_MS)
     assert not floor.admits(sequence + AHEAD_TICKS + 1, NOW_MS)
     assert not floor.may_rise_to(sequence + AHEAD_TICKS + 1, now_ms=NOW_MS, age_ms=0)
+
+
+def test_a_retry_gets_its_sum_after_the_expired_counter_was_deleted(key: Key) -> None:
+    addition = replace(add_one(key.new_id()), expires_ms=key.now_ms + 10)
+    first = key.put(addition)
+    key.now_ms += 10
+    key.held = key.register().proposal().record
+    key.record._check()
+    key.now_ms -= 10
+    assert not key.get().siblings
+    assert key.put(retry(addition)) == first
+    assert not key.get().siblings
+
+
+def test_only_the_expired_siblings_from_before_the_bucket_was_strong_are_deleted(key: Key) -> None:
+    siblings = tuple(
+        Sibling(Dot(actor, 0, 1), b"v", actor, bytes([actor]) * 16, expires_ms=expires_ms)
+        for actor, expires_ms in ((5, key.now_ms), (6, 0))
+    )
+    key.held = encode_record(Record(VersionVector(tuple(s.dot for s in siblings)), siblings))
+    key.held = key.register().proposal().record
+    assert key.record.siblings == siblings[1:]

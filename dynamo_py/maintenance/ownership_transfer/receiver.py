@@ -327,6 +327,9 @@ class TransferReceiver:
         )
         if outcome.failed:
             raise NodeUnavailable("some records could not be copied")
+        if await self._proposals.drop_leftovers(request.giver, request.partition):
+            self.discard_confirmation(request.partition)  # The senders' proposals are gone too.
+            raise NodeUnavailable("proposals from an earlier transfer had to be dropped first")
         await self._logs.take_over(
             request.partition, request.giver, replaces_giver=bool(request.next_placement)
         )

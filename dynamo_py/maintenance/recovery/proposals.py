@@ -17,6 +17,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.commits import Commits
+from dynamo_py.storage.engine import KeyRange
 from dynamo_py.strong.ballots import Promise
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
@@ -70,6 +71,28 @@ class ProposalHandover:
             raise NodeUnavailable("the ring is changing")
         self._proposals.drop(partition)
         self._handed_over[partition] = promise
+
+    async def drop_leftovers(self, giver: bytes, partition: int) -> bool:
+        """Call `drop` and return True if this future primary has a proposal that ``giver`` lacks.
+
+        Such a proposal is left from an abandoned transfer, or from an earlier time as a primary. If
+        the primaries have lost it, a get may already have shown that it was not applied.
+        Raises `DynamoError`, like `drop`.
+        """
+        view = self._view()
+        if view.is_primary(partition, view.me):
+            return False
+        own = {(key, each.record) for key, each in self._proposals.among(KeyRange(), partition)}
+        start: bytes | None = b""
+        while own and start is not None:
+            request = AskPromise(partition, view.placement.digest(partition), 0, view.me, start)
+            page = await ask(self._peers, view, giver, request)
+            own.difference_update(page.proposals)
+            start = page.next_start
+        if not any(self._proposals.is_undecided(partition, key) for key, _ in own):
+            return False
+        await self.drop(partition)
+        return True
 
     async def take_over(self, source: bytes, partitions: Collection[int]) -> Collection[int]:
         """Copy the promises and proposals of ``partitions`` from ``source``.

@@ -1,0 +1,119 @@
+"""A proposal on a node that is no primary never takes effect after a get has contradicted it."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py.cluster.changes.replica_count import is_handing_over
+from dynamo_py.replica.commits import commit
+from dynamo_py.strong.coordinator import SETTLE_S
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.values import Put, Quorum
+from dynamo_py.wire.keys import routing_key
+from simulated_regions import eventually
+
+ORDERS = "strong/orders"
+PARTITIONS = 8
+
+
+def partition_of(sim, key):
+    return sim.nodes[1].view.partition_of(routing_key(ORDERS, key))
+
+
+def primaries_of(sim, key):
+    view = sim.nodes[1].view
+    return [int(view.name_of(node)[1:]) for node in view.route(partition_of(sim, key)).primaries]
+
+
+async def hide_proposal(sim, key):
+    """Leave a put of ``key`` only on its last primary, and return that node's number."""
+    first, *others, last = primaries_of(sim, key)
+    await sim.store.bucket(ORDERS).get(key)  # The coordinator obtains its ballot.
+    await eventually(lambda: not any(node.proposals.undecided() for node in sim.nodes.values()))
+    sim.nodes[last].proposals.undecided = list  # It would otherwise resolve the proposal itself.
+    partition = partition_of(sim, key)
+    await commit(sim.nodes[first].committer, (), durable=True)  # Only the put is to be lost.
+    sim.host(first).disk_delays_s.append(5)
+    sim.network.block([(f"n{first}", f"n{other}") for other in others])
+    put = Put(routing_key(ORDERS, key), b"paid", b"", bytes(16), 0, Quorum(), 0, replaces_all=True)
+    sim.nodes[first].requests.take_request(put, timeout_s=1, user=None, on_reply=lambda reply: None)
+    await eventually(lambda: sim.nodes[last].proposals.holds_any(partition), poll_s=0.001)
+    sim.host(first).crash(lose="all", silently=True)
+    sim.host(first).disk_delays_s.clear()
+    sim.heal()
+    sim.restart(first)
+    await sim.wait_converged()
+    assert [k for k, node in sim.nodes.items() if node.proposals.holds_any(partition)] == [last]
+    return last
+
+
+async def assert_stays(sim, key, value):
+    """Check the key's value under a new ballot, once leftover proposals have been resolved."""
+    await sim.wait_converged()
+    await trio.sleep(3 * SETTLE_S)
+    for node in sim.nodes.values():
+        node.coordinators.strong.terms.end_all()
+    assert (await sim.store.bucket(ORDERS).get(key)).one() == value
+
+
+@pytest.mark.parametrize(("replicas", "value"), [(3, b"open"), (3, None), (4, b"open")])
+def test_a_get_during_a_step_down_overrules_the_former_primary(replicas, value):
+    async def main(sim):
+        orders = sim.store.bucket(ORDERS)
+        stepper = min(sim.nodes, key=lambda k: sim.nodes[k].view.me)
+        key = next(k for k in map(str, range(100)) if primaries_of(sim, k)[-1] != stepper)
+        if value:
+            await orders.put(key, value)
+        former = await hide_proposal(sim, key)
+        await sim.store.admin.set_replicas(replicas - 1)
+        while sim.nodes[stepper].view.ring.replicas == replicas:
+            await sim.nodes[stepper].membership.changed.wait()
+        sim.crash(former)
+        await eventually(lambda: all(n.view.ring.replicas < replicas for n in sim.nodes.values()))
+        await trio.sleep(2)  # The remaining primaries fetch from each other.
+        assert (await orders.get(key)).one() == value
+        sim.restart(former)
+        await assert_stays(sim, key, value)
+
+    Simulation(nodes=replicas, replicas=replicas, partitions=PARTITIONS).run(main)
+
+
+def test_gets_stop_writing_once_the_handover_has_finished():
+    async def main(sim):
+        orders, node = sim.store.bucket(ORDERS), sim.nodes[1]
+        await sim.store.admin.set_replicas(2)
+        await eventually(lambda: node.view.ring.replicas == 2, poll_s=0.001)
+        assert is_handing_over(node.view.regions[node.view.region].current)
+        while is_handing_over(node.view.regions[node.view.region].current):
+            await orders.get_many(map(str, range(10)))
+            await trio.sleep(0.1)
+        await sim.wait_converged()
+        await orders.get_many(f"new {number}" for number in range(20))
+        nodes = sim.nodes.values()
+        rows = [n.replica.scan(at, b"", 100).rows for n in nodes for at in range(PARTITIONS)]
+        assert [key for page in rows for key, _ in page if b"new" in key] == []
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+def test_a_new_primary_drops_a_proposal_from_an_abandoned_transfer():
+    async def main(sim):
+        orders, key = sim.store.bucket(ORDERS), "1"
+        await orders.put(key, b"open")
+        giver, partition = sim.nodes[await hide_proposal(sim, key)], partition_of(sim, key)
+        sim.add(is_staged=True)
+        await eventually(lambda: 4 in sim.nodes and sim.nodes[1].view.named("n4"))
+        new = sim.nodes[4]
+        # The new node has taken over the proposal, and the giver has then lost it with its disk.
+        proposed, _ = giver.proposals.page(partition, b"")
+        new.proposals.inherit(partition, 1, proposed, lambda error: None)
+        giver.proposals.drop(partition)
+        assert (await orders.get(key)).one() == b"open"
+        await sim.store.admin.leave("n3", staged=True)
+        await sim.store.admin.commit()
+        await eventually(lambda: new.view.is_primary(partition, new.view.me))
+        await eventually(lambda: 3 not in sim.nodes)
+        await assert_stays(sim, key, b"open")
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
