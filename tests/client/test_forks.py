@@ -197,3 +197,50 @@ def test_a_forked_process_writes_strong_keys_in_a_lane_of_its_own(run, address):
             print(status(child(check)))
     """
     assert run(program, address) == "0\n"
+
+
+@pytest.mark.parametrize(
+    "opened", ["connect(sys.argv[2])", "open_node(sys.argv[3], shared=True, partitions=4).store"]
+)
+def test_a_child_uses_the_properties_that_its_parent_has_just_set(run, opened, address, tmp_path):
+    program = f"""
+        from dynamo_py.sync import connect, open_node
+
+        store = {opened}
+        store.admin.set_bucket("people/", codec="json", timeout=60)
+        store.admin.set_bucket("users", codec="cbor", resolver="last_write_wins", timeout=60)
+        known = store._runner.run.__self__.properties_of
+        before = known("users"), known("people/a")
+
+        def use():
+            store.bucket("users").overwrite("ann", {{"age": 31}}, timeout=60)
+            assert (known("users"), known("people/a")) == before
+            assert store.bucket("users").get("ann", timeout=60).one() == {{"age": 31}}
+
+        print(status(child(use)), status(child(lambda: os._exit(status(child(use))))))
+    """
+    assert run(program, address, str(tmp_path / "shared")) == "0 0\n"
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_child_knows_of_an_outdated_ring_and_of_a_failed_node(run, address, has_started):
+    program = f"""
+        import math
+        from dynamo_py.client.backends import on_threads
+        from dynamo_py.sync import connect
+
+        def check():
+            requests.write_id()  # Notices the fork, and sends nothing.
+            assert requests._refresh_at < math.inf
+            assert "failed:1" in requests._stats.avoid_until
+
+        with connect(sys.argv[2]) as store:
+            requests = store._runner.run.__self__
+            requests._on_lost("failed:1")
+            requests._on_stale_ring()
+            if {has_started}:
+                on_threads.in_background = lambda work: None  # The thread is still at work.
+                requests._start_refresh()
+            print(status(child(check)))
+    """
+    assert run(program, address) == "0\n"

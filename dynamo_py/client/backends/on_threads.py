@@ -45,7 +45,6 @@ from dynamo_py.client.routing.requests import (
     Step,
     Task,
 )
-from dynamo_py.client.routing.router import Router
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.environment import ClockAndRandom
@@ -104,6 +103,8 @@ class ThreadedRequests(RemoteRequests):
         self._ring: Ring | None = None
         self._refresh_at = math.inf
         """Any call that runs after this time starts a background fetch of the ring."""
+        self._is_refreshing = False
+        """Whether a thread is fetching the ring."""
         first = environment()
         self._stats = of_all_threads(first.random)
         super().__init__(
@@ -131,7 +132,10 @@ class ThreadedRequests(RemoteRequests):
         return recorder().links(links)
 
     def _restart_after_fork(self) -> None:
-        """Reinitialize the client in a forked child, with its own connections and write ids."""
+        """Give a forked child its own connections and write ids.
+
+        It keeps the parent's knowledge of the cluster, such as the bucket properties just set.
+        """
         # Each process uses its own lock, because another thread may have held the parent's lock
         # during the fork.
         with _restart_locks.setdefault(process_id(), threading.RLock()):
@@ -141,14 +145,17 @@ class ThreadedRequests(RemoteRequests):
             environment = self._new_environment()
             self._random = environment.random
             self._stats = of_all_threads(environment.random)
-            self._router = Router(self._given, self._stats)
+            self._router.use_stats(self._stats)
             pool = self._new_pool(environment)
             pool.take_over_from(self._pool)
             self._pool = pool
             if not isinstance(self._links, ClosedLinks):
                 self._links = pool
+            # The thread that was replacing an outdated ring does not exist in the child.
+            refresh_at = self.monotonic() if self._is_refreshing else self._refresh_at
             if self._ring is not None:
                 self._learn(self._ring)
+            self._refresh_at, self._is_refreshing = min(refresh_at, self._refresh_at), False
             self._process = process_id()
 
     def connect(self, timeout_s: float = CONNECTING_S) -> None:
@@ -290,13 +297,14 @@ class ThreadedRequests(RemoteRequests):
         self._refresh_at = min(self._refresh_at, self.monotonic() + REFRESH_S)
 
     def _start_refresh(self) -> None:
-        self._refresh_at = math.inf
+        self._is_refreshing, self._refresh_at = True, math.inf
         in_background(self._refresh)
 
     def _refresh(self) -> None:
         # The next call that fails to reach a node triggers another fetch.
         with suppress(DynamoError):
             self.run(self._fetch_ring())
+        self._is_refreshing = False
 
     def _learn(self, ring: Ring) -> None:
         self._ring = ring

@@ -179,6 +179,14 @@ class Router:
         self._in_ring = ring.buckets
         self._use_properties()
 
+    def use_stats(self, stats: NodeStats) -> None:
+        """Replace the stats after a fork, but keep avoiding the nodes that have just failed.
+
+        The next `learn` applies the new order of nodes.
+        """
+        stats.avoid_until = {**self._stats.avoid_until, **stats.avoid_until}
+        self._stats = stats
+
     def bucket_set(self, entry: BucketEntry) -> None:
         """Start using bucket properties that a node has just set.
 
