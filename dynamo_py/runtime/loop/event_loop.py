@@ -21,7 +21,11 @@ from typing import TypeVar
 
 import trio
 
-from dynamo_py.runtime.loop.garbage import NewObjects, collecting_young_objects_only
+from dynamo_py.runtime.loop.garbage import (
+    HAS_GENERATIONS,
+    NewObjects,
+    collecting_young_objects_only,
+)
 from dynamo_py.runtime.loop.phases import PhaseQueues, Reader
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.runtime.loop.task_reader import fail_trio_run, read_in_phases
@@ -87,7 +91,8 @@ class EventLoop(trio.abc.Instrument):
         """The number of tasks that wait for an event that only trio sees, such as the end of a
         thread. While there are any, the loop does not delay trio."""
         self.new_objects: NewObjects | None = None
-        """Collects new garbage. None if the process belongs to an application."""
+        """Collects new garbage. None if the process belongs to an application, or if Python's
+        collector has no generations."""
         self._selector = selectors.DefaultSelector()
         self._readers: dict[int, Reader] = {}
         """The reader of each file descriptor."""
@@ -134,7 +139,7 @@ class EventLoop(trio.abc.Instrument):
         """Send the frames that tasks have queued, and collect new garbage. Called by trio."""
         self.phases.send_now()
         if self.new_objects is not None:
-            self.new_objects.collect_if_due(self._now_s())
+            self.new_objects.collect_if_due()
 
     def delay_idle_trio(self, seconds: float) -> None:
         """Let the loop wait for sockets itself, for up to ``seconds``, while trio is idle.
@@ -271,6 +276,7 @@ def run_alone(main: Callable[..., Awaitable[T]], *args: object) -> T:
 
 async def _run_alone(main: Callable[..., Awaitable[T]], args: tuple[object, ...]) -> T:
     loop = event_loop()
-    loop.new_objects = NewObjects()
+    if HAS_GENERATIONS:
+        loop.new_objects = NewObjects(RealClock.monotonic)
     loop.delay_idle_trio(TRIO_DELAY_S)
     return await main(*args)

@@ -4,19 +4,26 @@ Requests create no reference cycles, so an object that survives one collection h
 collector later. Python's default schedule would repeatedly scan caches of millions of objects,
 pause for tenths of a second each time, and find nothing. With this module, each object is scanned
 only once, while it is new, and preferably when the event loop has little to do.
+
+Free-threaded Python has no generations. There, every collection and every `gc.freeze` walks the
+whole heap, so this module leaves Python's own schedule in place.
 """
 
 from __future__ import annotations
 
 import ctypes
 import gc
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+HAS_GENERATIONS = "t" not in sys.abiflags
+"""Whether the collector can scan new objects alone. This depends on the build, not on whether an
+extension module has enabled the GIL again."""
 NEW_OBJECTS = 4000
 """Python starts a collection when allocations exceed deallocations by this many objects."""
 NEW_S = 0.05
-"""Minimum interval between the collections that the event loop starts itself.
+"""Minimum time from the end of one of the event loop's own collections to the next.
 
 `NEW_OBJECTS` alone is not enough, because each overwrite also frees an old object, so Python's
 count does not rise. New objects would pile up, and scanning 60,000 of them takes 25 ms.
@@ -39,6 +46,8 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From glibc's malloc.h.
 
 def collect_young_objects_only() -> None:
     """Configure the garbage collector to scan each object only once, while it is new."""
+    if not HAS_GENERATIONS:
+        return
     gc.freeze()
     gc.set_threshold(NEW_OBJECTS, 1000, 1000)
     if _freeze_survivors not in gc.callbacks:
@@ -55,7 +64,7 @@ def collecting_young_objects_only() -> Iterator[None]:
     try:
         yield
     finally:
-        if not was_enabled:
+        if HAS_GENERATIONS and not was_enabled:
             gc.callbacks.remove(_freeze_survivors)
             gc.set_threshold(*thresholds)
             gc.unfreeze()
@@ -70,15 +79,17 @@ def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
 class NewObjects:
     """Runs garbage collections of new objects at moments when the event loop has little to do."""
 
-    def __init__(self) -> None:
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
         self._collected_s = 0.0
 
-    def collect_if_due(self, now_s: float) -> None:
+    def collect_if_due(self) -> None:
         """Collect new objects if `NEW_S` has passed. Under load, postpone it up to `NEW_MAX_S`."""
-        gathered_s = now_s - self._collected_s
+        gathered_s = self._monotonic() - self._collected_s
         if gathered_s >= NEW_S and (gc.get_count()[0] < FEW_OBJECTS or gathered_s >= NEW_MAX_S):
             gc.collect(0)
-            self._collected_s = now_s
+            # Count from the end, so that a slow collection does not make the next one due.
+            self._collected_s = self._monotonic()
 
 
 def collect_all() -> None:

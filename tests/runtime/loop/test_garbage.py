@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import platform
 import subprocess
 import sys
 
 import pytest
+
+from dynamo_py.runtime.loop import garbage
+from dynamo_py.runtime.loop.event_loop import event_loop, run_alone
+
+with_generations = pytest.mark.skipif(not garbage.HAS_GENERATIONS, reason="free-threaded Python")
 
 
 def run(body: str) -> None:
@@ -27,6 +33,7 @@ run_alone(main)
     assert done.returncode == 0, done.stderr
 
 
+@with_generations
 def test_survivors_are_not_looked_at_again_and_new_cycles_are_freed():
     run("""
 kept = [[] for _ in range(3 * NEW_OBJECTS)]
@@ -47,6 +54,7 @@ assert freed
 """)
 
 
+@with_generations
 def test_overwrites_do_not_let_new_objects_pile_up():
     """Each overwrite frees as many objects as it makes, so Python itself would never collect."""
     run("""
@@ -60,6 +68,7 @@ assert len(gc.get_objects()) < 2 * NEW_OBJECTS, len(gc.get_objects())
 """)
 
 
+@with_generations
 def test_replies_are_sent_before_a_collection():
     run("""
 events = []
@@ -72,6 +81,7 @@ assert events == ["sent", "start", "stop"], events
 """)
 
 
+@with_generations
 def test_the_collector_works_as_before_after_a_run():
     script = """
 import gc
@@ -101,6 +111,30 @@ else:
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
+
+
+def test_a_collector_without_generations_keeps_the_schedule_of_python(monkeypatch):
+    def state():
+        return gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks)
+
+    async def main():
+        garbage.collect_young_objects_only()
+        return state(), event_loop().new_objects
+
+    monkeypatch.setattr(garbage, "HAS_GENERATIONS", False)
+    monkeypatch.setattr("dynamo_py.runtime.loop.event_loop.HAS_GENERATIONS", False)
+    before = state()
+    assert run_alone(main) == (before, None)
+    assert state() == before
+
+
+def test_a_slow_collection_does_not_make_the_next_one_due(monkeypatch):
+    times_s = [100.0]
+    monkeypatch.setattr(gc, "collect", lambda generation: times_s.append(times_s[-1] + 1))
+    new_objects = garbage.NewObjects(lambda: times_s[-1])
+    for _ in range(3):
+        new_objects.collect_if_due()
+    assert times_s == [100.0, 101.0]
 
 
 LARGE_VALUES_COME_AND_GO = """
