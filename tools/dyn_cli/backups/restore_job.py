@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -32,6 +32,7 @@ from dynamo_py.backup.reading import settings_of
 from dynamo_py.backup.restore.comparing import Comparison, KeyStatus
 from dynamo_py.backup.restore.expected import ExpectedKeys, as_os_errors
 from dynamo_py.backup.restore.restoring import UNREADABLE_FILE, Restoration, Wanted
+from dynamo_py.backup.restore.selections import check_buckets, is_known_prefix
 from dynamo_py.backup.restore.settings import Selection, SettingsReport, apply_settings
 from dynamo_py.backup.restore.users import without_revoked
 from dynamo_py.client.bucket import Store
@@ -42,7 +43,6 @@ from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, RELEASES
 
 T = TypeVar("T")
-NAMED_BUCKETS_MAX = 20
 
 
 class Flags(NamedTuple):
@@ -62,6 +62,8 @@ class _ChosenState(NamedTuple):
     """The chain's last manifest, with the highest token bound of any state."""
     later: list[ChainLink]
     """The states of the same cluster that may be later."""
+    known: list[ChainLink]
+    """All states of the same cluster, whose keys show which names are not mistakes."""
 
 
 def run_restore(
@@ -80,7 +82,7 @@ def run_restore(
             f"nothing was restored: {describe_faults([chain.fault])}; --at {manifest.time} selects"
             " the last state before it"
         )
-    _check_buckets(scope, chain.buckets)
+    check_buckets(scope, chain.last, state.known)
     if at is not None or len(chain.links) > 1:
         note(f"using the state as of {manifest.time}, from {chain.last.place}")
     backup_report.note_limits(chain)
@@ -110,21 +112,13 @@ def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
         chain = state_at(backups, at, datetime.now(UTC), note)
     manifest = chain.last.manifest
     later = later_links(backups, chain)
-    saved = [link.manifest for each in backups for link in each.links]
-    bounds = [
-        each.token_bound
-        for each in saved
-        if each.cluster_id == manifest.cluster_id and each.token_bound is not None
-    ]
+    links = [link for each in backups for link in each.links]
+    known = [link for link in links if link.manifest.cluster_id == manifest.cluster_id]
+    bounds = [bound for link in known if (bound := link.manifest.token_bound) is not None]
     if bounds and manifest.token_bound is None:
         note("this state does not record the fencing tokens, so another backup's bound is used")
-    return _ChosenState(chain, replace(manifest, token_bound=max(bounds, default=None)), later)
-
-
-def _check_buckets(wanted: Scope, saved: Collection[str]) -> None:
-    if missing := [bucket for bucket in wanted.buckets if bucket not in saved]:
-        known = ", ".join(sorted(saved)[:NAMED_BUCKETS_MAX]) or "nothing"
-        raise Refused(f"this backup has no keys of bucket {missing[0]}: it has {known}")
+    manifest = replace(manifest, token_bound=max(bounds, default=None))
+    return _ChosenState(chain, manifest, later, known)
 
 
 class _Run:
@@ -146,6 +140,7 @@ class _Run:
         self._link = backup.chain.last
         self._manifest = manifest = state.manifest
         self._later = state.later
+        self._known = state.known
         self._wanted = wanted
         self._wait_s = settings.timeout_s or WAIT_S
         self._show: Callable[[str], None] = lambda text: None
@@ -222,7 +217,7 @@ class _Run:
         """Check the backup's files and load its keys.
 
         Raises an error if files are damaged and --skip-damaged is not set. Also raises an error if
-        no keys were loaded, and either a file could not be read or a prefix is set.
+        no keys were loaded, and either a file could not be read or no state has the prefix.
         """
         read = partial(self._restoration.read, skips_unreadable=self._flags.skip_damaged)
         rows = await self._step("checking the backup", read)
@@ -235,14 +230,18 @@ class _Run:
             raise Refused(f"no key can be read; check your rights: {describe_faults(faults)}")
         if faults:
             note(f"missing in what is restored: {describe_faults(faults)}")
-        else:  # An increment may have deleted all keys of a bucket.
-            _check_buckets(self._wanted.scope, self._restoration.saved_buckets)
+        else:
+            for bucket in self._wanted.scope.buckets:
+                if bucket not in self._restoration.saved_buckets:
+                    note(f"this state has no keys of bucket {bucket}")
         if self._link.number and not self._restoration.has_all_keys:
             note("the keys of a damaged increment get an earlier state, even if they were deleted")
         if prefix and not rows:
-            raise AnswerIsNo(
-                f"this backup has no keys that begin with {prefix}: nothing was restored"
-            )
+            if faults or not is_known_prefix(self._restoration.scope, self._link, self._known):
+                raise AnswerIsNo(
+                    f"this backup has no keys that begin with {prefix}: nothing was restored"
+                )
+            note(f"this state has no keys that begin with {prefix}")
 
     async def _apply_settings(self, *, is_dry_run: bool) -> SettingsReport:
         restoration, manifest = self._restoration, self._manifest
