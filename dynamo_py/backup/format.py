@@ -160,6 +160,22 @@ class LogPosition(msgspec.Struct, omit_defaults=True):
     """The id of the region whose logs these are. It is empty for a cluster's first region."""
 
 
+class RegionLag(msgspec.Struct):
+    """How far the region that was read was behind the other regions when reading began."""
+
+    region: str
+    """The name of the region that was read."""
+    behind: dict[str, float] | None
+    """The regions whose earlier writes may be missing, each with a lower bound on the lag in
+    seconds. It is empty if no write is missing, and None if the nodes could not tell."""
+
+    @property
+    def gaps(self) -> list[str]:
+        """Labels for the writes that may be missing. Only one region's backups share a label."""
+        sources = ["other regions"] if self.behind is None else sorted(self.behind)
+        return [f"the latest writes from {each} to {self.region}" for each in sources]
+
+
 class Increment(msgspec.Struct, omit_defaults=True):
     """The relation of an increment to the earlier links of its chain."""
 
@@ -200,6 +216,8 @@ class Unfinished(msgspec.Struct, omit_defaults=True):
     began: str
     positions: dict[str, LogPosition] = {}
     """The first run's `Manifest.positions`, which precede the files of all runs."""
+    lag: RegionLag | None = None
+    """The first run's `Manifest.lag`."""
 
 
 class Manifest(msgspec.Struct, omit_defaults=True):
@@ -227,6 +245,8 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     positions: dict[str, LogPosition] = {}
     """A position for each of `Scope.prefix_by_bucket`, or none if the logs were unavailable."""
     increment: Increment | None = None
+    lag: RegionLag | None = None
+    """None if the cluster had only one region. Releases before 0.5 neither write nor read it."""
 
     @property
     def time(self) -> str:

@@ -1,7 +1,8 @@
 """Adds an increment to a finished backup. These are the steps, in order:
 
 1. Check that the chain is intact, and that it has this cluster and scope.
-2. Record the current position in the change logs, take a cut, and then read the settings.
+2. Wait for the writes of other regions, record the current position in the change logs, take a cut,
+   and then read the settings.
 3. Without a cut, wait for replicas that lack acknowledged writes, because their logs lack them too.
 4. Read the logs from the previous link's position, and save each listed key as of the cut.
 5. Copy the partitions whose logs do not reach back that far.
@@ -44,6 +45,7 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import BackupPlace, write
 from dynamo_py.backup.reading import settings_of
+from dynamo_py.backup.regions import wait_for_regions
 from dynamo_py.backup.sending import PAUSE_S
 from dynamo_py.backup.taking import BackupRun, ReadSettings, RecordCopier, SavedPage, SavePage
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
@@ -74,6 +76,7 @@ async def take_increment(
         chain = await trio.to_thread.run_sync(_checked_chain, run, place)
         run = run._replace(scope=chain.last.manifest.scope)  # It may order the buckets differently.
         description = run.description(CHAIN_FORMAT)
+        lag = await wait_for_regions(requests, wait_s=run.wait_s)
         positions = await current_positions(requests, run.scope, wait_s=run.wait_s, needs_logs=True)
         folder = place.child(folder_of(len(chain.links)))
         with folder.writing(), closing(KeyTable()) as saved:
@@ -98,6 +101,7 @@ async def take_increment(
             if changes.copied and not reason:
                 reason = "the change logs do not reach back to the previous backup"
             manifest = await copier.manifest(CHAIN_FORMAT, description.began, positions)
+            manifest.lag = lag
             manifest.increment = Increment(
                 chain.last.digest, requests.partitions, changes.copied, reason
             )

@@ -92,6 +92,7 @@ class _Finished:
     def _gaps_of(self, link: ChainLink, buckets: set[str]) -> set[str]:
         _, folder, manifest = link
         gaps = {f"bucket {name}" for name in manifest.scope.buckets if name not in buckets}
+        gaps.update(manifest.lag.gaps if manifest.lag else ())
         try:
             has_users = bool(settings_of(folder, manifest).access)
         except (BackupError, FileNotFoundError, msgspec.MsgspecError):

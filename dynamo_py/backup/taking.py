@@ -30,6 +30,7 @@ from dynamo_py.backup.format import (
     LogPosition,
     Manifest,
     Receipt,
+    RegionLag,
     SavedSettings,
     Scope,
     Unfinished,
@@ -37,6 +38,7 @@ from dynamo_py.backup.format import (
     row_of,
 )
 from dynamo_py.backup.places import BackupPlace
+from dynamo_py.backup.regions import wait_for_regions
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scans.partition_walk import PartitionWalk, Positions, WalkedRange
@@ -132,6 +134,7 @@ async def take_full(
     requests = run.requests
     await run.check_rights()
     wanted = run.description(FORMAT)
+    wanted.lag = await wait_for_regions(requests, wait_s=run.wait_s)
     wanted.positions = await current_positions(
         requests, run.scope, wait_s=run.wait_s, needs_logs=starts_chain
     )
@@ -157,9 +160,11 @@ async def take_full(
                 copier.count(receipt)
             pages = copier.new_pages() if cut.id else current
             await copier.write(partial(copier.scan, pages, {}))
-        positions = (files.description if adopted else wanted).positions
+        first = files.description if adopted else wanted
         version = CHAIN_FORMAT if starts_chain else FORMAT
-        manifest = await copier.manifest(version, files.description.began, positions)
+        manifest = await copier.manifest(version, files.description.began, first.positions)
+        # If release 0.4 wrote the first files, it has not recorded their lag.
+        manifest.lag = first.lag or (wanted.lag and RegionLag(wanted.lag.region, None))
         await trio.to_thread.run_sync(files.finish, manifest)
         return manifest
 

@@ -6,13 +6,18 @@ import pytest
 import trio
 
 from backups import add_increment, back_up, restore
+from dyn_cli.files.exporting import Exporter
 from dynamo_py import CursorExpired, NodeUnavailable
 from dynamo_py.backup import taking
 from dynamo_py.backup.cuts import held_cut
-from dynamo_py.backup.format import BackupError, Scope
+from dynamo_py.backup.format import BackupError, BucketSettings, RegionLag, SavedSettings, Scope
 from dynamo_py.backup.places import Folder
+from dynamo_py.backup.regions import WAIT_S_MAX, wait_for_regions
+from dynamo_py.backup.restore.settings import Selection, apply_settings
 from dynamo_py.http.changes import feed_response
 from dynamo_py.http.protocol.exchange import HttpRequest
+from dynamo_py.regions.catch_up import CatchUp
+from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_REGIONS
 from feeds import cursor_now, read_all
 from simulated_regions import caught_up, contents, eventually, in_regions
 
@@ -126,3 +131,109 @@ async def test_a_region_that_is_being_filled_does_not_report_an_empty_store(sim,
                 await call()
         async with held_cut(us.low_level.requests, [b""], wait_s=0) as cut:
             assert "still copying" in cut.problem
+
+
+async def run_at_level(sim, level):
+    """Restart all nodes with the release of this protocol level."""
+    if level != LEVEL:
+        for number in list(sim.nodes):
+            sim.crash(number)
+            sim.host(number).level = level
+            sim.host(number).start()
+        await trio.sleep(5)
+    await caught_up(sim)
+
+
+with_both_releases = pytest.mark.parametrize("level", [LEVEL, LEVEL_WITH_REGIONS])
+
+
+@with_both_releases
+@pytest.mark.parametrize("cut_s", [0, 30])
+@in_regions(SMALL, replicas=1)
+async def test_a_backup_records_that_its_region_is_cut_off(sim, eu, us, place, cut_s, level):
+    await run_at_level(sim, level)
+    assert (await back_up(place, us)).lag == RegionLag("us", {})
+    sim.cut("us")
+    await eu.bucket("b").put("k", b"v")
+    await trio.sleep(cut_s)
+    lag = (await add_increment(place, us)).lag
+    assert list(lag.behind) == ["eu"]
+    assert cut_s / 2 <= lag.behind["eu"] <= cut_s + WAIT_S_MAX
+    sim.heal()
+    await eventually(lambda: len(sim.nodes[2].view.up) == 2)
+    added = await add_increment(place, us)
+    assert (added.lag.behind, added.keys) == ({}, {"b": 1})
+
+
+@with_both_releases
+@in_regions(SMALL, replicas=1)
+async def test_a_restart_does_not_hide_the_lag(sim, eu, us, place, monkeypatch, level):
+    async def stalled(self):
+        await trio.sleep_forever()
+
+    await run_at_level(sim, level)
+    monkeypatch.setattr(CatchUp, "run", stalled)
+    sim.crash(2)
+    await eu.bucket("b").put("k", b"v")
+    sim.crash(1)
+    for number in (1, 2):
+        sim.host(number).start()
+    await eventually(lambda: [len(node.view.up) for node in sim.nodes.values()] == [2, 2])
+    manifest = await back_up(place, us)
+    assert (manifest.keys, list(manifest.lag.behind)) == ({}, ["eu"])
+
+
+@in_regions()
+async def test_steady_writes_and_a_failed_node_are_no_lag(sim, eu, us):
+    async def write():
+        while True:
+            await eu.bucket("b").overwrite("k", b"v")
+
+    sim.crash(3)
+    await eventually(lambda: all(len(node.view.up) == 5 for node in sim.nodes.values()))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(write)
+        await trio.sleep(0.1)
+        assert await wait_for_regions(us.low_level.requests, wait_s=60) == RegionLag("us", {})
+        nursery.cancel_scope.cancel()
+    sim.crash(2)  # The last node may lack writes that these two have acknowledged.
+    assert list((await wait_for_regions(us.low_level.requests, wait_s=60)).behind) == ["eu"]
+
+
+@in_regions(SMALL, replicas=1)
+async def test_a_resumed_backup_keeps_the_lag_of_its_first_files(sim, eu, us, place):
+    await us.bucket("b").put("k", b"v")
+    sim.cut("us")
+    with pytest.raises(ZeroDivisionError):
+        await back_up(place, us, on_progress=lambda progress: 1 / 0)
+    sim.heal()
+    await caught_up(sim)
+    assert list((await back_up(place, us)).lag.behind) == ["eu"]
+
+
+@in_regions(SMALL, replicas=1)
+async def test_an_export_knows_that_its_region_is_cut_off(sim, eu, us, tmp_path):
+    await us.bucket("b").put("k", b"v")
+    sim.cut("us")
+    exporter = Exporter(tmp_path / "b.jsonl", "jsonl", "b", b"", wait_s=20, on_progress=id)
+    assert list((await exporter.run(us)).lag.behind) == ["eu"]
+
+
+@with_both_releases
+@pytest.mark.parametrize("is_dry_run", [False, True])
+@in_regions({"eu": 2, "us": 2}, replicas=2)
+async def test_a_quorum_that_is_too_large_for_another_region_is_only_noted(
+    sim, eu, us, place, is_dry_run, level
+):
+    await run_at_level(sim, level)
+    manifest = await back_up(place, eu)
+    await eu.admin.set_replicas(1, "us", force=True)
+    await trio.sleep(1)
+    saved = SavedSettings([BucketSettings("b", {"r": 1, "w": 2})])
+    report = await apply_settings(
+        eu.low_level.requests, saved, manifest, Selection({}, True, True), is_dry_run=is_dry_run
+    )
+    assert report.notes == ["bucket b: w=2 is not restored: region us keeps fewer replicas (1)"]
+    assert report.changes == ["bucket b: set r=1 (before: r=none)"]
+    assert not report.failures
+    assert is_dry_run or not report.differences

@@ -72,7 +72,13 @@ from dynamo_py.wire.client.members import (
     GetPlan,
     SetReplicas,
 )
-from dynamo_py.wire.client.regions import AddRegion, GetRegions, RemoveRegion, SetHome
+from dynamo_py.wire.client.regions import (
+    AddRegion,
+    GetOtherRegions,
+    GetRegions,
+    RemoveRegion,
+    SetHome,
+)
 from dynamo_py.wire.client.settings import GetConfig, SetConfig
 from dynamo_py.wire.client.users import (
     ADD,
@@ -156,6 +162,7 @@ REQUESTS: dict[str, list[Message]] = {
         CountKeys(0, b""),
         GetUsers(),
         GetTokenBound(),
+        GetOtherRegions(),
     ],
 }
 """One of each kind, by what it needs; those about a bucket are about `carts`."""

@@ -183,7 +183,11 @@ def _parsed(text: str, link: ChainLink) -> datetime:
 
 def _available(states: Sequence[_State]) -> str:
     manifests = [each.link.manifest for each in states]
-    times = [each.cut or f"{each.time} (not a cut)" for each in manifests]
+    times = [
+        (each.cut or f"{each.time} (not a cut)")
+        + (f" (region {each.lag.region} was not up to date)" if each.lag and each.lag.gaps else "")
+        for each in manifests
+    ]
     if (more := len(times) - LISTED_TIMES_MAX) > 0:
         half = LISTED_TIMES_MAX // 2
         times[half:-half] = [f"{more} more that `backup --check` lists"]

@@ -64,11 +64,19 @@ class Planner:
     """Plans property changes by comparing the bucket properties in a backup with the cluster's."""
 
     def __init__(
-        self, saved: SavedSettings, current: Mapping[str, BucketProperties], *, replicas: int
+        self,
+        saved: SavedSettings,
+        current: Mapping[str, BucketProperties],
+        *,
+        replicas: int,
+        smallest: str,
     ) -> None:
+        """``replicas`` is the highest possible quorum. ``smallest`` names the cluster or region
+        that sets this limit."""
         known = {**INITIAL_PROPERTIES, **current}
         self._current = {name: split(each) for name, each in known.items()}
         self._replicas = replicas
+        self._smallest = smallest
         self._saved = {name: split(each) for name, each in INITIAL_PROPERTIES.items()}
         self._unreadable: dict[str, dict[str, str]] = {}
         """For each bucket, the saved properties that cannot be parsed, with the reason."""
@@ -181,7 +189,8 @@ class Planner:
         if is_strong(bucket.encode()) and name in (*QUORUMS, "resolver"):
             plan.notes.append(f"{left_out}: strong buckets have no quorums and no resolver")
         elif name in QUORUMS and self._replicas < value <= REPLICAS_MAX:
-            plan.notes.append(f"{left_out}: this cluster keeps fewer replicas ({self._replicas})")
+            reason = f"{self._smallest} keeps fewer replicas ({self._replicas})"
+            plan.notes.append(f"{left_out}: {reason}")
         elif name == INDEX and "codec" not in inherited | plan.after:
             plan.failures.append(f"{left_out}: an index needs a codec, and the bucket has none")
         else:

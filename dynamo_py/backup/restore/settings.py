@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from dynamo_py.backup.format import BucketSettings, Manifest, SavedSettings, Scope
+from dynamo_py.backup.regions import other_regions
 from dynamo_py.backup.restore.bucket_plans import BucketPlan, Planner, change_message, listed, title
 from dynamo_py.backup.restore.users import all_left_out, has_security, restore_users
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
@@ -158,7 +159,14 @@ class _PropertyRestore:
             if name not in entries or entries[name].version < written.version:
                 entries[name] = written
         current = {name: each.properties for name, each in entries.items()}
-        return Planner(self._saved, current, replicas=min(ring.replicas, len(set(ring.owners))))
+        # Properties belong to the whole cluster, so a quorum must fit the smallest region.
+        replicas, smallest = min(ring.replicas, len(set(ring.owners))), "this cluster"
+        if ring.has_other_regions:
+            others = await other_regions(self._requests) or []
+            counts = {ring.region: replicas} | {each.name: each.replicas for each in others}
+            region = min(counts, key=counts.__getitem__)
+            replicas, smallest = counts[region], f"region {region}"
+        return Planner(self._saved, current, replicas=replicas, smallest=smallest)
 
     async def _own_types(self, planner: Planner) -> set[str]:
         """Return the bucket types that a partial restore can safely restore too, because they have

@@ -61,7 +61,13 @@ from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import SetReplicas
-from dynamo_py.wire.client.regions import AddRegion, GetRegions, RemoveRegion, SetHome
+from dynamo_py.wire.client.regions import (
+    AddRegion,
+    GetOtherRegions,
+    GetRegions,
+    RemoveRegion,
+    SetHome,
+)
 from dynamo_py.wire.client.values import (
     EVERYWHERE,
     AskRoom,
@@ -919,7 +925,7 @@ def _attempt_s(timeout_s: float, left_s: float) -> float:
 def _is_too_old(error: DynamoError, message: Message) -> bool:
     """Return whether ``error`` means that the node's release is too old to know ``message``."""
     is_new = isinstance(message, Find | GetTokenBound | RaiseTokens | RestoreUsers)
-    is_new |= isinstance(message, ReadChanges | AwaitChanges | ExpireCursors)
+    is_new |= isinstance(message, ReadChanges | AwaitChanges | ExpireCursors | GetOtherRegions)
     is_new |= isinstance(message, GetRegions | AddRegion | RemoveRegion | SetHome | SetReplicas)
     return is_new and isinstance(error, ProtocolError)
 

@@ -63,10 +63,12 @@ def handover_placement(placement: Placement, count: VersionedCount) -> Placement
 
 def smallest_count(view: ClusterView) -> int:
     """Return the lowest number of replicas that any region has now or is changing to."""
-    return min(
-        min(view.placement_in(region.id).ring.replicas_in_force, region.target.replicas)
-        for region in view.regions.present
-    )
+    return min(lowest_count(view, region) for region in view.regions.present)
+
+
+def lowest_count(view: ClusterView, region: RegionEntry) -> int:
+    """Return the lower of a region's number of replicas and the number that it is changing to."""
+    return min(view.placement_in(region.id).ring.replicas_in_force, region.target.replicas)
 
 
 def check_target(view: ClusterView, region: RegionEntry, replicas: int, *, is_forced: bool) -> None:

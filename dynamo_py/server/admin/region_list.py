@@ -8,11 +8,14 @@ from itertools import permutations
 
 import trio
 
+from dynamo_py.cluster.changes.replica_count import lowest_count
+from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.regions.delivery import why_undelivered
 from dynamo_py.server.admin.all_members import ask_members
-from dynamo_py.wire.client.regions import GetRegions, Region, Regions
+from dynamo_py.wire.client.regions import GetRegions, OtherRegion, OtherRegions, Region, Regions
 from dynamo_py.wire.peer.membership import Join
 from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
 from dynamo_py.wire.region_entries import RegionEntry
@@ -41,6 +44,32 @@ async def list_regions(peers: PeerAsking, view: ClusterView, asked: GetRegions) 
         for advice in [f"its nodes wait for `dyn-cli region add {name}`"]
     ]
     return Regions(present + waiting)
+
+
+async def list_other_regions(peers: PeerAsking, view: ClusterView) -> OtherRegions:
+    """Return how far this node's region is behind each other region."""
+    reports = await ask_members(peers, view, view.up, GetRegionReport())
+    others = (each for each in view.regions.present if each.id != view.region)
+    return OtherRegions([_other_region(view, each, reports) for each in others])
+
+
+def _other_region(
+    view: ClusterView, entry: RegionEntry, reports: Mapping[bytes, RegionReport]
+) -> OtherRegion:
+    replicas, nodes = lowest_count(view, entry), view.nodes_in(entry.id).keys()
+    if entry.state == FILLING:
+        return OtherRegion(entry.name, replicas, 0, is_reachable=True, has_reported=True)
+    is_reachable = view.is_reachable(entry.id)
+    if is_reachable:
+        lags_ms = [reports[node].lags_ms.get(view.region, 0) for node in nodes & reports.keys()]
+    else:
+        lags_ms = [each.lags_ms.get(entry.id, 0) for each in reports.values()]
+    # The other primaries take over a failed node's backlog, but only a majority has every write.
+    has_reported = nodes & view.up <= reports.keys() and all(
+        len(reports.keys() & each.primaries) >= majority(len(each.primaries))
+        for each in view.placement_in(entry.id).preference_lists
+    )
+    return OtherRegion(entry.name, replicas, max(lags_ms, default=0), is_reachable, has_reported)
 
 
 def waiting_nodes(view: ClusterView, reports: Iterable[RegionReport]) -> dict[str, list[Join]]:

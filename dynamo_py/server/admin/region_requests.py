@@ -24,12 +24,18 @@ from dynamo_py.regions.home.takeover import why_no_majorities
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.server.admin.all_members import ask_members
-from dynamo_py.server.admin.region_list import list_regions, waiting_nodes
+from dynamo_py.server.admin.region_list import list_other_regions, list_regions, waiting_nodes
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.strong.lock_embargo import TTL_S_MIN
 from dynamo_py.wire.client.members import Changed
-from dynamo_py.wire.client.regions import AddRegion, GetRegions, RemoveRegion, SetHome
+from dynamo_py.wire.client.regions import (
+    AddRegion,
+    GetOtherRegions,
+    GetRegions,
+    RemoveRegion,
+    SetHome,
+)
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from dynamo_py.wire.peer.membership import Join, TableEntry
 from dynamo_py.wire.peer.regions import GetRegionReport
@@ -61,6 +67,7 @@ class RegionRequests:
         self._lock = trio.Lock()
         self.handlers: ClientHandlers = {
             GetRegions: lambda asked: list_regions(peers, membership.view, asked),
+            GetOtherRegions: lambda asked: list_other_regions(peers, membership.view),
             **dict.fromkeys((AddRegion, RemoveRegion, SetHome), self._change),
         }
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from dynamo_py.wire.client.members import Changed
 from dynamo_py.wire.messages import Counter, Message, Name, Request, Span, message, request
-from dynamo_py.wire.rights import ADMIN_ALL, READ_ALL
+from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, READ_ALL, Rights
 
 
 class Region(NamedTuple):
@@ -51,6 +51,40 @@ class GetRegions(Request[Regions], frozen=True):
     compare_ms: Span | None = None
     """If set, the regions compare their data. Each region's ``waiting_for`` then has a line until
     the region has all writes that were acknowledged at least this many milliseconds ago."""
+
+
+class OtherRegion(NamedTuple):
+    """A region, as a source of writes for the replying node's region."""
+
+    name: str
+    """The name of the region."""
+    replicas: Counter
+    """The lower of its current number of replicas and the number that it is changing to."""
+    lag_ms: Counter
+    """The age of its oldest write that may not have arrived. A node counts from its own start at
+    most. If the region is unreachable, this is the time since the failure was detected."""
+    is_reachable: bool
+    """Whether any of its nodes is up. Always true while it is being filled and has no writes."""
+    has_reported: bool
+    """Whether enough of its nodes have answered to know the lag. Otherwise it may be higher."""
+
+
+@message(199, since=4)
+class OtherRegions(Message, frozen=True):
+    """The reply to `GetOtherRegions`."""
+
+    regions: list[OtherRegion]
+    """All regions except the replying node's, oldest first."""
+
+
+def _unfiltered(user: str, rights: Rights, asked: Message, answer: OtherRegions) -> OtherRegions:
+    # A backup of a single bucket needs the lag too, and it reveals nothing about any key.
+    return answer
+
+
+@request(198, needs=ANY_USER, shows=_unfiltered, since=4)
+class GetOtherRegions(Request[OtherRegions], frozen=True):
+    """Request how far the replying node's region is behind each other region."""
 
 
 @request(189, needs=ADMIN_ALL, since=3)

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from dyn_cli.framework.bulk_options import DEGRADED, describe_faults
+from dyn_cli.framework.bulk_options import (
+    DEGRADED,
+    describe_faults,
+    describe_lag,
+    lag_fields,
+    note_lag,
+)
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.framework.output import Answer, TextTable, counted, note
 
@@ -23,6 +29,7 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
     """
     done = "saved"
     _note_if_no_cut(manifest)
+    note_lag(manifest.lag)
     if (increment := manifest.increment) is not None:
         if copied := len(_copied(manifest)):
             note(
@@ -54,6 +61,7 @@ def of_check(chain: Chain, checked: CheckedChain) -> Answer:
         answer = _answer(manifests[-1], checked.keys, "can be restored", {"states": states})
     if len(manifests) == 1:
         return answer
+    has_regions = any(each.lag for each in manifests)
     rows = [
         (
             f"increment {number}" if number else "full",
@@ -61,23 +69,31 @@ def of_check(chain: Chain, checked: CheckedChain) -> Answer:
             "yes" if each.cut else "no",
             sum(each.keys.values()),
             each.deleted,
+            *([_region_of(each)] if has_regions else ()),
         )
         for number, each in enumerate(manifests)
     ]
-    table = TextTable(("backup", "time", "cut", "keys", "deletes"), rows)
+    titles = ("backup", "time", "cut", "keys", "deletes", *(["region"] if has_regions else ()))
+    table = TextTable(titles, rows)
     return answer._replace(text=(table, "", *answer.text))
 
 
 def note_limits(chain: Chain) -> None:
-    """Warn if the last state of a chain is not a cut, or if a later increment is unfinished."""
+    """Warn if the last state of a chain is not a cut or lags, or an increment is unfinished."""
     _note_if_no_cut(chain.last.manifest)
+    note_lag(chain.last.manifest.lag)
     if chain.has_unfinished:
         note("an unfinished increment is ignored: `backup --incremental` starts it again")
 
 
 def cut_fields(manifest: Manifest) -> dict[str, object]:
-    """Return the JSON fields that say which time a backup shows, and whether it is a cut."""
-    return {"time": manifest.time, "cut": bool(manifest.cut), "cut_problem": _cut_problem(manifest)}
+    """Return the JSON fields that say which time a backup shows, and how exactly."""
+    cut = {"time": manifest.time, "cut": bool(manifest.cut), "cut_problem": _cut_problem(manifest)}
+    return cut | lag_fields(manifest.lag)
+
+
+def _region_of(manifest: Manifest) -> str:
+    return f"{manifest.lag.region}, {describe_lag(manifest.lag)}" if manifest.lag else ""
 
 
 def _cut_problem(manifest: Manifest) -> str | None:
@@ -110,6 +126,8 @@ def _answer(manifest: Manifest, keys: dict[str, int], done: str, more: dict[str,
     if manifest.degraded:
         note(DEGRADED)
     time = f"{manifest.cut} (a consistent cut)" if manifest.cut else f"{manifest.began} or later"
+    if manifest.lag and manifest.lag.gaps:
+        time += f" in region {manifest.lag.region}, which was {describe_lag(manifest.lag)}"
     return Answer(
         {"buckets": keys, "keys": total, "began": manifest.began, "degraded": manifest.degraded}
         | cut_fields(manifest)

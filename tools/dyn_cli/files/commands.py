@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S
+from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, lag_fields, note_lag
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.failures import AnswerIsNo, Refused
@@ -114,6 +114,7 @@ def export(
             on_progress=lambda done: show(f"{counted(done.keys, 'key')} written"),
         )
         done = with_store(settings, exporter.run, timeout_s=None)
+    note_lag(done.lag)
     if not done.keys:
         begin = f" that begin with {prefix}" if prefix else ""
         result = f"{file} is unchanged" if file.exists() else "there is no file"
@@ -122,7 +123,7 @@ def export(
         note(DEGRADED)
     text = f"{counted(done.keys, 'key')} of bucket {bucket} written to {file}"
     document = {"file": str(file), "bucket": bucket, "keys": done.keys, "degraded": done.degraded}
-    return Answer(document, (text,))
+    return Answer(document | lag_fields(done.lag), (text,))
 
 
 @command("import")

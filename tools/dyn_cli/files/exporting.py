@@ -25,7 +25,9 @@ from dyn_cli.files.saved import from_line, saved_key, to_line
 from dyn_cli.framework.failures import OutputFailed
 from dyn_cli.framework.output import counted, note
 from dynamo_py import __version__
+from dynamo_py.backup.format import RegionLag
 from dynamo_py.backup.jobs import ResumableJob
+from dynamo_py.backup.regions import wait_for_regions
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import RecordPages
@@ -60,6 +62,8 @@ class Exported(msgspec.Struct):
     partition is complete."""
     degraded: bool = False
     """Whether the export may lack acknowledged writes, because too few replicas were up to date."""
+    lag: RegionLag | None = None
+    """The lag of the first run that was behind another region, or otherwise of the last run."""
 
 
 class Exporter:
@@ -113,6 +117,8 @@ class Exporter:
         elif done.keys:
             note(f"going on after {counted(done.keys, 'key')}, as of {done.began} or later")
         self._done = done
+        if not (done.read and done.lag and done.lag.gaps):
+            done.lag = await wait_for_regions(requests, wait_s=self._wait_s)
         pages = RecordPages(requests, wait_s=self._wait_s)
         codec = requests.properties_of(self._bucket).codec or None
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 import click
 
 from dyn_cli.framework.key_options import checked_bucket
-from dyn_cli.framework.output import counted
+from dyn_cli.framework.output import counted, note, span
 from dyn_cli.framework.terminal import progress_line
 
 if TYPE_CHECKING:
-    from dynamo_py.backup.format import Manifest
+    from dynamo_py.backup.format import Manifest, RegionLag
     from dynamo_py.backup.places import BackupPlace
     from dynamo_py.backup.reading import FileFault
 
@@ -71,3 +71,32 @@ def find_faults(place: BackupPlace, manifest: Manifest) -> list[FileFault]:
             if fault is not None:
                 found.append(fault)
     return found
+
+
+def note_lag(lag: RegionLag | None) -> None:
+    """Warn if a backup or an export was read in a region that may have lacked writes."""
+    if lag is not None and lag.gaps:
+        note(
+            f"writes of other regions may be missing, because region {lag.region} was"
+            f" {describe_lag(lag)}: make another one after `dyn-cli cluster wait --for regions`"
+        )
+
+
+def describe_lag(lag: RegionLag) -> str:
+    """Return a phrase such as ``behind eu by at least 5 min``."""
+    if lag.behind is None:
+        return "unable to report its lag"
+    amounts = (
+        f"{name} by {f'at least {span(int(lag_s))}' if lag_s >= 1 else 'an unknown time'}"
+        for name, lag_s in sorted(lag.behind.items())
+    )
+    return f"behind {', and '.join(amounts)}" if lag.behind else "up to date"
+
+
+def lag_fields(lag: RegionLag | None) -> dict[str, object]:
+    """Return the JSON fields that say which region was read, and how far it was behind."""
+    return {
+        "region": lag and lag.region,
+        "behind": bool(lag and lag.gaps),
+        "lag_seconds": lag.behind if lag else {},
+    }

@@ -19,6 +19,7 @@ from dynamo_py.backup.format import (
     MANIFEST,
     UNFINISHED,
     WAS_RESUMED,
+    RegionLag,
     SavedSettings,
     Unfinished,
     document,
@@ -145,6 +146,58 @@ def test_a_backup_of_release_0_3_is_copied_whole_and_gets_the_new_format(save, d
     assert dyn_cli("restore", CHAIN, "--verify").status == 0
     assert save({}, "--incremental")["copied_partitions"] == []
     assert "no keys of bucket carts" in dyn_cli("restore", CHAIN, "--bucket=carts").err
+
+
+@pytest.mark.parametrize("states", [({"job": b"1"}, {}), ({}, {"job": b"1"})])
+@pytest.mark.parametrize("series", [("--incremental",), ("--keep=9",)], ids=["chain", "series"])
+def test_a_bucket_or_prefix_is_rolled_back_to_a_time_without_keys(dyn_cli, store, states, series):
+    jobs, orders = store.bucket("jobs"), store.bucket("orders")
+    orders.overwrite("1", b"good")
+    for state in states:
+        store.admin.drop_bucket("jobs")
+        jobs.overwrite_many(state)
+        taken = dyn_cli("backup", CHAIN, "--json", *series).document
+        if not state:
+            restore = ("restore", CHAIN, "--at", taken["time"], "--replace", "--force")
+    for selection in (["--bucket=jobs"], ["--prefix=job"], ["--bucket=jobs", "--bucket=orders"]):
+        jobs.overwrite("job 2", b"bad")
+        orders.overwrite("1", b"bad")
+        assert dyn_cli(*restore[:4], *selection, "--verify").status == ExitStatus.ANSWER_IS_NO
+        ran = dyn_cli(*restore, *selection)
+        assert (ran.status, "this state has no keys" in ran.err) == (0, True), ran.err
+        assert values(store, "jobs") == {}
+    assert values(store, "orders") == {"1": b"good"}
+
+
+def test_a_name_that_no_state_knows_is_not_emptied(dyn_cli, store):
+    store.bucket("orders").overwrite("1", b"good")
+    store.admin.set_bucket("declared", ttl=1000)
+    assert dyn_cli("backup", CHAIN).status == 0
+    for bucket in ("declared", "later"):
+        store.bucket(bucket).overwrite("new", b"v")
+    restore = ("restore", CHAIN, "--replace", "--force")
+    for selection in ("--bucket=later", "--bucket=strong/locks", "--prefix=new"):
+        ran = dyn_cli(*restore, selection)
+        assert (bool(ran.status), "this backup has no keys" in ran.err) == (True, True)
+    assert dyn_cli(*restore, "--bucket=declared").status == 0
+    assert (values(store, "declared"), values(store, "later")) == ({}, {"new": b"v"})
+
+
+def test_every_report_shows_that_a_region_was_behind(times, dyn_cli):
+    edit_manifest(FIRST, lag=RegionLag("eu", {}))
+    edit_manifest(LAST, lag=RegionLag("us", {"eu": 300.5}))
+    fields = {"region": "us", "behind": True, "lag_seconds": {"eu": 300.5}}
+    for command in (("backup", CHAIN, "--check"), ("restore", CHAIN, "--merge")):
+        ran = dyn_cli(*command, "--json")
+        assert "region us was behind eu by at least 5 min" in ran.err
+        assert fields.items() <= ran.document.items()
+    states = dyn_cli("backup", CHAIN, "--check", "--json").document["states"]
+    assert [each["behind"] for each in states] == [False, False, True]
+    table = dyn_cli("backup", CHAIN, "--check").out
+    assert ("eu, up to date" in table, "us, behind eu by" in table) == (True, True)
+    assert "behind" not in dyn_cli("restore", CHAIN, "--dry-run", "--at", times[1]).err
+    listed = dyn_cli("restore", CHAIN, "--at", "2001-01-01T00:00Z").err
+    assert f"{times[1]}, {times[2]} (region us was not up to date)" in listed
 
 
 def test_each_state_has_its_own_bucket_properties(dyn_cli, store):

@@ -6,13 +6,14 @@ import errno
 import os
 from pathlib import Path
 from shutil import copytree
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from dyn_cli.framework.failures import ExitStatus
-from dynamo_py.backup import retention
-from dynamo_py.backup.format import MANIFEST, document
+from dynamo_py.backup import retention, taking
+from dynamo_py.backup.format import MANIFEST, RegionLag, document
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest
 
@@ -122,6 +123,28 @@ def test_a_backup_with_a_defect_does_not_count(night, defect):
     third = night(2)
     assert folders() == {good, bad, third}
     assert {third, night(2)} == folders()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_replaced"),
+    [
+        (None, RegionLag("us", {"eu": 0.0}), False),
+        (RegionLag("us", {}), RegionLag("us", {"eu": 0.0}), False),
+        (RegionLag("us", {}), RegionLag("us", None), False),
+        (RegionLag("eu", {"us": 9.0}), RegionLag("us", {"eu": 1.0}), False),
+        (RegionLag("eu", None), RegionLag("us", None), False),
+        (RegionLag("us", {"eu": 1.0}), RegionLag("us", {"eu": 9.0}), True),
+        (RegionLag("eu", {"us": 9.0}), RegionLag("us", {}), True),
+    ],
+)
+def test_a_backup_replaces_none_that_may_have_more_writes_of_a_region(
+    night, run, monkeypatch, old, new, is_replaced
+):
+    monkeypatch.setattr(taking, "wait_for_regions", AsyncMock(side_effect=[old, new]))
+    first, ran = night(), run(1)
+    assert (ran.status, ran.document["behind"]) == (0, bool(new.gaps))
+    assert (first not in folders()) == is_replaced
+    assert ("is kept: the new backup lacks the latest writes" in ran.err) != is_replaced
 
 
 def test_a_backup_of_a_bucket_without_keys_deletes_nothing(night, run, store):
