@@ -18,7 +18,8 @@ from typing import Annotated, Any
 
 import msgspec
 
-from dynamo_py.causality import decode_record
+from dynamo_py.causality import Sibling, decode_record
+from dynamo_py.causality.siblings import EXPIRY_FIELD
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import UNREADABLE, WrongState
 from dynamo_py.wire.client.buckets import INITIAL_PROPERTIES, type_of
@@ -66,7 +67,7 @@ class Value(msgspec.Struct, omit_defaults=True):
     expires_ms: int = 0
     """The expiry time in milliseconds since 1970, or 0 if the value never expires."""
     fields: dict[str, Data] = {}
-    """Named metadata of the value, such as its content type."""
+    """Named metadata of the value, such as its content type, and the stamp of its last `expire`."""
 
 
 class BackupRow(msgspec.Struct):
@@ -335,11 +336,16 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
             data_of(sibling.value or b""),
             sibling.original_timestamp,
             sibling.expires_ms,
-            {name: data_of(content) for name, content in sibling.value_fields.items()},
+            {name: data_of(content) for name, content in _saved_fields(sibling).items()},
         )
         for sibling in (decode_record(record).values(0) if record else ())
     ]
     return BackupRow(bucket.decode(), data_of(key), values)
+
+
+def _saved_fields(sibling: Sibling) -> dict[str, bytes]:
+    stamp, fields = sibling.expiry_stamp, sibling.value_fields
+    return fields | {EXPIRY_FIELD: stamp.encode()} if stamp.is_change else fields
 
 
 def lines_of(rows: Iterable[BackupRow]) -> bytes:

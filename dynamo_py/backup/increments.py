@@ -50,6 +50,7 @@ from dynamo_py.backup.sending import PAUSE_S
 from dynamo_py.backup.taking import BackupRun, ReadSettings, RecordCopier, SavedPage, SavePage
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
 from dynamo_py.causality import EMPTY, decode_record
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import RecordPages
 from dynamo_py.errors import CursorExpired
@@ -242,7 +243,6 @@ class _ChangeReader:
         for (partition, _, _, key), encoded in zip(page.offsets, page.records, strict=True):
             if partition in partitions and self._run.scope.has(key) and self._saved.add(key):
                 record = EMPTY if encoded is None else decode_record(encoded)
-                exists = bool(record.values(page.now_ms))
-                if len(record.siblings) > 1 and self._is_last_write_wins(split_routing_key(key)[0]):
-                    exists = record.winner(page.now_ms) is not None
+                has_one_winner = self._is_last_write_wins(split_routing_key(key)[0])
+                exists = visible_values(record, page.now_ms, has_one_winner)
                 yield key, encoded if encoded and exists else b""

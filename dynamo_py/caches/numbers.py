@@ -18,8 +18,9 @@ from typing import Any
 import msgspec
 
 from dynamo_py.causality import EMPTY, Record, Sibling, decode_record, encode_context, later
-from dynamo_py.causality.data_types import ActorEntries, TypeState, data_type_of, merged_state
+from dynamo_py.causality.data_types import ActorEntries, TypeState, data_type_of
 from dynamo_py.causality.hlc import timestamp_at
+from dynamo_py.causality.visibility import current_state, visible_values
 from dynamo_py.wire.client.values import Fetched
 
 ASSIGNING_ACTOR = 0
@@ -63,10 +64,8 @@ class HeldValue(msgspec.Struct, frozen=True):
     @property
     def winner(self) -> Sibling | None:
         """The sibling that readers get, or None if the key has no value."""
-        alive = self.record.values(self.now_ms)
-        if any(map(data_type_of, alive)):
-            return max(alive, key=lambda sibling: sibling.timestamp)
-        return self.record.winner(self.now_ms)
+        visible = visible_values(self.record, self.now_ms, is_last_write_wins=True)
+        return max(visible, key=lambda sibling: sibling.timestamp, default=None)
 
     @property
     def is_counter(self) -> bool:
@@ -77,7 +76,7 @@ class HeldValue(msgspec.Struct, frozen=True):
     @property
     def counter(self) -> TypeState:
         """The counter that readers get, or an emptied counter if they get a plain value or none."""
-        state = merged_state(self.record.siblings, COUNTER)
+        state = current_state(self.record, COUNTER, self.now_ms)
         winner = self.winner
         return state if winner and data_type_of(winner) else state.emptied()
 

@@ -52,6 +52,9 @@ PATH_SEPARATOR = "\0"
 PARTS_MAX = 8
 """Maximum number of per-actor parts that a state can have before `TypeState.folded` combines
 them."""
+EXPIRY_ACTOR = 2
+"""The reserved actor id whose part has no entries, and stores `TypeState.expired_ms` as the time
+that it has seen. Every release keeps the higher time in a merge. Nodes use random 64-bit ids."""
 DEPTH_MAX = 16
 """Maximum number of names in a field's path, counting the enclosing maps and the field itself."""
 
@@ -295,6 +298,44 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         Merging the result with this state removes all of this state's contents.
         """
         return TypeState({actor: ActorEntries(part.seen) for actor, part in self.parts.items()})
+
+    @property
+    def expired_ms(self) -> int:
+        """The latest expiry time of the versions that had expired when this state was changed.
+
+        It is 0 if no change has found an expired version.
+        """
+        return self.seen(EXPIRY_ACTOR)
+
+    def after_expiry(self, expires_ms: int) -> TypeState:
+        """Return this state with the fact that a version has expired at ``expires_ms``."""
+        part = ActorEntries(max(expires_ms, self.expired_ms))
+        return TypeState(self.parts | {EXPIRY_ACTOR: part})
+
+    def limited_to(self, merged: TypeState) -> TypeState:
+        """Return this state without the items that its merge with other states has removed.
+
+        An item that another actor has only added or assigned again keeps this state's entry.
+        """
+        others = merged.parts.values()
+        values = {name for part in others for name in part.values}
+        flags = {name for part in others for name in part.flags}
+
+        def limited(actor: int, part: ActorEntries) -> ActorEntries:
+            members = {}
+            for name, times in part.members.items():
+                left = merged.members(name)
+                members[name] = {member: time for member, time in times.items() if member in left}
+            amounts = merged.parts[actor].amounts
+            return ActorEntries(
+                part.seen,
+                {name: entry for name, entry in part.amounts.items() if name in amounts},
+                _not_empty(members),
+                {name: entry for name, entry in part.values.items() if name in values},
+                {name: entry for name, entry in part.flags.items() if name in flags},
+            )
+
+        return TypeState({actor: limited(actor, part) for actor, part in self.parts.items()})
 
     def seen(self, actor: int) -> int:
         """Return the time of the latest included change by ``actor``, or 0 if there is none."""

@@ -30,8 +30,9 @@ bound of both inputs, so replicas that keep merging converge on the same record.
 The expiry time is the only part of a sibling that can change. A changed sibling keeps its dot, and
 gets an `ExpiryStamp` in a reserved named field. In a merge, each remaining sibling takes the expiry
 time from the latest change to the same write. A CRDT also takes it from the other versions of that
-CRDT, even superseded ones, because each operation replaces the CRDT's sibling. That last rule is
-not associative, but stamps only increase, so replicas still converge.
+CRDT, even superseded ones, because each operation replaces the CRDT's sibling, unless it had
+already expired next to the changed version. These rules for CRDTs are not associative, but stamps
+only increase, so replicas still converge.
 
 Invariants:
 
@@ -68,7 +69,7 @@ from dynamo_py.causality.attempts import (
     write_ids_of,
     youngest,
 )
-from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.hlc import AHEAD_MS_MAX, milliseconds
 from dynamo_py.causality.version_vector import Dot, VersionVector
 from dynamo_py.causality.write_ids import original_timestamp_of
 
@@ -76,7 +77,8 @@ NEVER_EXPIRES = 0
 TYPE_FIELD = "type"
 """Name of the sibling field that stores the value's data type."""
 EXPIRY_FIELD = ":expiry"
-"""Name of the sibling field that stores the `ExpiryStamp`. Only nodes set this field."""
+"""Name of the sibling field that stores the `ExpiryStamp`. Nodes ignore it in a client's write,
+unless the write restores a backup."""
 
 
 class ExpiryStamp(NamedTuple):
@@ -87,8 +89,25 @@ class ExpiryStamp(NamedTuple):
     """True if `expire` set the expiry time, and False if a write did. Only changes spread to other
     siblings."""
 
+    def encode(self) -> bytes:
+        """Return the content of `EXPIRY_FIELD`: a big-endian timestamp and a flag byte."""
+        return self.timestamp.to_bytes(TIMESTAMP_BYTES, "big") + bytes((self.is_change,))
+
 
 NO_STAMP = ExpiryStamp(0, is_change=False)
+
+
+def stamp_in(fields: Mapping[str, bytes]) -> ExpiryStamp:
+    """Return the stamp in a value's named fields, or `NO_STAMP` if there is no valid stamp."""
+    stamp = fields.get(EXPIRY_FIELD, b"")
+    if len(stamp) != TIMESTAMP_BYTES + 1:
+        return NO_STAMP
+    return ExpiryStamp(timestamp_of(stamp), is_change=bool(stamp[-1]))
+
+
+def last_expire(stamps: Iterable[ExpiryStamp]) -> int:
+    """Return the timestamp of the latest `expire` among ``stamps``, or 0 if there is none."""
+    return max((each.timestamp for each in stamps if each.is_change), default=0)
 
 
 class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -145,11 +164,8 @@ class SiblingWithFields(Sibling, frozen=True, array_like=True, forbid_unknown_fi
 
     @property
     def expiry_stamp(self) -> ExpiryStamp:
-        """See `Sibling.expiry_stamp`. It is stored as a big-endian timestamp and a flag byte."""
-        stamp = dict(self.fields).get(EXPIRY_FIELD, b"")
-        if len(stamp) != TIMESTAMP_BYTES + 1:
-            return NO_STAMP
-        return ExpiryStamp(timestamp_of(stamp), is_change=bool(stamp[-1]))
+        """See `Sibling.expiry_stamp`."""
+        return stamp_in(dict(self.fields))
 
     @property
     def value_fields(self) -> dict[str, bytes]:
@@ -292,7 +308,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         ]
         if not changes:
             return merged
-        siblings = tuple(_with_latest_expiry(each, changes) for each in merged.siblings)
+        kept = merged.siblings
+        siblings = tuple(_with_latest_expiry(each, changes, kept) for each in kept)
         return Record(merged.vector, siblings, merged.retired, merged.superseded)
 
     def _merge_writes(self, other: Record) -> Record:
@@ -398,11 +415,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return tuple(firsts.values())
 
     def winner(self, now_ms: int) -> Sibling | None:
-        """Return the value that readers see in a last-write-wins bucket.
+        """Return the newest write, or None if that is a delete or has expired at ``now_ms``.
 
-        That is the newest write. The result is None if the newest write is a delete or has expired
-        at ``now_ms``, so a newer delete hides older values. The age of a retried write is the age
-        of its first attempt.
+        The age of a retried write is the age of its first attempt. To learn what readers see, call
+        `dynamo_py.causality.visibility.visible_values` instead.
         """
         firsts = {s.write_id: s for s in sorted(self.siblings, key=_by_age, reverse=True)}
         if not firsts:
@@ -452,9 +468,8 @@ def with_fields(sibling: Sibling, fields: Mapping[str, bytes]) -> Sibling:
 
 def with_expiry(sibling: Sibling, expires_ms: int, stamp: ExpiryStamp) -> Sibling:
     """Return a copy of ``sibling`` with another expiry time and its stamp."""
-    encoded = stamp.timestamp.to_bytes(TIMESTAMP_BYTES, "big") + bytes((stamp.is_change,))
     changed = msgspec.structs.replace(sibling, expires_ms=expires_ms)
-    return with_fields(changed, {**sibling.value_fields, EXPIRY_FIELD: encoded})
+    return with_fields(changed, {**sibling.value_fields, EXPIRY_FIELD: stamp.encode()})
 
 
 def without_stamp(sibling: Sibling) -> Sibling:
@@ -462,8 +477,13 @@ def without_stamp(sibling: Sibling) -> Sibling:
     return with_fields(sibling, sibling.value_fields)
 
 
-def _with_latest_expiry(sibling: Sibling, changes: Iterable[Sibling]) -> Sibling:
-    """Return ``sibling`` with the expiry time from the latest of ``changes`` that applies to it."""
+def _with_latest_expiry(
+    sibling: Sibling, changes: Iterable[Sibling], kept: Sequence[Sibling]
+) -> Sibling:
+    """Return ``sibling`` with the expiry time from the latest of ``changes`` that applies to it.
+
+    ``kept`` holds all siblings that remain after the merge.
+    """
     data_type, written_ms = sibling.value_fields.get(TYPE_FIELD), milliseconds(sibling.timestamp)
 
     def applies(change: Sibling) -> bool:
@@ -473,6 +493,8 @@ def _with_latest_expiry(sibling: Sibling, changes: Iterable[Sibling]) -> Sibling
         # would never accept another expiry time for such a write, so replicas would not converge.
         if not NO_STAMP < sibling.expiry_stamp < change.expiry_stamp:
             return False
+        if _had_expired_beside(sibling, change, kept):
+            return False
         # An operation that was made after the new expiry time must not be lost.
         is_in_time = change.is_value_at(written_ms)
         return is_in_time and bool(data_type) and change.value_fields.get(TYPE_FIELD) == data_type
@@ -481,6 +503,25 @@ def _with_latest_expiry(sibling: Sibling, changes: Iterable[Sibling]) -> Sibling
     if latest is sibling:
         return sibling
     return with_expiry(sibling, latest.expires_ms, latest.expiry_stamp)
+
+
+def _had_expired_beside(sibling: Sibling, change: Sibling, kept: Sequence[Sibling]) -> bool:
+    """Return whether ``sibling`` had expired when ``change`` extended another remaining version.
+
+    If no such version remains, ``sibling`` has replaced it and must take over its expiry time.
+    """
+    stamp = change.expiry_stamp
+    changed_ms = milliseconds(stamp.timestamp)
+    # Timestamps that a wrong clock has pushed far ahead cannot be compared with expiry times.
+    is_comparable = milliseconds(sibling.timestamp) - AHEAD_MS_MAX < sibling.expires_ms
+    if sibling.is_value_at(changed_ms) or not is_comparable:
+        return False
+    return any(
+        each.write_id == change.write_id
+        or each.expiry_stamp >= stamp
+        or (each.is_value_at(changed_ms) and TYPE_FIELD in each.value_fields)
+        for each in kept
+    )
 
 
 def merge_all(records: Iterable[Record]) -> Record:

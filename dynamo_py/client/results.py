@@ -12,6 +12,7 @@ from dynamo_py.causality import EMPTY, Dot, Record, SiblingWithFields, decode_re
 from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.foreign_names import RESULT_SUGGESTIONS, answers
 from dynamo_py.client.values.codecs import value_of
@@ -220,19 +221,20 @@ def fetched(
 ) -> Fetched:
     """Build the result of a get from a node's reply, with the functions of the bucket's codec."""
     record = EMPTY if reply.record is None else decode_record(reply.record)
-    values = record.values(reply.now_ms)
+    now_ms, has_siblings = reply.now_ms, len(record.siblings) > 1
+    values = live_values(record, now_ms) if has_siblings else record.values(now_ms)
     siblings: tuple[Sibling, ...] = ()
     for s in values:  # There is nearly always only one.
         if type(s) is not SiblingWithFields or not data_type_of(s):
-            ttl = (s.expires_ms - reply.now_ms) / 1000 if s.expires_ms else None
+            ttl = (s.expires_ms - now_ms) / 1000 if s.expires_ms else None
             written_s = milliseconds(s.timestamp) / 1000
             siblings += (Sibling(decode(s.value or b""), written_s, dot_text(s.dot), "", ttl),)
     chosen, are_equal = None, False
     if len(siblings) < len(values):
-        siblings += _merged_by_type(values, reply.now_ms)
+        siblings += _merged_by_type(values, now_ms)
     elif is_last_write_wins:
-        winner = record.winner(reply.now_ms)
-        chosen = () if winner is None else (siblings[values.index(winner)],)
+        visible = visible_values(record, now_ms, True) if has_siblings else values
+        chosen = (siblings[values.index(visible[0])],) if visible else ()
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings, are_same)
     elif not values and record.vector.number:

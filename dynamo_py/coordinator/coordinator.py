@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
 from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.data_types import EXPIRE
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import (
     apply_put_defaults,
     is_last_write_wins,
@@ -419,11 +420,8 @@ class Coordinator:
         record = EMPTY if fetched.record is None else decode_record(fetched.record)
         if record.has_write(put.write_id):
             return put  # The value is, or was, written by an earlier attempt of this put.
-        if is_last_write_wins(self._view().buckets.properties_of_key(put.key)):
-            is_there = record.winner(fetched.now_ms) is not None
-        else:
-            is_there = bool(record.values(fetched.now_ms))
-        if is_there:
+        bucket = self._view().buckets.properties_of_key(put.key)
+        if visible_values(record, fetched.now_ms, is_last_write_wins(bucket)):
             raise WrongState("the key exists already")
         context = decode_context(put.context).merge(record.context())
         return replace(put, context=encode_context(context), if_unchanged=True)

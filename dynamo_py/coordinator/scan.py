@@ -33,6 +33,7 @@ from dynamo_py.causality import (
     encode_record,
 )
 from dynamo_py.causality.codec import number_of
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import Pace
@@ -323,6 +324,12 @@ class ScanCoordinator:
             degraded=is_degraded,
             expired=sum(not row.record.values(now_ms) for row in live) if scan.deletes else 0,
             is_cut=bool(scan.cut),
+            deleted_last=[
+                number
+                for number, row in enumerate(live)
+                if len(row.record.siblings) > 1
+                and not visible_values(row.record, now_ms, is_last_write_wins=True)
+            ],
         )
 
     async def _read_strong_keys(
@@ -355,10 +362,8 @@ class ScanCoordinator:
         """Skip the keys of last-write-wins buckets whose last write is a delete."""
         properties_of = view.buckets.properties_of_key
         for row in found:
-            if (
-                not is_last_write_wins(properties_of(row.key))
-                or row.record.winner(now_ms) is not None
-            ):
+            has_one_winner = is_last_write_wins(properties_of(row.key))
+            if not has_one_winner or visible_values(row.record, now_ms, has_one_winner):
                 yield row
 
     async def _pages(
@@ -436,7 +441,7 @@ class ScanCoordinator:
             first, *others = copies
             record = reduce(Record.merge, map(decode_record, others), decode_record(first))
             at_ms = 0 if with_expired and not is_strong(key) else now_ms
-            if _is_live(record, at_ms, has_one_winner):
+            if visible_values(record, at_ms, has_one_winner):
                 yield MergedRow(key, record, b"" if others else first)
 
 
@@ -510,20 +515,11 @@ def _distinct_records(
         yield key, held[key]
 
 
-def _is_live(record: Record, now_ms: int, has_one_winner: bool) -> bool:
-    if len(record.siblings) == 1:
-        return record.siblings[0].is_value_at(now_ms)
-    if has_one_winner:
-        return record.winner(now_ms) is not None
-    return bool(record.values(now_ms))
-
-
 def _contents(record: Record, field: str, now_ms: int, has_one_winner: bool) -> list[bytes]:
     """Return the content of ``field`` in each sibling that readers can see."""
-    winner = record.winner(now_ms) if has_one_winner else None
     return [
         content
-        for sibling in ((winner,) if winner else record.values(now_ms))
+        for sibling in visible_values(record, now_ms, has_one_winner)
         if type(sibling) is SiblingWithFields
         for name, content in sibling.fields
         if name == field

@@ -19,6 +19,7 @@ from itertools import chain
 from msgspec.structs import replace
 
 from dynamo_py.causality import decode_outline, timestamp_at
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import check_members
@@ -43,7 +44,6 @@ from dynamo_py.feed.sweep import (
     started,
     verdict_of,
 )
-from dynamo_py.replica.tombstones.collection_candidates import is_gone_at
 from dynamo_py.ring import is_sorted
 from dynamo_py.storage.engine import KeyAddress
 from dynamo_py.wire.client.changes import (
@@ -393,12 +393,8 @@ class _PageReader:
     def _exists(self, key: bytes, encoded: bytes | None, now_ms: int) -> bool:
         if encoded is None:
             return False
-        record = decode_outline(encoded)
-        if len(record.siblings) > 1 and is_last_write_wins(
-            self._view.buckets.properties_of_key(key)
-        ):
-            return record.winner(now_ms) is not None
-        return not is_gone_at(record, now_ms)
+        has_one_winner = is_last_write_wins(self._view.buckets.properties_of_key(key))
+        return bool(visible_values(decode_outline(encoded), now_ms, has_one_winner))
 
     def _no_majority(self) -> QuorumNotMet:
         names = ", ".join(sorted(map(self._view.name_of, self._rounds.silent)))

@@ -5,6 +5,7 @@ The types themselves are defined in `dynamo_py.causality.data_types`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
@@ -17,6 +18,7 @@ from dynamo_py.causality.data_types import (
     encode_state,
     merged_state,
 )
+from dynamo_py.causality.visibility import current_state, live_values, visible_values
 from dynamo_py.errors import InvalidRequest, WrongState
 
 COUNTER = "counter"
@@ -51,7 +53,7 @@ def changed(
     Raises `WrongState` if the key holds a value of another type, and `InvalidRequest` if the change
     is invalid or the result is too large.
     """
-    alive = held.values(now_ms)
+    alive = live_values(held, now_ms)
     for sibling in alive:
         other = data_type_of(sibling)
         if other != data_type:
@@ -59,9 +61,7 @@ def changed(
             raise WrongState(
                 f"this key holds {found}, not a {data_type}: use another key, or delete it first"
             )
-    state = merged_state(held.siblings, data_type)
-    if not alive:
-        state = state.emptied()
+    state = current_state(held, data_type, now_ms)
     seen = state.seen(actor)
     if is_alone:
         state = state.folded(actor)
@@ -88,41 +88,50 @@ def kept(held: Record, now_ms: int) -> Sibling:
     CRDT siblings are merged. If the siblings are plain values, the newest is returned. Raises
     `WrongState` if the key has no value.
     """
-    alive = held.values(now_ms)
-    for sibling in alive:
+    values = visible_values(held, now_ms, is_last_write_wins=True)
+    for sibling in values:
         if data_type := data_type_of(sibling):
-            value = encode_state(merged_state(held.siblings, data_type))
+            value = encode_state(current_state(held, data_type, now_ms))
             return msgspec.structs.replace(sibling, value=value)
-    winner = held.winner(now_ms)
-    if winner is None:
+    if not values:
         raise WrongState("this key has no value that could get another end")
-    return winner
+    return values[0]
 
 
-def joined(held: Record, context: Context, data_type: str, state: bytes) -> bytes | None:
+def joined(
+    held: Record, context: Context, data_type: str, state: bytes, now_ms: int
+) -> bytes | None:
     """Merge the CRDT ``state`` that a client puts with changes made since it read the key.
 
-    Those changes are the siblings that the client's ``context`` does not cover. Returns None if
-    there are no such siblings, or if any of them is not of type ``data_type``.
+    Those changes are the unexpired siblings that the client's ``context`` does not cover. Returns
+    None if the context covers all siblings, or if any other sibling is not of type ``data_type``.
     """
     concurrent = held.siblings_surviving(context)
     if not concurrent or any(data_type_of(sibling) != data_type for sibling in concurrent):
         return None
-    return encode_state(merged_state(concurrent, data_type).merge(decode_state(state)))
+    dots = {sibling.dot for sibling in concurrent}
+    alive = [sibling for sibling in live_values(held, now_ms) if sibling.dot in dots]
+    return encode_state(merged_state(alive, data_type).merge(decode_state(state)))
 
 
-def reject_sibling_of_data_type(held: Record, context: Context) -> None:
+def reject_sibling_of_data_type(held: Record, context: Context, now_ms: Callable[[], int]) -> None:
     """Raise `WrongState` if a put would add a sibling next to a counter, a set or a map.
 
-    A put whose ``context`` covers the CRDT is allowed, because it replaces the CRDT.
+    A put whose ``context`` covers the CRDT is allowed, because it replaces the CRDT. So is a put
+    next to an expired CRDT.
     """
     for sibling in held.siblings:
         if type(sibling) is SiblingWithFields:
             found = data_type_of(sibling)
-            if found and sibling in held.siblings_surviving(context):
+            is_alive = found and sibling.is_value_at(now_ms())
+            if is_alive and sibling in held.siblings_surviving(context):
                 raise WrongState(f"this key holds a {found}: change it as such, or overwrite it")
 
 
-def amount_of(record: Record) -> int:
-    """Return the value of the counter in ``record``, or 0 if the record holds no counter."""
-    return merged_state(record.siblings, COUNTER).amount()
+def amount_of(record: Record, now_ms: int = 0) -> int:
+    """Return the value of the counter in ``record``, or 0 if the record holds no counter.
+
+    If the whole counter has expired by ``now_ms``, return its last value, because this is the
+    result of an addition that was made in time.
+    """
+    return merged_state(live_values(record, now_ms) or record.siblings, COUNTER).amount()

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from dynamo_py.causality import Context, Record, Sibling, encode_record, later
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.hlc import TIMESTAMP_MAX, milliseconds
-from dynamo_py.causality.siblings import NO_STAMP, ExpiryStamp, with_expiry
+from dynamo_py.causality.siblings import NO_STAMP, ExpiryStamp, last_expire, with_expiry
+from dynamo_py.causality.visibility import live_values
 from dynamo_py.errors import ConditionFailed, InvalidRequest
 
 FIRST_STAMP = ExpiryStamp(1, is_change=False)
@@ -31,9 +32,10 @@ def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) 
     Values that have expired by ``now_ms``, or whose expiry time was set later, are left unchanged.
     """
     stamp = ExpiryStamp(timestamp, is_change=True)
+    alive = {each.write_id for each in live_values(held, now_ms)}
     siblings = tuple(
         with_expiry(each, expires_ms, stamp)
-        if each.is_value_at(now_ms) and each.expiry_stamp < stamp
+        if each.write_id in alive and each.expiry_stamp < stamp
         else each
         for each in held.siblings
     )
@@ -94,6 +96,11 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     data_type = data_type_of(new)
     if not data_type:
         return new
+    if new.expiry_stamp.is_change:
+        # A restored CRDT brings its stamp. It must win against the versions that it replaces.
+        replaced = last_expire(each.expiry_stamp for each in held.siblings)
+        timestamp = later(new.expiry_stamp.timestamp, replaced)
+        return with_expiry(new, new.expires_ms, ExpiryStamp(timestamp, is_change=True))
     if not (held.siblings or new.expires_ms):
         return with_expiry(new, new.expires_ms, FIRST_STAMP)
     stamps = [

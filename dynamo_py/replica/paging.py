@@ -13,6 +13,7 @@ import msgspec
 
 from dynamo_py.causality import decode_record, encode_record
 from dynamo_py.causality.siblings import Record
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.replica.replica import Replica
 from dynamo_py.storage.engine import ABOVE_ALL, KeyRange, RowPage, with_prefix
 from dynamo_py.wire.client.buckets import BucketKeys, CountKeys, KeyCounts
@@ -106,8 +107,5 @@ def count_keys(
 
 def _live_bytes(record: Record, now_ms: int, has_one_winner: bool) -> int | None:
     """Return the total size of the values that readers see, or None if they see no value."""
-    if has_one_winner:
-        winner = record.winner(now_ms)
-        return None if winner is None else len(winner.value or b"")
-    values = record.values(now_ms)
+    values = visible_values(record, now_ms, has_one_winner)
     return sum(len(each.value or b"") for each in values) if values else None

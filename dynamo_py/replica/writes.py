@@ -34,7 +34,8 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.attempts import attempt_of, timestamp_of, with_attempt
 from dynamo_py.causality.data_types import END, EXPIRE, TYPE_FIELD
-from dynamo_py.causality.siblings import EXPIRY_FIELD
+from dynamo_py.causality.siblings import EXPIRY_FIELD, stamp_in
+from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, original_timestamp_of
 from dynamo_py.config import LARGE_VALUE_BYTES, SIBLINGS_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_WARNING
 from dynamo_py.errors import (
     ConditionFailed,
@@ -93,7 +94,14 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def value_fields(self) -> dict[str, bytes]:
-        """The fields to store. An expiry stamp that a client has copied from a read is omitted."""
+        """The fields to store. An expiry stamp that a client has copied from a read is omitted.
+
+        A restored value keeps the stamp of its last `expire`, which later restores compare.
+        """
+        if EXPIRY_FIELD in self.fields and original_timestamp_of(self.write_id):
+            stamp = stamp_in(self.fields)
+            if stamp.is_change and stamp.timestamp < ORIGINAL_TIMESTAMP_END:
+                return dict(self.fields)
         return {name: content for name, content in self.fields.items() if name != EXPIRY_FIELD}
 
     @property
@@ -201,7 +209,7 @@ class RecordMaker:
             if write.data_type:
                 write = self._applied(partition, held, write)
             elif write.fields:
-                write = _with_concurrent_states(held, seen, write)
+                write = _with_concurrent_states(held, seen, write, self._wall_ms)
             context = seen.merge(held.context()) if write.is_last_alone else seen
             self._check_sibling_allowed(held, context, write)
             _reject_late_retry(held, write)
@@ -214,7 +222,7 @@ class RecordMaker:
         if has_fields(encoded):
             self._before_fields()
         base = digest_of(key, copy) if copy is not None and hint is None else 0
-        amount = amount_of(record) if write.data_type else 0
+        amount = amount_of(record, self._wall_ms()) if write.data_type else 0
         return Written(record, encoded, _seen(seen, sibling), base, amount)
 
     def _condition_failed(self, held: Record, write: Write) -> ConditionFailed:
@@ -331,7 +339,7 @@ class RecordMaker:
         """
         if write.value is None or not held.siblings:
             return
-        reject_sibling_of_data_type(held, context)
+        reject_sibling_of_data_type(held, context, self._wall_ms)
         available_bytes = SIBLINGS_BYTES_MAX - len(write.value)
         if len(held.siblings) < SIBLINGS_MAX and _size_bytes(held.siblings) <= available_bytes:
             return
@@ -399,7 +407,9 @@ def _write_to_new_key(write: Write, dot: Dot, timestamp: int) -> Written:
     return Written(record, encode_record(record), context, 0)
 
 
-def _with_concurrent_states(held: Record, seen: Context, write: Write) -> Write:
+def _with_concurrent_states(
+    held: Record, seen: Context, write: Write, now_ms: Callable[[], int]
+) -> Write:
     """If ``write`` puts a CRDT state, merge in the concurrent states that it does not cover.
 
     Any other write is returned unchanged.
@@ -407,7 +417,7 @@ def _with_concurrent_states(held: Record, seen: Context, write: Write) -> Write:
     data_type = write.fields.get(TYPE_FIELD, b"").decode(errors="replace")
     if not data_type or write.value is None:
         return write
-    value = joined(held, seen, data_type, write.value)
+    value = joined(held, seen, data_type, write.value, now_ms())
     if value is None:
         return write
     return msgspec.structs.replace(write, value=value, is_last_alone=True)

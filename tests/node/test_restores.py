@@ -211,7 +211,7 @@ async def test_a_write_after_a_restore_is_newer_although_the_old_clock_was_ahead
     assert await restore(place, store, Scope(("old",)), rename_to=name) == 0
 
 
-def test_an_expiry_stamp_in_a_backup_is_neither_restored_nor_compared():
+def test_a_stamp_in_a_backup_that_no_expire_has_set_is_neither_restored_nor_compared():
     row = BackupRow("plain", "k", [Value("v", 1, fields={":expiry": "stamp", "ct": "text/plain"})])
     _, (value,) = ValueChooser(SavedSettings(), now_ms=100).choose(row, b"")
     assert value.fields == {"ct": b"text/plain"}

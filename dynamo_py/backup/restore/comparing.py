@@ -22,6 +22,8 @@ from dynamo_py.backup.restore.expected import (
 )
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.causality import EMPTY, Record, decode_record, encode_context
+from dynamo_py.causality.siblings import last_expire
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
@@ -200,7 +202,7 @@ class Comparison:
         last-write-wins and the last write was a delete."""
         record = EMPTY if fetched.record is None else decode_record(fetched.record)
         resolver = self._requests.properties_of(split_routing_key(key)[0]).resolver
-        is_hidden = resolver == LAST_WRITE_WINS and record.winner(fetched.now_ms) is None
+        is_hidden = resolver == LAST_WRITE_WINS and not visible_values(record, fetched.now_ms, True)
         return EMPTY if is_hidden else record
 
     def _compare(self, expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
@@ -230,12 +232,9 @@ def prefixes_for(of_buckets: Sequence[bytes]) -> Sequence[bytes]:
 def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
     """Compare the cluster's ``record`` with ``expected``, ignoring values that have expired by
     ``now_ms``."""
-    wanted = [
-        (digest, expires_ms)
-        for digest, expires_ms in FINGERPRINT.iter_unpack(expected.fingerprint)
-        if not 0 < expires_ms <= now_ms
-    ]
-    values = record.values(now_ms)
+    saved, saved_expire = expected.unpacked()
+    wanted = [(digest, expires_ms) for digest, expires_ms in saved if not 0 < expires_ms <= now_ms]
+    values = live_values(record, now_ms)
     if not wanted:
         return KeyStatus.EXPIRED
     if not values:
@@ -247,15 +246,19 @@ def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
         for each in values
     ]
     written = max(each.original_timestamp for each in values)
-    if found == wanted or _differ_only_in_inexact_expiry(expected.key, found, wanted):
-        return KeyStatus.SAME_BUT_OLDER if written < expected.timestamp else KeyStatus.SAME
-    return KeyStatus.NEWER if written > expected.timestamp else KeyStatus.OLDER
+    held_expire = last_expire(each.expiry_stamp for each in values)
+    # If both sides have the same write, the later `expire` decides.
+    held_times, saved_times = (written, held_expire), (expected.timestamp, saved_expire)
+    may_be_inexact = is_strong(expected.key) and held_expire <= saved_expire
+    error_ms = STRONG_EXPIRY_ERROR_MS if may_be_inexact else 0
+    if found == wanted or _differ_only_in_inexact_expiry(found, wanted, error_ms):
+        return KeyStatus.SAME_BUT_OLDER if held_times < saved_times else KeyStatus.SAME
+    return KeyStatus.NEWER if held_times > saved_times else KeyStatus.OLDER
 
 
 def _differ_only_in_inexact_expiry(
-    key: bytes, found: list[tuple[bytes, int]], wanted: list[tuple[bytes, int]]
+    found: list[tuple[bytes, int]], wanted: list[tuple[bytes, int]], error_ms: int
 ) -> bool:
-    error_ms = STRONG_EXPIRY_ERROR_MS if is_strong(key) else 0
     return len(found) == len(wanted) and all(
         digest == wanted_digest and (wanted_ms == ANY_EXPIRY or abs(ms - wanted_ms) <= error_ms)
         for (digest, ms), (wanted_digest, wanted_ms) in zip(found, wanted, strict=True)

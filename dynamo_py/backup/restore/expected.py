@@ -21,6 +21,7 @@ from typing import NamedTuple
 import mmh3
 
 from dynamo_py.backup.jobs import open_private
+from dynamo_py.causality.siblings import EXPIRY_FIELD
 from dynamo_py.wire.keys import SEPARATOR
 
 ANY_EXPIRY = -1
@@ -28,6 +29,8 @@ ANY_EXPIRY = -1
 time is unknown, so any time matches."""
 FINGERPRINT = struct.Struct("16sq")
 """The fingerprint of one value: a hash of its bytes and fields, and its expiry time."""
+EXPIRE_TIMESTAMP = struct.Struct("Q")
+"""The timestamp of a key's last `expire`, which follows the fingerprints of its values."""
 
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
@@ -56,14 +59,22 @@ class ExpectedKey(NamedTuple):
     key: bytes
     timestamp: int
     fingerprint: bytes
-    """One `FINGERPRINT` for each value, oldest first."""
+    """One `FINGERPRINT` for each value, oldest first, and an optional `EXPIRE_TIMESTAMP`."""
+
+    def unpacked(self) -> tuple[list[tuple[bytes, int]], int]:
+        """Return each value's hash and expiry time, and the timestamp of the last `expire` or 0."""
+        end = len(self.fingerprint) // FINGERPRINT.size * FINGERPRINT.size
+        values, rest = self.fingerprint[:end], self.fingerprint[end:]
+        timestamp = EXPIRE_TIMESTAMP.unpack(rest)[0] if rest else 0
+        return list(FINGERPRINT.iter_unpack(values)), timestamp
 
 
 def fingerprint_of(value: bytes, expires_ms: int, fields: Iterable[tuple[str, bytes]]) -> bytes:
-    """Return the `FINGERPRINT` of one value."""
+    """Return the `FINGERPRINT` of one value. It does not depend on the value's expiry stamp."""
     digest = mmh3.hash_bytes(value)
     for name, content in sorted(fields):
-        digest = mmh3.hash_bytes(b"%b%b\0%b" % (digest, name.encode(), content))
+        if name != EXPIRY_FIELD:
+            digest = mmh3.hash_bytes(b"%b%b\0%b" % (digest, name.encode(), content))
     return FINGERPRINT.pack(digest, expires_ms)
 
 

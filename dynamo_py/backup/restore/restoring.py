@@ -30,7 +30,12 @@ from dynamo_py.backup.format import BackupFile, SavedSettings, Scope, bytes_of
 from dynamo_py.backup.reading import DamagedBackupFile, FileFault, settings_of
 from dynamo_py.backup.restore.comparing import SCANNED_PER_GET, Comparison, KeyStatus, prefixes_for
 from dynamo_py.backup.restore.cursors import expire_cursors
-from dynamo_py.backup.restore.expected import ExpectedKey, ExpectedKeys, fingerprint_of
+from dynamo_py.backup.restore.expected import (
+    EXPIRE_TIMESTAMP,
+    ExpectedKey,
+    ExpectedKeys,
+    fingerprint_of,
+)
 from dynamo_py.backup.restore.values import ValueChooser
 from dynamo_py.backup.sending import (
     MESSAGE_S,
@@ -46,7 +51,7 @@ from dynamo_py.client.routing.bulk import IN_FLIGHT_MAX
 from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.scans.whole_buckets import PAGE_KEYS, delete_each
 from dynamo_py.errors import DynamoError, PermissionDenied
-from dynamo_py.wire.client.backups import SavedKey
+from dynamo_py.wire.client.backups import SavedKey, last_saved_expire
 from dynamo_py.wire.keys import routing_key
 
 ROWS_PER_STEP = 1024
@@ -217,6 +222,8 @@ class Restoration:
 
     def _expected_key(self, number: int, saved: SavedKey) -> ExpectedKey:
         values = [fingerprint_of(v.value, v.expires_ms, v.fields.items()) for v in saved.values]
+        if timestamp := last_saved_expire(saved.values):
+            values.append(EXPIRE_TIMESTAMP.pack(timestamp))
         partition = self._requests.partition_of(saved.key)
         return ExpectedKey(number, partition, saved.key, saved.timestamp, b"".join(values))
 

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import reduce
+from itertools import starmap
 
-from dynamo_py.backup.format import BackupRow, SavedSettings, Value, bytes_of
+from msgspec.structs import replace
+
+from dynamo_py.backup.format import BackupRow, Base64, SavedSettings, Value, bytes_of
+from dynamo_py.causality import Dot, Record, Sibling, with_fields
 from dynamo_py.causality.data_types import (
     DATA_TYPES,
     TYPE_FIELD,
@@ -13,7 +17,8 @@ from dynamo_py.causality.data_types import (
     decode_state,
     encode_state,
 )
-from dynamo_py.causality.siblings import EXPIRY_FIELD
+from dynamo_py.causality.siblings import EXPIRY_FIELD, stamp_in
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.backups import SavedValue
 from dynamo_py.wire.client.buckets import is_strong
@@ -48,9 +53,21 @@ class ValueChooser:
         If all siblings have expired, or if the winner under last-write-wins has, return only the
         newest sibling, which is expired.
         """
-        alive = [value for value in row.values if not 0 < value.expires_ms <= self._now_ms]
-        is_winner_gone = self._is_last_write_wins(row.bucket) and row.values[-1] not in alive
-        return alive if alive and not is_winner_gone else row.values[-1:]
+        record = Record(siblings=tuple(starmap(_sibling_of, enumerate(row.values))))
+        if not visible_values(record, self._now_ms, self._is_last_write_wins(row.bucket)):
+            return row.values[-1:]
+        return [
+            replace(row.values[each.timestamp], value=Base64(each.value or b""))
+            for each in live_values(record, self._now_ms)
+        ]
+
+
+def _sibling_of(number: int, value: Value) -> Sibling:
+    """Convert a row's value to a sibling whose timestamp is its ``number`` in the row."""
+    write_id = number.to_bytes(16, "big")
+    dot, data = Dot(0, 0, number), bytes_of(value.value)
+    sibling = Sibling(dot, data, number, write_id, expires_ms=value.expires_ms)
+    return with_fields(sibling, _fields_of(value))
 
 
 def with_merged_states(values: Sequence[SavedValue]) -> list[SavedValue]:
@@ -64,9 +81,13 @@ def with_merged_states(values: Sequence[SavedValue]) -> list[SavedValue]:
     except DynamoError:  # A client has stored a value that is not a valid state of this type.
         return list(values)
     times_ms = [each.expires_ms for each in values]
-    return [SavedValue(encode_state(state), min(times_ms) and max(times_ms), values[-1].fields)]
+    fields = max(reversed(values), key=lambda each: stamp_in(each.fields)).fields
+    return [SavedValue(encode_state(state), min(times_ms) and max(times_ms), fields)]
 
 
 def _fields_of(value: Value) -> dict[str, bytes]:
-    """Return the fields to restore. Release 0.3 can back up an expiry stamp during an upgrade."""
-    return {name: bytes_of(data) for name, data in value.fields.items() if name != EXPIRY_FIELD}
+    """Return the fields to restore. Release 0.3 also backs up stamps that no `expire` has set."""
+    fields = {name: bytes_of(data) for name, data in value.fields.items()}
+    if EXPIRY_FIELD in fields and not stamp_in(fields).is_change:
+        del fields[EXPIRY_FIELD]
+    return fields

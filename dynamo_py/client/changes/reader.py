@@ -15,6 +15,7 @@ import mmh3
 import msgspec
 
 from dynamo_py.causality import EMPTY, decode_record
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.changes.cursors import NOW, CursorCodec
 from dynamo_py.client.routing.requests import TIMEOUT_S, Asker, ask_for
 from dynamo_py.errors import DynamoError, ProtocolError, QuorumNotMet, WrongState
@@ -99,7 +100,7 @@ class _Fingerprints:
         # Version vectors are left out, because repair and trimming change them but no value.
         decoded = EMPTY if record is None else decode_record(record)
         values = decoded.values(now_ms)
-        is_hidden = len(decoded.siblings) > 1 and bool(values) and decoded.winner(now_ms) is None
+        is_hidden = bool(values) and not visible_values(decoded, now_ms, is_last_write_wins=True)
         name, state = mmh3.hash128(key), mmh3.hash128(msgspec.msgpack.encode((values, is_hidden)))
         previous = self._newer.get(name) or self._older.get(name)
         if len(self._newer) >= self._generation_max:

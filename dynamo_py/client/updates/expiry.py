@@ -22,8 +22,9 @@ from dynamo_py.causality import (
     timestamp_at,
 )
 from dynamo_py.causality.attempts import TIMESTAMP_BYTES
-from dynamo_py.causality.data_types import EXPIRE, data_type_of
+from dynamo_py.causality.data_types import EXPIRE
 from dynamo_py.causality.siblings import NEVER_EXPIRES
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client import strong
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import expected
@@ -73,7 +74,7 @@ async def change_expiry(
     found = expected(wire.Fetched, await ask(get, timeout_s=left()), get)
     seen, timestamp, may_be_applied = NOTHING_SEEN, 0, False
     started_ms, conflicts = found.now_ms, 0
-    while _has_value(record := _record_in(found), found.now_ms, is_last_write_wins):
+    while visible_values(record := _record_in(found), found.now_ms, is_last_write_wins):
         seen = seen.merge(record.context())
         latest = max(timestamp, seen.timestamp, record.expiry_timestamp())
         timestamp = later(timestamp_at(found.now_ms), latest)
@@ -115,10 +116,3 @@ def expiry_timestamp_in(found: wire.Fetched) -> int:
 
 def _record_in(found: wire.Fetched) -> Record:
     return EMPTY if found.record is None else decode_outline(found.record)
-
-
-def _has_value(record: Record, now_ms: int, is_last_write_wins: bool) -> bool:
-    values = record.values(now_ms)
-    if is_last_write_wins and not any(map(data_type_of, values)):
-        return record.winner(now_ms) is not None
-    return bool(values)

@@ -31,6 +31,7 @@ import msgspec
 import trio
 
 from dynamo_py.causality import decode_record
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import older_members
@@ -434,11 +435,7 @@ class _Match:
         record may have changed meanwhile. The limit is one more than fits on a page, so that the
         caller notices when the page is full.
         """
-        decoded = decode_record(record)
-        seen = decoded.values(now_ms)
-        if self._has_one_winner:
-            winner = decoded.winner(now_ms)
-            seen = (winner,) if winner else ()
+        seen = visible_values(decode_record(record), now_ms, self._has_one_winner)
         steps = self._search.steps(split_routing_key(key)[1], seen, limit=LIMIT_MAX + 1)
         found = next(steps)
         for step in steps:  # Only a very long list takes more than one step.

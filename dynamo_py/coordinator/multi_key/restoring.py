@@ -9,7 +9,9 @@ This module implements the rules of ``dyn-cli restore``:
 
 Writes are ordered by their hybrid logical clock timestamps. Version vectors cannot be used, because
 they are trimmed, and no longer show which writes a month-old record has seen. A restored value
-counts as written at its original time.
+counts as written at its original time. If both sides have the same write, the later `expire`
+decides. Without ``since``, a newer value from the backup also takes the expiry time from an even
+later `expire`.
 
 A key is written in one step, with all its siblings, and only if no other client has written to it
 since it was read. Otherwise it is read again.
@@ -30,6 +32,9 @@ from dynamo_py.causality import (
     encode_context,
     timestamp_at,
 )
+from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.siblings import EXPIRY_FIELD, last_expire
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
 from dynamo_py.cluster.maps.buckets import apply_write_defaults, is_last_write_wins
 from dynamo_py.coordinator.batch import Outcomes
@@ -55,7 +60,9 @@ from dynamo_py.wire.client.backups import (
     RestoreMany,
     SavedKey,
     SavedValue,
+    last_saved_expire,
     saved_value,
+    without_saved_stamp,
 )
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import VALUES_MAX, Get, Put, Quorum
@@ -112,7 +119,10 @@ class Restorer:
             wanted = _unexpired(each.values, now_ms)
             kept = self._status_if_kept(each, wanted, record, message, now_ms)
             if kept is None:
-                writes[number] = each.key, _write(each, wanted, record, message, now)
+                write = _write(each, wanted, record, message, now)
+                if not message.since and each.timestamp < ORIGINAL_TIMESTAMP_END:
+                    write = _with_later_expiry(write, each, record, now_ms)
+                writes[number] = each.key, write
             else:
                 outcomes[number] = kept
         strong = {n: writes.pop(n) for n, (key, _) in list(writes.items()) if is_strong(key)}
@@ -170,6 +180,7 @@ class Restorer:
             ttl_ms=max(1, write.expires_ms - self._wall_ms()) if write.expires_ms else 0,
             fields=dict(write.fields),
             expires_ms=write.expires_ms,  # A coordinator of release 0.3 understands only `ttl_ms`.
+            expiry_seen=write.expiry_seen,
         )
         try:
             return await self._coordinator.carry_out(put, deadline=deadline)
@@ -189,9 +200,9 @@ class Restorer:
             return EXPIRED
         if held is EMPTY:
             return ABSENT if message.is_trial else None
-        since, values = message.since, held.values(now_ms)
+        since, values = message.since, live_values(held, now_ms)
         bucket = self._coordinator.view.buckets.properties_of_key(saved.key)
-        if is_last_write_wins(bucket) and held.winner(now_ms) is None:
+        if not visible_values(held, now_ms, is_last_write_wins(bucket)):
             values = ()  # A later delete hides these values from readers.
         if message.is_once and held.has_write(_write_id(saved.write_id, saved.timestamp, 0)):
             return RESTORED
@@ -199,12 +210,15 @@ class Restorer:
             return ABSENT if message.is_trial else None
         written = max(sibling.timestamp for sibling in values)
         original = max(sibling.original_timestamp for sibling in values)
-        if written > since and [saved_value(sibling) for sibling in values] == wanted:
+        held_times = original, last_expire(sibling.expiry_stamp for sibling in values)
+        saved_times = saved.timestamp, last_saved_expire(wanted)
+        is_equal = list(map(saved_value, values)) == list(map(without_saved_stamp, wanted))
+        if written > since and is_equal:
             # Rewrite equal values if they are dated earlier than in the backup. Otherwise, a backup
             # from between the two times would win a later merge.
-            needs_its_time = original < saved.timestamp < ORIGINAL_TIMESTAMP_END
+            needs_its_time = held_times < saved_times and saved.timestamp < ORIGINAL_TIMESTAMP_END
             return None if needs_its_time and not message.is_trial else SAME
-        if original > saved.timestamp and (message.is_trial or not since):
+        if held_times > saved_times and (message.is_trial or not since):
             return YOUNGER
         if written > since > 0:
             return YOUNGER
@@ -241,6 +255,29 @@ def _write(
         for write_id, value in zip(write_ids, wanted, strict=True)
     ]
     return writes[0] if len(writes) == 1 else replace(writes[0], siblings=tuple(writes[1:]))
+
+
+def _with_later_expiry(write: Write, saved: SavedKey, held: Record, now_ms: int) -> Write:
+    """Return ``write`` with the expiry time of an `expire` that is later than the saved values.
+
+    The result also yields to an `expire` that arrives between the read of ``held`` and the write.
+    """
+    values = live_values(held, now_ms)
+    if not values:
+        return write
+    write = replace(write, expiry_seen=held.expiry_timestamp())
+    latest = max(values, key=lambda sibling: last_expire([sibling.expiry_stamp]))
+    stamp = latest.expiry_stamp
+    # Stamps and writes take their counters from different clocks, so compare only milliseconds.
+    is_after_write = milliseconds(stamp.timestamp) > milliseconds(saved.timestamp)
+    if not (is_after_write and last_expire([stamp]) > last_saved_expire(saved.values)):
+        return write
+
+    def changed(each: Write) -> Write:
+        fields = {**each.fields, EXPIRY_FIELD: stamp.encode()}
+        return replace(each, expires_ms=latest.expires_ms, fields=fields)
+
+    return replace(changed(write), siblings=tuple(map(changed, write.siblings)))
 
 
 def _replacing_context(held: Record, since: int) -> Context:

@@ -12,6 +12,7 @@ import msgspec
 
 from dynamo_py.causality import EMPTY, Record, Sibling, decode_record, encode_context
 from dynamo_py.causality.data_types import DATA_TYPES, TypeState, data_type_of, encode_change
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.client.properties import TTL_S_MAX
 from dynamo_py.client.results import dot_text
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
@@ -68,10 +69,13 @@ class ObjectPage(Resource):
 
     def _document(self, routing: bytes, found: Fetched) -> dict[str, Any]:
         record, properties = _record_in(found), self._properties(routing)
-        values = record.values(found.now_ms)
+        values = live_values(record, found.now_ms)
         bucket, key = split_routing_key(routing)
         concurrency = records.concurrency_of(routing, properties)
-        winner = record.winner(found.now_ms) if concurrency == "last_write_wins" else None
+        winner = None
+        if concurrency == "last_write_wins":
+            visible = records.distinct(visible_values(record, found.now_ms, True))
+            winner = visible[0] if len(visible) == 1 else None
         shown = records.distinct(values)
         hidden = {each.dot for each in values} - {each.dot for each in shown}
         merged = None

@@ -12,6 +12,7 @@ import msgspec
 from dynamo_py.causality import Sibling, SiblingWithFields, decode_record
 from dynamo_py.causality.data_types import DATA_TYPES, data_type_of, merged_state
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.results import dot_text
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
@@ -77,7 +78,7 @@ def sibling_document(
     shown = text_of(sibling, properties)
     if sibling.value is None:
         shown = ValueText("", "deleted")
-    elif not sibling.is_value_at(now_ms):
+    elif all(each.write_id != sibling.write_id for each in values):
         shown = ValueText("", "expired") if data_type else shown._replace(form="expired")
     elif data_type:
         shown = shown._replace(form="bytes")
@@ -110,10 +111,8 @@ def row(routing: bytes, stored: bytes, properties: BucketProperties, now_ms: int
     ``stored`` is the key's encoded record.
     """
     record = decode_record(stored)
-    values = record.values(now_ms)
-    if concurrency_of(routing, properties) == "last_write_wins":
-        winner = record.winner(now_ms)
-        values = () if winner is None else (winner,)
+    has_one_winner = concurrency_of(routing, properties) == "last_write_wins"
+    values = visible_values(record, now_ms, has_one_winner)
     shown = in_order(distinct(values))
     found = {"key": quote(routing.partition(SEPARATOR)[2], safe=""), "values": len(shown)}
     if not shown:

@@ -6,6 +6,7 @@ from urllib.parse import quote
 
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.data_types import TypeState, data_type_of, encode_change, merged_state
+from dynamo_py.causality.visibility import live_values
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.http.protocol.exchange import (
@@ -132,7 +133,7 @@ def state_in(fetched: Fetched, data_type: str) -> TypeState | None:
     """
     if fetched.record is None:
         return None
-    values = decode_record(fetched.record).values(fetched.now_ms)
+    values = live_values(decode_record(fetched.record), fetched.now_ms)
     for sibling in values:
         found = data_type_of(sibling)
         if found != data_type:

@@ -12,6 +12,7 @@ import msgspec
 from dynamo_py.causality import Record, Sibling, SiblingWithFields, decode_record, encode_context
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.results import dot_text
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
@@ -69,12 +70,9 @@ class RiakObject:
     def __init__(self, stored: bytes | None, now_ms: int, properties: BucketProperties) -> None:
         """``stored`` is the key's encoded record, or None if there is no record."""
         record = Record() if stored is None else decode_record(stored)
-        siblings = record.values(now_ms)
+        siblings = visible_values(record, now_ms, is_last_write_wins(properties))
         self.expires = any(sibling.expires_ms for sibling in record.siblings)
         """Whether a sibling has an expiry time, so that the visible values depend on ``now_ms``."""
-        if len(siblings) > 1 and is_last_write_wins(properties):
-            winner = record.winner(now_ms)
-            siblings = () if winner is None else (winner,)
         self.is_deleted = bool(record.siblings) and not siblings
         """Whether the key has no value, but still has a tombstone or an expired value."""
         self.context = encode_context(record.context()) if record.siblings else b""

@@ -6,9 +6,11 @@ credentials, and restore users and keys.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from dynamo_py.causality import Sibling
+from dynamo_py.causality.siblings import EXPIRY_FIELD, last_expire, stamp_in
 from dynamo_py.wire.messages import (
     AboutKeys,
     Counter,
@@ -98,12 +100,23 @@ class SavedValue(NamedTuple):
     expires_ms: Counter
     """The expiry time in milliseconds since 1970, or 0 if the value never expires."""
     fields: dict[str, bytes]
-    """The named fields that are stored with the value, such as its content type."""
+    """The named fields that are stored with the value, such as its content type. If `expire` has
+    set the expiry time, the field ``:expiry`` holds its stamp, which nodes of level 3 ignore."""
 
 
 def saved_value(sibling: Sibling) -> SavedValue:
     """Return a sibling's value, expiry time and fields, without the metadata of its write."""
     return SavedValue(sibling.value or b"", sibling.expires_ms, sibling.value_fields)
+
+
+def without_saved_stamp(value: SavedValue) -> SavedValue:
+    """Return ``value`` without its expiry stamp, for a comparison with `saved_value`."""
+    return value._replace(fields={k: v for k, v in value.fields.items() if k != EXPIRY_FIELD})
+
+
+def last_saved_expire(values: Iterable[SavedValue]) -> int:
+    """Return the timestamp of the latest `expire` that ``values`` record, or 0 if there is none."""
+    return last_expire(stamp_in(each.fields) for each in values)
 
 
 class SavedKey(NamedTuple):

@@ -153,7 +153,7 @@ class Put(Request[Stored], frozen=True):
     """
     expires_ms: Counter | None = None
     """The exact expiry time in milliseconds since 1970, or 0 for no expiry. Unless it is None, it
-    overrides ``ttl_ms`` and the bucket's TTL. It is meant for restoring backups."""
+    overrides ``ttl_ms`` and the bucket's TTL. It is meant for keeping an earlier expiry time."""
     bounds: CounterBounds | None = None
     """The limits for a change to a counter in a strong bucket. If the new value would lie outside
     them, the put fails with `ConditionFailed`."""
@@ -279,7 +279,7 @@ class GetCopy(Request[Copy], frozen=True):
     get in its metrics."""
 
 
-@message(15, fields_before=(2, 4, 8))
+@message(15, fields_before=(2, 4, 8, 10))
 class ScanPage(Message, frozen=True):
     """The reply to `Scan`. More pages can follow even if this page is empty."""
 
@@ -309,6 +309,9 @@ class ScanPage(Message, frozen=True):
     is_cut: bool = False
     """Whether the page shows the requested ``cut``. If too few replicas still hold that cut, the
     page shows the current records instead."""
+    deleted_last: list[Counter] = []
+    """The indexes in ``keys`` of the keys that do not exist under last-write-wins, because their
+    newest write is a delete or has expired. A client that applies that rule itself skips them."""
 
 
 @request(

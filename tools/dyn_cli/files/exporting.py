@@ -144,7 +144,7 @@ class Exporter:
 
     def _add(self, partition: int, page: ScanPage, codec: str | None) -> None:
         for key, record in zip(page.keys, page.records, strict=True):
-            saved = saved_key(key, record, codec)
+            saved = saved_key(key, record, codec, page.now_ms)
             is_csv = self._format == "csv"
             row = csv_export.row_of(saved, self._delimiter) if is_csv else to_line(saved) + b"\n"
             self._rows.append(row)

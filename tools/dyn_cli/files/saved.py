@@ -39,6 +39,7 @@ from dynamo_py.causality.data_types import (
     decode_state,
     encode_state,
 )
+from dynamo_py.causality.visibility import live_values
 from dynamo_py.client.values.codecs import codec_named, value_of
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
@@ -134,15 +135,16 @@ def to_line(saved: Saved) -> bytes:
 # --- from the store -------------------------------------------------------------------------------
 
 
-def saved_key(routing_key: bytes, record: bytes, codec: str | None) -> Saved:
+def saved_key(routing_key: bytes, record: bytes, codec: str | None, now_ms: int = 0) -> Saved:
     """Convert a node's encoded record, which must have at least one value, to its exported form.
 
-    ``codec`` is the codec of the key's bucket.
+    ``codec`` is the codec of the key's bucket. Values that expire by ``now_ms`` are omitted.
     """
     bucket, _, key = routing_key.partition(SEPARATOR)
     # Merge concurrent states of a counter, set or map now, because their exported form lacks the
     # information needed to merge them.
-    siblings = with_merged_states([saved_value(each) for each in decode_record(record).values(0)])
+    values = live_values(decode_record(record), now_ms)
+    siblings = with_merged_states([saved_value(each) for each in values])
 
     def form(*, is_base64: bool) -> Saved:
         first, *others = (_saved_value(each, codec, is_base64=is_base64) for each in siblings)
