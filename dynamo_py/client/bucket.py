@@ -15,7 +15,9 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast, overload
 
 import msgspec
 
+from dynamo_py.causality import decode_outline, decode_record
 from dynamo_py.causality.data_types import DataType
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client import strong
 from dynamo_py.client.admin import Admin
 from dynamo_py.client.changes.changes import Changes, feed_timeout_s
@@ -57,6 +59,7 @@ from dynamo_py.client.routing.requests import (
 )
 from dynamo_py.client.scans.conditions import ANY, find_message
 from dynamo_py.client.scans.finding import Finding
+from dynamo_py.client.scans.resolved_matches import Resolution, ResolvedMatches
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
@@ -116,6 +119,13 @@ class _Reading(NamedTuple):
     properties: BucketProperties
     codec: Codec
     is_last_write_wins: bool
+
+
+def _is_hidden(reply: wire.Fetched, properties: BucketProperties) -> bool:
+    """Return whether the bucket's last-write-wins hides the key. No other resolver reveals it."""
+    if properties.resolver != LAST_WRITE_WINS or reply.record is None:
+        return False
+    return not visible_values(decode_outline(reply.record), reply.now_ms, is_last_write_wins=True)
 
 
 @answers(STORE_SUGGESTIONS)
@@ -343,6 +353,11 @@ class Bucket(Generic[V]):
                         self._requests.bucket_set(entry)
         return self._current_codec() is not used
 
+    @property
+    def _has_own_winner(self) -> bool:
+        """Whether this object applies last-write-wins, whatever the bucket's properties say."""
+        return self._resolver is last_write_wins
+
     def _is_last_write_wins(self, properties: BucketProperties) -> bool:
         """Return whether reads of this bucket return only the newest of a key's siblings."""
         if self._resolver is not None:
@@ -384,7 +399,7 @@ class Bucket(Generic[V]):
 
     def _fetched(self, key: Key, reply: wire.Fetched, reading: _Reading | None = None) -> Fetched:
         """Decode the reply to a get, and merge its siblings if the bucket was given a resolver."""
-        _, codec, is_last_write_wins = reading or self._reading()
+        properties, codec, is_last_write_wins = reading or self._reading()
         resolver = self._resolver
         try:
             found = fetched(key, reply, codec.decode, is_last_write_wins, codec.are_same)
@@ -392,7 +407,11 @@ class Bucket(Generic[V]):
             found = without_unreadable_losers(self._undecoded(key, reply), codec.decode)
         if self._model is not None:
             refuse_data_types(found)
-        if resolver is None or is_last_write_wins or len(found.siblings) < 2:
+        if resolver is None or is_last_write_wins:
+            return found
+        if _is_hidden(reply, properties):
+            return msgspec.structs.replace(found, chosen=())
+        if len(found.siblings) < 2:
             return found
         chosen = msgspec.structs.replace(found.siblings[-1], value=merged(found, resolver))
         return msgspec.structs.replace(found, chosen=(chosen,))
@@ -407,7 +426,9 @@ class Bucket(Generic[V]):
         return expected(wire.Fetched, reply, message)
 
     def _undecoded(self, key: Key, reply: wire.Fetched) -> Fetched:
-        return fetched(key, reply, bytes, self._is_last_write_wins(self._properties()))
+        properties = self._properties()
+        is_last_write_wins = self._is_last_write_wins(properties) or _is_hidden(reply, properties)
+        return fetched(key, reply, bytes, is_last_write_wins)
 
     @suggests_keywords(WRITING)
     async def put(
@@ -662,7 +683,7 @@ class Bucket(Generic[V]):
         """
         requests, left = self._requests, Countdown(self._requests, timeout)
         put = expiry_change(self._key(key), ttl_ms(ttl), wire.Quorum(), requests.ring_digest)
-        is_last_write_wins = self._is_last_write_wins(self._properties())
+        is_last_write_wins = self._has_own_winner or self._properties().resolver == LAST_WRITE_WINS
         return await change_expiry(
             requests.ask, requests.writes, put, left, is_last_write_wins=is_last_write_wins
         )
@@ -783,7 +804,13 @@ class Bucket(Generic[V]):
         asked = scan_range(self._prefix, prefix, start, stop, reverse=reverse)
         show = self._scanned if values else None
         return BucketScan(
-            self._requests, asked, show=show, limit=limit, cursor=cursor, timeout_s=timeout
+            self._requests,
+            asked,
+            show=show,
+            limit=limit,
+            cursor=cursor,
+            timeout_s=timeout,
+            is_last_write_wins=self._has_own_winner,
         )
 
     @overload
@@ -838,7 +865,8 @@ class Bucket(Generic[V]):
 
         Each match is a `Fetched`, as from `get`, with the key in its ``key`` attribute. Matches are
         sorted by the field, in descending order with ``reverse=True``. ``limit``, ``cursor`` and
-        ``timeout`` work as in `scan`.
+        ``timeout`` work as in `scan`. If you passed a resolver to `Store.bucket`, a key with
+        siblings is returned only if its resolved value matches.
 
         You must first declare the indexed fields in the bucket's properties, as in
         ``admin.set_bucket(..., index="city,age")``.
@@ -854,16 +882,38 @@ class Bucket(Generic[V]):
             codec=codec,
             declared=declared_types(model, field),
         )
+        resolved = ResolvedMatches(asked, self._resolution, lambda: self._properties().codec)
         return Finding(
             self._requests,
             asked,
             codec=codec,
             unknown_field=unknown_field(model, field),
             show=self._scanned,
+            resolved=None if self._resolver is None else resolved,
             limit=limit,
             cursor=cursor,
             timeout_s=timeout,
         )
+
+    def _resolution(self, found: Found) -> Resolution | None:
+        """Resolve the siblings of a match with this object's resolver, if it has any."""
+        record = decode_record(found.record)
+        if len(record.siblings) < 2:
+            return None
+        values = visible_values(record, found.now_ms, self._has_own_winner)
+        if self._has_own_winner or len(values) < 2:
+            return Resolution(values)
+        try:
+            result, codec = self._scanned(found), self._current_codec()
+            encoded = [codec.encode(value) for value in result.values]
+            if codec.keep_unknown is not None:
+                replaced = [each.value or b"" for each in values]
+                encoded = [codec.keep_unknown(data, replaced) for data in encoded]
+        except Exception:
+            return None  # The iteration raises the error when it reaches this key.
+        # The index terms of HTTP headers are not part of the value, so all of them still apply.
+        stored = [msgspec.structs.replace(each, value=data) for data in encoded for each in values]
+        return Resolution(stored, result)
 
     def _scanned(self, found: Found) -> Fetched:
         reply = wire.Fetched(found.record, found.now_ms, [], found.degraded, 0)
@@ -939,7 +989,7 @@ class Bucket(Generic[V]):
         the result. Deleted and expired keys are not counted, and a key with siblings counts once.
         """
         asked = scan_range(self._prefix, prefix, start, stop)
-        return await count_keys(self._requests, asked, timeout)
+        return await count_keys(self._requests, asked, timeout, self._has_own_winner)
 
     async def get_many(
         self, keys: Iterable[Key] | Scanned, *, r: QuorumLike = None, timeout: float | None = None
@@ -1126,6 +1176,7 @@ class Bucket(Generic[V]):
         ttl_ms: int = 0,
         replaces_all: bool = False,
         is_change: bool = False,
+        expires_ms: int | None = None,
         expiry_seen: int | None = None,
         earlier: Attempted | None = None,
     ) -> Stored:
@@ -1142,6 +1193,7 @@ class Bucket(Generic[V]):
             ttl_ms,
             if_unchanged=is_change or (self._is_strong and not replaces_all),
             replaces_all=replaces_all,
+            expires_ms=expires_ms,
             expiry_seen=expiry_seen,
         )
         if earlier is not None:

@@ -1289,7 +1289,8 @@ class Bucket(Generic[V]):
 
         Each match is a `Fetched`, as from `get`, with the key in its ``key`` attribute. Matches are
         sorted by the field, in descending order with ``reverse=True``. ``limit``, ``cursor`` and
-        ``timeout`` work as in `scan`.
+        ``timeout`` work as in `scan`. If you passed a resolver to `Store.bucket`, a key with
+        siblings is returned only if its resolved value matches.
 
         You must first declare the indexed fields in the bucket's properties, as in
         ``admin.set_bucket(..., index="city,age")``.

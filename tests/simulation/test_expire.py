@@ -374,7 +374,7 @@ def test_collection_follows_the_new_expiry_time(name: str) -> None:
     simulate(main, forget_after_s=1)
 
 
-def test_the_stamp_reaches_neither_a_backup_nor_an_older_client_nor_a_copied_value() -> None:
+def test_the_stamp_reaches_a_backup_but_neither_an_older_client_nor_a_copied_value() -> None:
     async def main(sim: Simulation) -> None:
         low, key, fields = sim.store.low_level, routing_key("sessions", "k"), {"ct": b"text/plain"}
         await low.put(key, b"ann", b"", fields=fields)
@@ -383,7 +383,7 @@ def test_the_stamp_reaches_neither_a_backup_nor_an_older_client_nor_a_copied_val
         (sibling,) = decode_record(record).siblings
         assert sibling.expiry_stamp.is_change
         assert saved_value(sibling) == (b"ann", sibling.expires_ms, fields)
-        assert list(row_of(key, record).values[0].fields) == ["ct"]
+        assert list(row_of(key, record).values[0].fields) == ["ct", ":expiry"]
         old_page = decode_body(*encode_body(ScanPage([key], None, records=[record]), 2))
         assert dict(decode_record(old_page.records[0]).siblings[0].fields) == fields
         await low.put(key + b"2", b"ann", b"", fields=dict(sibling.fields))
@@ -406,3 +406,44 @@ def test_expire_is_rejected_while_a_member_runs_an_older_release() -> None:
             assert await sessions.ttl(key) == about(100)
 
     simulate(main)
+
+
+@both_kinds
+def test_an_update_does_not_revive_a_value_that_expires_before_its_write(name: str) -> None:
+    async def main(sim: Simulation) -> None:
+        store = Store(EmbeddedRequests(sim.nodes[2]))
+        requests, other = store._requests, sim.store.bucket(name)
+
+        async def write_late(message, *, timeout_s: float):
+            if isinstance(message, Put) and requests.ask is write_late:
+                requests.ask = ask
+                await trio.sleep(2)
+                assert not await other.get("k")
+            return await ask(message, timeout_s=timeout_s)
+
+        await other.overwrite("k", b"old", ttl=1)
+        ask, requests.ask = requests.ask, write_late
+        await store.bucket(name).update("k", lambda value: (value or b"") + b"+")
+        assert b"old+" not in (await other.get("k")).values
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("skew_s", [0, 0.4])
+def test_a_rate_limiter_in_two_regions_carries_no_count_into_the_next_window(skew_s: float) -> None:
+    async def main(sim: Simulation) -> None:
+        async def count(store: Store, pauses: random.Random) -> None:
+            while sim.now < end_s:
+                value = await store.bucket("limits").counter("k").add(1, ttl=1)
+                calls_s.append(sim.now)
+                assert value <= sum(sim.now - 1.2 - skew_s <= each for each in calls_s) + 1
+                await trio.sleep(pauses.uniform(0, 0.08))
+
+        sim.host(1).clock.jump(skew_s)
+        async with sim.client("far", region="us") as us:
+            calls_s, end_s = [], sim.now + 5
+            await together(
+                partial(count, sim.store, random.Random(0)), partial(count, us, random.Random(1))
+            )
+
+    Simulation(seed=1, regions={"eu": 1, "us": 1}, replicas=1, partitions=4).run(main)

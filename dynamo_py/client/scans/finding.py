@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import base64
 from binascii import crc32
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
 
 from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
+from dynamo_py.client.scans.resolved_matches import ResolvedMatches
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest, ProtocolError, QuorumNotMet
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.finding import Find, FoundPage
+from dynamo_py.wire.client.values import Get, Quorum
 from dynamo_py.wire.terms import is_top_level
 
 PAGE_KEYS_FIRST = 32
@@ -23,9 +25,19 @@ quickly."""
 LARGE_PAGE_BYTES = 1024 * 1024
 """Size from which a page is followed by a page of about as many matches. The node would otherwise
 read many large values that do not fit into its reply."""
+CONCURRENT_GETS = 8
+"""Maximum number of postponed keys that are read concurrently when a query resumes."""
+
+
+class _Cursor(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    digest: int
+    last: bytes
+    postponed: list[bytes] = []
+    """See `ResolvedMatches.postponed_at`."""
+
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
+_decode = msgspec.msgpack.Decoder(_Cursor).decode
 
 log = get_logger(__name__)
 
@@ -41,6 +53,7 @@ class Finding(Scanned):
         codec: str,
         unknown_field: str = "",
         show: Callable[[Found], Any] | None,
+        resolved: ResolvedMatches | None = None,
         limit: int | None,
         cursor: str | None,
         timeout_s: float | None,
@@ -48,6 +61,7 @@ class Finding(Scanned):
         """``codec`` is the codec in the bucket's properties. See `Scanned` for most of the rest.
 
         ``unknown_field`` is a field of the index that the bucket's model does not have, if any.
+        ``resolved`` corrects the matches if the client has its own resolver.
         """
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
         self._asked = asked
@@ -59,8 +73,11 @@ class Finding(Scanned):
         self._page_keys = PAGE_KEYS_FIRST if limit is None else min(limit + 1, PAGE_KEYS)
         self._start: bytes | None = b""
         """The position at which the next page starts, or None after the last page."""
+        self._resolved = resolved
+        self._unread: list[bytes] = []
+        """The postponed keys that the cursor names, until they have been read."""
         if cursor is not None:
-            self._asked, self._last = _read_cursor(asked, codec, cursor)
+            self._asked, self._last, self._unread = _read_cursor(asked, codec, cursor)
             self._start = self._last
 
     @property
@@ -68,12 +85,16 @@ class Finding(Scanned):
         return self._start is None
 
     def _cursor_after(self, last: bytes) -> str:
-        packed = _encode((_digest(self._asked), last))
+        postponed = self._resolved.postponed_at(last) if self._resolved else []
+        postponed += self._unread
+        # Earlier releases read only cursors without postponed keys.
+        packed = _encode((_digest(self._asked), last, *([postponed] if postponed else ())))
         return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
     async def _fetch_next(self) -> None:
         left = Countdown(self._requests, self._left_s)
         try:
+            await self._read_postponed(left)
             page = await self._page(left)
         except (DeadlineExceeded, QuorumNotMet) as error:
             # A node that is given almost no time reports that its replicas have not answered.
@@ -92,14 +113,40 @@ class Finding(Scanned):
             self.warning = warning
             log.warning("find cannot match any value", bucket=self._bucket, reason=warning)
         prefix_length = len(self._asked.bucket)
-        self._found += (
+        matches: Iterable[Found] = (
             Found(key[prefix_length:], record, page.now_ms, position, page.degraded)
             for key, record, position in zip(page.keys, page.records, page.positions, strict=True)
         )
+        if self._resolved is not None:
+            self._resolved.forget_until(self._last)
+            matches = self._resolved.page(matches, page.next_start)
+        self._found += matches
         self._start = page.next_start
         self._is_degraded |= page.degraded
         is_large = sum(map(len, page.records)) >= LARGE_PAGE_BYTES
         self._page_keys = min(PAGE_KEYS, len(page.keys) + 1 if is_large else self._page_keys * 2)
+
+    async def _read_postponed(self, left: Countdown) -> None:
+        """Read the keys that the cursor names, because the nodes will not return them again."""
+        resolved, requests = self._resolved, self._requests
+        if resolved is None:
+            self._unread = []
+        if resolved is None or not self._unread:
+            return
+        keys = iter(list(self._unread))
+
+        async def read_keys() -> None:
+            for key in keys:
+                get = Get(self._asked.bucket + key, Quorum(), requests.ring_digest)
+                found = await ask_for(requests, get, timeout_s=left())
+                self._is_degraded |= found.degraded
+                if found.record is not None:
+                    resolved.resume(
+                        Found(key, found.record, found.now_ms, self._last, found.degraded)
+                    )
+                self._unread.remove(key)
+
+        await requests.in_parallel(read_keys, min(len(self._unread), CONCURRENT_GETS))
 
     def _misspelling(self, page: FoundPage) -> str:
         """Return a warning if nothing matches and the model lacks a field of the index."""
@@ -156,19 +203,19 @@ def _digest(asked: Find) -> int:
     return crc32(_encode((*query, *asked.conditions)))
 
 
-def _read_cursor(asked: Find, codec: str, cursor: str) -> tuple[Find, bytes]:
-    """Return the request to resume with, and the index position in a cursor.
+def _read_cursor(asked: Find, codec: str, cursor: str) -> tuple[Find, bytes, list[bytes]]:
+    """Return the request to resume with, and the index position and postponed keys in a cursor.
 
     A query that release 0.3 has started is resumed without conditions, which keeps its order.
     Raises `InvalidRequest` if the cursor is not for this query.
     """
     try:
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)
-        digest, last = _decode(packed)
+        digest, last, postponed = msgspec.structs.astuple(_decode(packed))
     except (TypeError, ValueError, msgspec.MsgspecError):
         raise InvalidRequest("not a cursor: pass the cursor of an earlier find") from None
     if digest == _digest(asked):
-        return asked, last
+        return asked, last, postponed
     if digest == _digest(_without_conditions(asked)) and _is_known_to_0_3(asked, codec):
-        return _without_conditions(asked), last
+        return _without_conditions(asked), last, postponed
     raise InvalidRequest("a cursor of another find: pass it with the same field and values")

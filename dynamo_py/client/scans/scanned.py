@@ -27,6 +27,8 @@ class Found(NamedTuple):
     """The position that a cursor stores in order to resume after this key."""
     degraded: bool
     """Whether acknowledged writes may be missing."""
+    result: Any = None
+    """The item to return, if it has already been decoded."""
 
 
 def key_of(found: Found) -> str | bytes:
@@ -93,6 +95,8 @@ class Scanned(ABC, Generic[V_co]):
         found = await self._next()
         if found is None:
             raise StopAsyncIteration
+        if found.result is not None:
+            return cast(V_co, found.result)
         return cast(V_co, key_of(found) if self._show is None else self._show(found))
 
     async def _next(self) -> Found | None:

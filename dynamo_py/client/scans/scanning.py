@@ -47,11 +47,15 @@ class BucketScan(Scanned):
         limit: int | None = None,
         cursor: str | None = None,
         timeout_s: float | None = None,
+        is_last_write_wins: bool = False,
     ) -> None:
-        """If ``show`` is given, whole records are read, and it converts each to the item to
-        return."""
+        """If ``show`` is given, whole records are read, and it converts each to the item to return.
+
+        ``is_last_write_wins`` applies that rule even if the bucket's properties do not.
+        """
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
         self._range = asked
+        self._is_last_write_wins = is_last_write_wins
         self._page_keys = min(PAGE_KEYS, PAGE_KEYS_FIRST if limit is None else limit + 1)
         self._partition, self._start = 0, b""
         """The partition and key at which the next page starts."""
@@ -147,12 +151,21 @@ class BucketScan(Scanned):
             Found(key[prefix_length:], record, page.now_ms, key[prefix_length:], page.degraded)
             for key, record in zip(page.keys, records, strict=True)
         ]
+        if self._is_last_write_wins and page.deleted_last:
+            hidden = set(page.deleted_last)
+            found = [each for number, each in enumerate(found) if number not in hidden]
         return _Page(found, sum(map(len, records)), page.next_start)
 
 
-async def count_keys(requests: RequestSender, asked: ScanRange, timeout_s: float | None) -> int:
+async def count_keys(
+    requests: RequestSender,
+    asked: ScanRange,
+    timeout_s: float | None,
+    is_last_write_wins: bool = False,
+) -> int:
     """Return the number of keys in a range, without reading their values."""
     count = 0
-    async for _ in BucketScan(requests, asked, timeout_s=timeout_s):
+    scan = BucketScan(requests, asked, timeout_s=timeout_s, is_last_write_wins=is_last_write_wins)
+    async for _ in scan:
         count += 1
     return count

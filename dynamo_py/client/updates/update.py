@@ -93,6 +93,7 @@ class SendWrite(Protocol):
         *,
         ttl_ms: int,
         is_change: bool,
+        expires_ms: int | None,
         expiry_seen: int | None,
     ) -> Awaitable[Stored]:
         """With ``is_change``, raise `ConditionFailed` if the key was written since ``context``."""
@@ -342,6 +343,7 @@ class Update:
             self._left(),
             ttl_ms=draft.ttl_ms,
             is_change=is_change,
+            expires_ms=draft.expires_ms,
             expiry_seen=draft.expiry_seen,
         )
 
@@ -428,7 +430,9 @@ def _unchanged(found: Fetched, read: wire.Fetched) -> Draft:
     """
     left = [sibling.ttl for sibling in found.siblings]
     left_ms = 0 if None in left else ttl_ms(max(filter(None, left), default=None))
-    return Draft(None, left_ms, found.context.data, expiry_timestamp_in(read) if left else None)
+    expiry_seen = expiry_timestamp_in(read) if left else None
+    expires_ms = read.now_ms + left_ms if left_ms else None
+    return Draft(None, left_ms, found.context.data, expiry_seen, expires_ms)
 
 
 def _refuse_data_type(found: Fetched) -> None:

@@ -76,6 +76,9 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
     """The context of the read that the round started from."""
     expiry_seen: int | None = None
     """Set if the value should keep the key's expiry time. See `Put.expiry_seen`."""
+    expires_ms: int | None = None
+    """The expiry time to keep. Only nodes before release 0.4 count ``ttl_ms`` from the write, which
+    revives a value that expires during the update."""
 
 
 class Ticket:
