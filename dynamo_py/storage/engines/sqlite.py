@@ -9,7 +9,7 @@ A batch is written with a single call into the sqlite3 module. It is one stateme
 do all the work, including the update of the totals. The reason is that the writer thread shares the
 global interpreter lock (GIL) with the event loop. Each call releases the GIL, and may wait for a
 whole switch interval to get it back if the loop is busy. Six calls per batch take four times as
-long as one. Only a large batch of small records uses several calls, because the triggers would cost
+long as one. Only a large batch of small rows uses several calls, because the triggers would cost
 too much CPU time.
 
 To compare a row's key, SQLite reads the entire row, unless the row fits in one page. So a value of
@@ -29,7 +29,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import chain, groupby
-from operator import itemgetter, lt
+from operator import attrgetter, itemgetter, lt
 from pathlib import Path
 from struct import Struct
 from typing import Any, NamedTuple, TypeGuard
@@ -66,8 +66,8 @@ from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
 
 CHANGES_PER_STATEMENT_MAX = 4096
 """Maximum number of changes per statement. Each needs 5 of the 32,766 variables SQLite allows."""
-INSERTED_MIN = 64
-"""Minimum number of records for a bulk insert, which does not use the triggers."""
+BULK_MIN = 64
+"""Minimum number of changes that are applied in bulk, which does not use the triggers."""
 RANGES_MAX = 64
 """Maximum number of partitions for which a bulk insert checks if its key ranges are empty."""
 LARGE_BYTES = 16 * 1024
@@ -216,9 +216,16 @@ def _triggers(space: Space, table: str) -> Iterator[str]:
             f"CREATE TEMP TRIGGER {name}_{table} INSTEAD OF INSERT ON changes"
             f" WHEN NEW.space = {condition} BEGIN {body} END"
         )
+    # Bulk removals need a view too. For ``(partition, key) IN``, SQLite scans whole partitions.
+    yield f"CREATE TEMP VIEW removed_{table} AS SELECT 0 AS partition, 0 AS key"
+    yield (
+        f"CREATE TEMP TRIGGER bulk_remove_{table} INSTEAD OF INSERT ON removed_{table}"
+        f" BEGIN {_REMOVE.format(table=table)} END"
+    )
 
 
 _CHECKSUM_HEADER = Struct(">BqI")
+_address_of = attrgetter("space", "partition", "key")
 
 
 class _Totals(NamedTuple):
@@ -475,25 +482,23 @@ class SqliteTables:
             with self._transaction():
                 for change in changes:
                     self._store((change,))
-        elif self._suits_bulk_insert(changes, longest):
+        elif self._suits_bulk(changes, longest):
             with self._transaction():
-                self._insert(changes)
+                self._apply_in_bulk(changes)
         else:
             with self._translating():
                 self._store(changes)
         self._invalidate()
 
-    def _suits_bulk_insert(self, changes: Sequence[RowChange], longest: int) -> bool:
-        """Return whether the changes store many records inline, and are in table order."""
-        if len(changes) < INSERTED_MIN or (longest > INLINE_BYTES_MAX and self._has_large_table):
+    def _suits_bulk(self, changes: Sequence[RowChange], longest: int) -> bool:
+        """Return whether there are many changes to inline rows of one space, in table order."""
+        if len(changes) < BULK_MIN or (longest > INLINE_BYTES_MAX and self._has_large_table):
             return False
-        if any(change.value is None or change.space is not Space.RECORDS for change in changes):
-            return False
-        rows = [(change.partition, change.key) for change in changes]
-        return all(map(lt, rows, rows[1:]))
+        rows = list(map(_address_of, changes))
+        return rows[0][0] is rows[-1][0] and all(map(lt, rows, rows[1:]))
 
-    def _insert(self, changes: Sequence[RowChange]) -> None:
-        """Store records that `_suits_bulk_insert` accepts. Needs a transaction.
+    def _apply_in_bulk(self, changes: Sequence[RowChange]) -> None:
+        """Apply changes that `_suits_bulk` accepts. Needs a transaction.
 
         This updates the totals once, whereas the triggers do that for each row.
         """
@@ -501,44 +506,51 @@ class SqliteTables:
         if has_large:  # Only the triggers remove large values.
             self._store(changes)
             return
-        parameters: list[object] = []
-        space, size_bytes = Space.RECORDS, 0
+        stored: list[object] = []
+        removed: list[object] = []
+        space, size_bytes = changes[0].space, 0
         for change in changes:
             partition, key, value = change.partition, change.key, change.value
-            assert value is not None, "asked before"
-            parameters += (partition, key, value, checksum(space, partition, key, value))
-            size_bytes += len(key) + len(value)
-        rows = ",".join(["(?,?,?,?)"] * len(changes))
-        self._writer.execute(
-            f"INSERT INTO {TABLES[space]} (partition, key, value, checksum) VALUES {rows}"
-            " ON CONFLICT (partition, key)"
-            " DO UPDATE SET value = excluded.value, checksum = excluded.checksum",
-            parameters,
-        )
+            if value is None:
+                removed += (partition, key)
+            else:
+                stored += (partition, key, value, checksum(space, partition, key, value))
+                size_bytes += len(key) + len(value)
+        if stored:
+            self._writer.execute(
+                f"INSERT INTO {TABLES[space]} (partition, key, value, checksum)"
+                f" VALUES {_marks(len(stored) // 4, 4)} ON CONFLICT (partition, key)"
+                " DO UPDATE SET value = excluded.value, checksum = excluded.checksum",
+                stored,
+            )
+        if removed and old_rows:
+            rows = _marks(len(removed) // 2, 2)
+            self._writer.execute(f"INSERT INTO removed_{TABLES[space]} VALUES {rows}", removed)
         self._writer.execute(
             "UPDATE totals SET rows = rows + ?, bytes = bytes + ? WHERE space = ?",
-            (len(changes) - old_rows, size_bytes - old_bytes, space),
+            (len(stored) // 4 - old_rows, size_bytes - old_bytes, space),
         )
 
     def _replaced_by(self, changes: Sequence[RowChange]) -> tuple[int, int, bool]:
-        """Return the number and size of the records that sorted ``changes`` will replace.
+        """Return the number and size of the rows that sorted ``changes`` will replace or remove.
 
         The third result is whether any of them has a large value. The size is then incomplete.
         """
+        space = changes[0].space
         addresses = [(change.partition, change.key) for change in changes]
         ranges: list[object] = []
         for partition, its_addresses in groupby(addresses, itemgetter(0)):
             keys = [key for _, key in its_addresses]
             ranges += [partition, keys[0], keys[-1]]
-        if len(ranges) <= 3 * RANGES_MAX:  # A bulk load writes into empty key ranges.
-            query = " UNION ALL ".join([_ANY_BETWEEN[Space.RECORDS]] * (len(ranges) // 3))
+        # A bulk load writes into empty key ranges, and so do new entries of the due index.
+        if len(ranges) <= 3 * RANGES_MAX:
+            query = " UNION ALL ".join([_ANY_BETWEEN[space]] * (len(ranges) // 3))
             if self._writer.execute(query + " LIMIT 1", ranges).fetchone() is None:
                 return 0, 0, False
-        pairs = ",".join(["(?,?)"] * len(addresses))
         count, size_bytes, has_large = self._writer.execute(
             "SELECT count(*), coalesce(sum(length(key) + length(value)), 0),"
-            f" max(typeof(value) = 'integer') FROM (VALUES {pairs})"
-            f" CROSS JOIN {TABLES[Space.RECORDS]} ON partition = column1 AND key = column2",
+            f" max(typeof(value) = 'integer') FROM (VALUES {_marks(len(addresses), 2)})"
+            f" CROSS JOIN {TABLES[space]} ON partition = column1 AND key = column2",
             [*chain(*addresses)],
         ).fetchone()
         return count, size_bytes, bool(has_large)
@@ -708,6 +720,11 @@ class SqliteTables:
 def checksum(space: Space, partition: int, key: bytes, value: bytes) -> int:
     """Return the CRC-32 that is stored with a row."""
     return crc32(value, crc32(_CHECKSUM_HEADER.pack(space, partition, len(key)) + key))
+
+
+def _marks(rows: int, columns: int) -> str:
+    """Return the placeholders for a VALUES clause."""
+    return ",".join([f"({','.join('?' * columns)})"] * rows)
 
 
 def _without_end(within: KeyRange) -> KeyRange:

@@ -19,8 +19,8 @@ from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, KeyRange, Row
 from dynamo_py.storage.engines import sqlite as sqlite_module
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite import (
+    BULK_MIN,
     INLINE_BYTES_MAX,
-    INSERTED_MIN,
     READ_ROWS_MAX,
     READ_VALUE_BYTES_MAX,
     WRITTEN_BYTES,
@@ -593,7 +593,7 @@ def sqlite() -> ctypes.CDLL:
 
 def test_sqlite_keeps_the_values_of_only_a_few_batches(path, sqlite):
     with closing(SqliteTables(path)) as tables:
-        changes = [put(b"%02d" % number, bytes(4000)) for number in range(INSERTED_MIN)]
+        changes = [put(b"%02d" % number, bytes(4000)) for number in range(BULK_MIN)]
         tables.apply(changes)
         before = sqlite.sqlite3_memory_used()
         for count in range(1, len(changes)):  # Each count has its own statement.
@@ -613,14 +613,14 @@ def test_many_new_records_are_stored_like_others(tmp_path: Path):
     tables = SqliteTables(tmp_path / "store")
     with closing(tables):
         for first in (0, 300, 150):  # The last ones are partly there already.
-            numbers = range(first, first + 2 * INSERTED_MIN)
+            numbers = range(first, first + 2 * BULK_MIN)
             tables.apply([put(b"%04d" % n, b"%d" % first, n // 100) for n in numbers])
             tables._check()
             assert tables.get(Space.RECORDS, first // 100, b"%04d" % first) == b"%d" % first
         tables.apply([put(b"%04d" % n, b"far apart", 100 + n) for n in range(600)])
         tables._check()
         assert tables.get(Space.RECORDS, 699, b"0599") == b"far apart"
-        backwards = [put(b"%04d" % n, b"", 9) for n in range(2 * INSERTED_MIN, 0, -1)]
+        backwards = [put(b"%04d" % n, b"", 9) for n in range(2 * BULK_MIN, 0, -1)]
         tables.apply([*backwards, put(b"0001", b"last", 9)])
         tables._check()
         assert tables.get(Space.RECORDS, 9, b"0001") == b"last"
@@ -629,11 +629,11 @@ def test_many_new_records_are_stored_like_others(tmp_path: Path):
 @pytest.mark.parametrize("has_large_table", [False, True])
 def test_bulk_inserts_over_other_rows_keep_the_values_and_the_totals(path, has_large_table):
     choices, expected = random.Random(1), {}
-    addresses = [(number % 100, b"%d" % number) for number in range(4 * INSERTED_MIN)]
+    addresses = [(number % 100, b"%d" % number) for number in range(4 * BULK_MIN)]
     with closing(SqliteTables(path)) as tables:
         tables.allows_large_table = has_large_table
         for number in range(12):
-            chosen = sorted(choices.sample(addresses, INSERTED_MIN + 8 * number))
+            chosen = sorted(choices.sample(addresses, BULK_MIN + 8 * number))
             changes = [put(key, choices.randbytes(number), partition) for partition, key in chosen]
             partition, key = choices.choice(addresses)
             large = [put(key, bytes(INLINE_BYTES_MAX + 1), partition)]
@@ -642,3 +642,36 @@ def test_bulk_inserts_over_other_rows_keep_the_values_and_the_totals(path, has_l
                 expected |= {(each.partition, each.key): each.value for each in batch}
             tables._check()
             assert tables.get_records(list(expected)) == expected
+
+
+@pytest.mark.parametrize("space", Space)
+def test_bulk_changes_that_store_and_remove_rows_keep_the_values_and_the_totals(path, space):
+    choices, expected = random.Random(1), {}
+    addresses = [(number % 5 - 2, b"%d" % number) for number in range(4 * BULK_MIN)]
+    with closing(SqliteTables(path)) as tables:
+        tables.allows_large_table = True
+        for number in range(12):
+            values = [None, b"", b"value"] if number % 4 else [None]
+            chosen = sorted(choices.sample(addresses, BULK_MIN + 8 * number))
+            changes = [RowChange(space, *address, choices.choice(values)) for address in chosen]
+            large = [RowChange(space, *choices.choice(addresses), bytes(INLINE_BYTES_MAX + 1))]
+            for batch in (changes, large) if number % 3 == 0 else (changes,):
+                tables.apply(batch)
+                expected |= {(each.partition, each.key): each.value for each in batch}
+            tables._check()
+            assert {address: tables.get(space, *address) for address in expected} == expected
+
+
+def test_the_cost_of_a_bulk_removal_does_not_grow_with_the_partition(path):
+    def steps_to_remove(first: int) -> int:
+        steps = []
+        tables._writer.set_progress_handler(lambda: steps.append(1), 10)
+        tables.apply([put(b"%05d" % number, None) for number in range(first, first + BULK_MIN)])
+        tables._writer.set_progress_handler(None, 0)
+        return len(steps)
+
+    with closing(SqliteTables(path)) as tables:
+        tables.apply([put(b"%05d" % number, b"") for number in range(BULK_MIN)])
+        in_small = steps_to_remove(0)
+        tables.apply([put(b"%05d" % number, b"") for number in range(4000)])
+        assert steps_to_remove(1000) < 2 * in_small
