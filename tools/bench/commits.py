@@ -53,6 +53,7 @@ class Setup(NamedTuple):
     records: int = 10_000
     value_bytes: int = 100
     is_secure: bool = False
+    ttl_ms: int = 0
 
 
 class ComparedLoad(NamedTuple):
@@ -80,6 +81,7 @@ SCENARIOS = {
     "connections": ComparedLoad("64 connections", Setup(), 64, 64),
     "alone": ComparedLoad("one at a time", Setup(), 1, 1),
     "secure": ComparedLoad("64 in flight, TLS and users", Setup(is_secure=True), 1, 64),
+    "ttl": ComparedLoad("64 in flight, with a ttl", Setup(ttl_ms=3_600_000), 1, 64),
     "uncached": ComparedLoad(
         "64 in flight, beyond the cache", UNCACHED, 1, 64, includes_checkpoint=True
     ),
@@ -129,6 +131,7 @@ class Side:
         self._options: dict[str, object] = {
             "records": setup.records,
             "value_bytes": setup.value_bytes,
+            "ttl_ms": setup.ttl_ms,
             "contexts": cluster.directory.path / "contexts",
         }
 

@@ -10,6 +10,7 @@
  *   --seconds 5          duration after --warm-up 1; stops earlier after --operations N
  *   --records 10000      each request picks an idle record uniformly at random (--seed 1)
  *   --value-bytes 100
+ *   --ttl-ms 0           store only: the lifetime of each value that is written
  *   --fill 1             write or read each record once, then exit
  *   --contexts FILE      store only: keeps each record's context for the next run
  *   --direct 1           store only: one get at a time, as a direct read from two of the targets
@@ -47,6 +48,7 @@ static const protocol *spoken;
 
 const char *contexts_path, *trusted_path, *credential;
 int is_put = 0, is_direct = 0, connections = 1, in_flight = 0, records = 10000, value_bytes = 100;
+int ttl_ms = 0;
 char *value;
 
 static int is_filling = 0, targets = 0;
@@ -300,6 +302,7 @@ static void read_option(const char *name, char *given) {
     else if (!strcmp(name, "--operations")) operations_max = atol(given);
     else if (!strcmp(name, "--records")) records = atoi(given);
     else if (!strcmp(name, "--value-bytes")) value_bytes = atoi(given);
+    else if (!strcmp(name, "--ttl-ms")) ttl_ms = atoi(given);
     else if (!strcmp(name, "--fill")) is_filling = atoi(given);
     else if (!strcmp(name, "--direct")) is_direct = atoi(given);
     else if (!strcmp(name, "--seed")) seed = strtoull(given, NULL, 10);

@@ -172,7 +172,7 @@ static void ask_coordinator(connection *c, request *r, const char *key) {
     static const uint8_t quorum[] = {0x93, 0, 0, 0}; /* the bucket's default: a majority */
     r->id = ++c->last_id;
     size_t offset = start_frame(c, is_put ? PUT : GET, r->id);
-    append_8(c, is_put ? 0x97 : 0x93);
+    append_8(c, is_put ? (ttl_ms ? 0x99 : 0x97) : 0x93);
     put_routing_key(c, key);
     if (is_put) {
         const context *seen = contexts + r->record;
@@ -184,6 +184,11 @@ static void ask_coordinator(connection *c, request *r, const char *key) {
     }
     append(c, quorum, sizeof quorum);
     append_8(c, 0); /* no ring digest, because any node may receive the request */
+    if (is_put && ttl_ms) {
+        append_8(c, 0xc2); /* if_absent */
+        append_8(c, 0xce);
+        append_32(c, (uint32_t)ttl_ms);
+    }
     end_frame(c, offset);
 }
 
