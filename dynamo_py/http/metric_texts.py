@@ -99,6 +99,9 @@ METRIC_TEXTS = {
     "stored_bytes": "Bytes stored on this node.",
     "tokens": "Tokens on the ring that this node owns.",
     "tombstones_collected_total": "Keys that tombstone collection has purged completely.",
+    "tombstones_overdue_seconds": (
+        "How long ago the oldest deleted or expired key should have been purged, or 0."
+    ),
     "tombstones_pending": (
         "Keys with a tombstone or an expired value that is waiting for collection."
     ),

@@ -43,6 +43,7 @@ from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector
+from dynamo_py.maintenance.tombstones.due_builder import DueIndexBuilder
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.replica.stored_copies import StoredCopies
@@ -86,6 +87,7 @@ class Background:
             replica, self.tree_builder, peers, self._view, throttle, clock=clock
         )
         self.index_builder = IndexBuilder(copies, throttle.permit, self._view)
+        self.due_builder = DueIndexBuilder(copies.due, copies.store, throttle.permit, self._view)
         self.hint_delivery = HintDelivery(
             replica, peers, throttle, self._view, publish_targets=membership.publish_hint_targets
         )
@@ -96,10 +98,9 @@ class Background:
             self.anti_entropy, self.bootstrap, interval_s=config.exchange_interval_s
         )
         self.tombstone_collector = TombstoneCollector(
-            *(replica, copies.candidates, proposals.floor, peers, self._view, throttle),
+            *(replica, copies.due, proposals.floor, peers, self._view, throttle),
             clock=clock,
             random_=random.Random(environment.random.getrandbits(64)),
-            after_s=config.forget_after_s,
         )
         self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
         self._construct_ring_changes(in_sync_replicas)
@@ -183,6 +184,7 @@ class Background:
             ("anti-entropy", self.exchange_scheduler.run),
             ("hinted handoff", self.hint_delivery.run),
             ("tombstone collection", self.tombstone_collector.run),
+            ("due index builder", self.due_builder.run),
             ("transfer receiver", self.receiver.run),
             ("cleanup", self.cleanup.run),
             ("regrouping", self.regrouping.run),
@@ -200,7 +202,7 @@ class Background:
         """Apply new settings for anti-entropy, tombstone collection and the change log."""
         self.log_trimmer.config = config
         self.exchange_scheduler.set_interval(config.exchange_interval_s)
-        self.tombstone_collector.set_age(config.forget_after_s)
+        self._copies.due.set_age(config.forget_after_s)
 
     def transfers(self) -> Transfers:
         """Report the partitions being received, and the tokens and replicas still to give up."""
@@ -263,4 +265,3 @@ class Background:
         self.exchange_scheduler._check()
         self.hint_delivery._check()
         self.anti_entropy.peers.in_flight._check()
-        self.tombstone_collector._check()

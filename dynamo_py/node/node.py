@@ -279,7 +279,7 @@ class Node:
             interval_s=lambda: self.config.exchange_interval_s,
             rollback_detection=self.background.rollback_detection,
         )
-        self.background.tombstone_collector.pause_while(self.regions.is_catching_up)
+        self.background.tombstone_collector.sweeps.pause_while(self.regions.is_catching_up)
 
     def _subscribe_and_join(self) -> None:
         """Subscribe the parts to each other's events, and start acting as a member."""

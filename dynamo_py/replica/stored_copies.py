@@ -17,7 +17,8 @@ from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.snapshots import Snapshots
 from dynamo_py.replica.store import PROPOSAL
-from dynamo_py.replica.tombstones.collection_candidates import CollectionCandidates, is_gone_at
+from dynamo_py.replica.tombstones.collection_candidates import is_gone_at
+from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.tombstones.inspections import Inspections
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.ring import is_sorted
@@ -68,10 +69,8 @@ class StoredCopies:
         self.on_sorted: Subscribers[[int, bytes]] = Subscribers()
         """Called with the partition and the key whenever a record is stored in a sorted bucket."""
         self.trees = Trees(self.store, on_damage=self.on_damage)
-        after_ms = int(config.forget_after_s * 1000)
-        self.candidates = CollectionCandidates(
-            wall_ms=wall_ms, after_ms=after_ms, together_ms=2 * after_ms
-        )
+        self.due = DueIndex(self.store, after_s=config.forget_after_s)
+        self.store.number_batches(self.due.rows_for_batch)
         parts = IndexParts(
             self.store, has_fields=storage.has_fields, number_batches=self.store.number_batches
         )
@@ -85,7 +84,7 @@ class StoredCopies:
             wall_ms=wall_ms,
             on_damage=self.on_damage,
             on_changes=self._on_changes,
-            derive=self._index_changes,
+            derive=self._derive,
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
@@ -94,7 +93,7 @@ class StoredCopies:
         self.replica.records.is_alone = True  # Until the node learns of another member.
         if config.peer_listen is None:
             # A node with a peer port may only seem alone, because its disk was rolled back.
-            self.replica.records.retry_window_ms = lambda: self.candidates.after_ms
+            self.replica.records.retry_window_ms = lambda: self.due.after_ms
         self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.record_or_none)
         self.replica.on_strong.subscribe(self._time_lock)
         self.inspections = Inspections(
@@ -124,6 +123,7 @@ class StoredCopies:
         self.replica.commit_failed()
         self.snapshots.lose_all("a commit or a request has failed")
         self.index.parts.load()
+        self.due.reload()
         self.change_log.reload()
         self.trees.mark_all_dirty()
         self.lease_ages.reset()
@@ -134,19 +134,21 @@ class StoredCopies:
         if key.startswith(LOCK_PREFIX):
             self.lease_ages.observe(key, before, after)
 
-    def _index_changes(self, changes: Sequence[RecordChange]) -> Sequence[RowChange]:
-        """Return the changes to the index that must be committed together with ``changes``."""
+    def _derive(self, changes: Sequence[RecordChange]) -> Sequence[RowChange]:
+        """Return the changes to the indexes that must be committed together with ``changes``."""
+        rows = self.due.rows_for(changes)
         # Outside of indexed buckets, only HTTP index headers have entries. They are named fields.
-        if not (self._has_indexes or self._storage.has_fields):
-            return ()
-        rows_of = self.index.changes
-        return [row for each in changes for row in rows_of(each.key, each.before, each.after)]
+        if self._has_indexes or self._storage.has_fields:
+            rows_of = self.index.changes
+            rows += [row for each in changes for row in rows_of(each.key, each.before, each.after)]
+        return rows
 
     def _on_changes(self, changes: Sequence[RecordChange]) -> None:
         if self.snapshots.by_cut:
             self.snapshots.keep_replaced(changes)
         self.trees.note_changes(changes)
-        self.candidates.note_changes(changes)
+        if self.due.uncounted:
+            self.due.count_accepted()
         self.inspections.note_changes(changes)
         for change in changes:
             if is_sorted(change.key) and change.after is not None:
@@ -175,5 +177,5 @@ class StoredCopies:
         return is_gone_at(decode_record(change.value), self._wall_ms())
 
     def _check(self) -> None:
-        for each in (self.store, self.replica, self.trees, self.inspections):
+        for each in (self.store, self.replica, self.trees, self.inspections, self.due):
             each._check()

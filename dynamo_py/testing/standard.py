@@ -33,6 +33,7 @@ from dynamo_py.testing.checkers.cluster import (
     check_replicas_are_equal,
     check_zones,
 )
+from dynamo_py.testing.checkers.purging import check_purging
 from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
 from dynamo_py.testing.faults import CUT, KINDS, FaultInjector
@@ -471,6 +472,7 @@ class _Execution:
             *check_no_hints_are_left(hints_of(self.sim)),
             *check_all_is_decided(proposals_of(self.sim)),
             *check_replicas_are_equal(replicas_of(self.sim)),
+            *(each for node in self.sim.nodes.values() for each in check_purging(node)),
         ]
 
     async def _check_workloads(self) -> None:

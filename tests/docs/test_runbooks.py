@@ -106,6 +106,7 @@ ALERTS = {
     "DynamoCopiesIncomplete": PAGES,
     "DynamoReplicasDiffer": PAGES,
     "DynamoRegionBehind": PAGES,
+    "DynamoPurgingBehind": "maintenance/tombstones/test_sweeps.py::test_the_metrics_show_the_back",
     "DynamoHintsRefused": f"{SIMULATED}hints_are_taken_again_once_the_node_that_they_are_for_is_",
     "DynamoDataDamaged": HINTS,
     "DynamoClockWrong": CLOCKS,

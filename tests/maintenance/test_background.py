@@ -16,7 +16,7 @@ from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.tombstones.collection_candidates import CollectionCandidates
+from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.loop.signal import Signal
@@ -62,7 +62,7 @@ class World:
             store=store,
             replica=replica,
             trees=self.trees,
-            candidates=CollectionCandidates(wall_ms=lambda: 0, after_ms=0),
+            due=DueIndex(store, after_s=0),
             index=empty_index(store),
             change_log=ChangeLog(store, hybrid_now=int, wall_ms=int),
             is_empty=lambda: False,

@@ -57,7 +57,7 @@ async def test_deleted_keys_leave_nothing_behind(make_cluster):
         for node in cluster.nodes:
             node.trees._check()
             assert not node.background.tombstone_collector.blocked()
-        await cluster.wait_for(lambda: all(not n.copies.candidates.count for n in cluster.nodes))
+        await cluster.wait_for(lambda: all(not n.copies.due.pending() for n in cluster.nodes))
 
 
 async def test_expired_values_leave_nothing_behind(make_cluster, monkeypatch):

@@ -123,6 +123,14 @@ groups:
           summary: "Writes on {{ $labels.instance }} are not reaching another region"
           runbook_url: docs/REGIONS.md#a-region-is-behind
 
+      - alert: DynamoPurgingBehind
+        expr: dynamo_tombstones_overdue_seconds > 3600
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Deleted or expired keys on {{ $labels.instance }} should have been purged {{ $value | humanizeDuration }} ago"
+          runbook_url: docs/SYMPTOMS.md#deleted-keys-are-not-freed
+
       - alert: DynamoHintsRefused
         expr: increase(dynamo_hints_refused_total[5m]) > 0
         labels: {severity: ticket}

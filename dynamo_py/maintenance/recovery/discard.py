@@ -47,6 +47,7 @@ async def discard_all(
                     discarded += await _discard(copies.store, space, partition)
     finally:
         copies.index.parts.mark_stale()
+        copies.due.rebuild()
         copies.trees.mark_all_dirty()
         copies.replica.hints.recount()
     return discarded

@@ -33,11 +33,13 @@ from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.maintenance.throttle import Throttle
+from dynamo_py.maintenance.tombstones import sweeps
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector, _obstacle
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.changes import RecordChange
-from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX, CollectionCandidates
+from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX
+from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.tombstones.inspections import Inspections
 from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.trees.hash_tree import digest_of
@@ -220,7 +222,7 @@ class Member:
         self.number = number
         self.view = view_of(number)
         self.committer = build_committer(MemoryEngine(), at_once)
-        self.candidates = CollectionCandidates(wall_ms=clock.wall_ms, after_ms=int(AFTER_S * 1000))
+        self.due = DueIndex(self.committer, after_s=AFTER_S)
         self.replica = build_replica(
             self.committer,
             Minter(random.Random(number)),
@@ -228,6 +230,7 @@ class Member:
             wall_ms=clock.wall_ms,
             on_damage=ignore,
             on_changes=self._on_changes,
+            derive=self.due.rows_for,
         )
         self.inspections = Inspections(
             self.committer, self.replica.hints, self.committer.engine.get, wall_ms=clock.wall_ms
@@ -256,18 +259,17 @@ class Member:
         self._write_ids = random.Random(f"write ids {number}")
         self.collector = TombstoneCollector(
             self.replica,
-            self.candidates,
+            self.due,
             self.floor,
             self.peers,
             lambda: self.view,
             Throttle(),
             clock=clock,
             random_=random.Random(number),
-            after_s=AFTER_S,
         )
 
     def _on_changes(self, changes: list[RecordChange]) -> None:
-        self.candidates.note_changes(changes)
+        self.due.count_accepted()
         self.inspections.note_changes(changes)
 
     def handle(self, message: Message, on_reply: OnReply) -> None:
@@ -314,11 +316,14 @@ class Member:
     def check(self) -> None:
         self.inspections._check()
         self.in_flight._check()
-        self.collector._check()
+        self.due._check()
 
 
 @pytest.fixture
-def cluster() -> Cluster:
+def cluster(monkeypatch) -> Cluster:
+    # These tests are about the rounds, so keys do not wait for others to fill a batch.
+    monkeypatch.setattr(sweeps, "PURGE_INTERVAL", 0)
+    monkeypatch.setattr(sweeps, "TRIM_INTERVAL", 0)
     return Cluster()
 
 
@@ -338,8 +343,9 @@ async def test_a_tombstone_that_all_primaries_have_goes_once_it_is_old_enough(
             "tombstones_collected_total": 1,
             "trimmed_total": 0,
             "tombstones_pending": 0,
+            "tombstones_overdue_seconds": 0,
         }
-        assert [member.candidates.count for member in cluster.members] == [0] * MEMBERS
+        assert [member.due.pending() for member in cluster.members] == [0] * MEMBERS
         for round_ in (InspectKeys, Barrier, Confirm):
             assert cluster.receivers(round_) == [0, 1, 2, 3]
         assert sorted(cluster.receivers(Collect)) == [0, 1, 2]
@@ -401,18 +407,17 @@ async def test_a_trimmed_value_is_not_asked_for_again_before_it_expires(autojump
 async def test_an_idle_node_looks_seldom_though_tombstones_may_go_at_once(autojump_clock, cluster):
     looks = 0
 
-    def partitions() -> list[int]:
+    def ready(kind: bytes) -> list[int]:
         nonlocal looks
         looks += 1
         assert looks < 1000, "it looks without a pause"
         return []
 
-    collector = cluster.members[0].collector
-    collector.set_age(0)
-    collector._candidates.partitions = partitions
+    cluster.members[0].due.set_age(0)
+    cluster.members[0].collector.sweeps._ready = ready
     async with cluster.running():
         await trio.sleep(1)
-    assert 1 <= looks <= 21
+    assert 1 <= looks <= 3 * 21, "each of the three kinds of sweeps looks 20 times a second"
 
 
 async def test_only_the_first_primary_that_is_up_collects(autojump_clock, cluster):
@@ -457,13 +462,12 @@ async def test_a_former_primary_with_the_same_copy_drops_it_as_well(autojump_clo
         assert cluster.copies() == NOWHERE
 
 
-async def test_candidates_are_found_by_a_scan_and_collected_in_batches(autojump_clock, cluster):
+async def test_keys_are_collected_in_batches(autojump_clock, cluster):
     keys = [b"bucket\0%d" % number for number in range(250)]
     async with cluster.running(collectors=()):
         for key in keys:
             cluster.delete(key)
         await trio.sleep(AFTER_S)
-        cluster.members[0].candidates.drop_all(PARTITION)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.members[0].collector.run)
             await trio.sleep(3)

@@ -1,0 +1,99 @@
+"""Builds the due index from the records, for a store that an earlier release has written to.
+
+For one partition after another, the builder deletes all entries, and then adds the entries of all
+records. Writes update the index meanwhile, as they always do. The progress is stored with every
+batch, so even short-lived processes finish the build together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from dynamo_py.causality import decode_outline
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.commits import commit
+from dynamo_py.replica.store import RowStore
+from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION, entries_of
+from dynamo_py.replica.tombstones.due_index import DueIndex, Unbuilt
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.storage.engine import RowChange, Space
+
+STEP_ROWS = 200
+"""Number of rows that the builder reads per throttle permit."""
+PAGE_COST_ROWS = 10
+"""Fixed cost of reading a page, expressed in rows."""
+DISK_POLL_S = 5.0
+"""Interval between checks whether a full disk has space again."""
+
+log = get_logger(__name__)
+
+
+class DueIndexBuilder:
+    """Keeps one node's due index complete."""
+
+    def __init__(
+        self,
+        due: DueIndex,
+        store: RowStore,
+        permit: Callable[[], Awaitable[None]],
+        view: Callable[[], ClusterView],
+    ) -> None:
+        self._due = due
+        self._store = store
+        self._permit = permit
+        self._view = view
+        self._wanted = Signal()
+        due.on_unbuilt.subscribe(self._wanted.set)
+
+    async def run(self) -> None:
+        """Build the missing parts of the index, until cancelled."""
+        while True:
+            if self._due.unbuilt is None:
+                await self._wanted.wait()
+                continue
+            await self._permit()
+            if self._store.refusal is None:
+                await self._step()
+            else:  # The remaining disk space is reserved for deletes.
+                await trio.sleep(DISK_POLL_S)
+
+    async def _step(self) -> None:
+        """Read about `STEP_ROWS` rows, and commit the resulting changes to the index."""
+        due, rows, cost = self._due, list[RowChange](), 0
+        before = unbuilt = due.unbuilt
+        while unbuilt is not None and cost < STEP_ROWS:
+            unbuilt, count = self._read_page(unbuilt, rows)
+            cost += count + PAGE_COST_ROWS
+        changed = sorted({FIRST_PARTITION - row.partition for row in rows})
+        for partition in changed:
+            due.reset(partition)
+        # The store skips an empty batch, which would leave the previous step's progress unsaved.
+        await commit(self._store, [*rows, *due.rows_for_batch(0)])
+        if due.unbuilt is before:  # Otherwise, the build was restarted meanwhile.
+            due.unbuilt = unbuilt
+            if unbuilt is None:
+                await commit(self._store, due.rows_for_batch(0))
+                log.info("due index built")
+
+    def _read_page(self, unbuilt: Unbuilt, rows: list[RowChange]) -> tuple[Unbuilt | None, int]:
+        """Append the changes for the next page to ``rows``. Return the rest and the page size."""
+        partition, stored_in = unbuilt.partition, FIRST_PARTITION - unbuilt.partition
+        if partition >= min(unbuilt.end, self._view().ring.partitions):
+            return None, 0
+        if unbuilt.is_cleared:
+            page = self._store.scan(Space.RECORDS, partition, unbuilt.start, STEP_ROWS)
+            for key, record in page.rows:
+                entries = entries_of(key, decode_outline(record))
+                rows += [RowChange(Space.META, stored_in, entry, b"") for entry in entries]
+            following = Unbuilt(partition + 1, unbuilt.end)
+        else:
+            page = self._store.scan(Space.META, stored_in, unbuilt.start, STEP_ROWS)
+            entries = (*(entry for entry, _ in page.rows), *page.damaged_keys)
+            rows += [RowChange(Space.META, stored_in, entry, None) for entry in entries if entry]
+            following = Unbuilt(partition, unbuilt.end, is_cleared=True)
+        if page.next_start is not None:
+            following = unbuilt._replace(start=page.next_start)
+        return following, len(page.rows)

@@ -1,0 +1,276 @@
+"""The due index: an ordered list, on disk, of the keys that tombstone collection has to visit.
+
+A record's entries (`dynamo_py.replica.tombstones.due_entries`) change in the same commit as the
+record. Collection therefore reads only the records that are due, however many others are stored.
+In memory, each partition has only a `Queue` of a few numbers for each kind of entry.
+
+Releases before 0.5 store records without updating the index. To detect that, each batch stores its
+sequence number in the row `_STATE`. If that is not the number of the store's last batch, the index
+is built again in the background (`dynamo_py.maintenance.tombstones.due_builder`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from dynamo_py.causality import decode_outline
+from dynamo_py.errors import Damaged
+from dynamo_py.replica.changes import RecordChange
+from dynamo_py.replica.store import RowStore
+from dynamo_py.replica.tombstones.due_entries import (
+    DELETED,
+    FIRST_PARTITION,
+    KINDS,
+    PURGED_KINDS,
+    end_of,
+    entries_of,
+    position,
+    time_of,
+)
+from dynamo_py.runtime.subscribers import Subscribers
+from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space
+
+ALL_PARTITIONS = 2**32
+"""A number that is greater than any partition's."""
+_STATE = b"due-1"
+
+
+class Unbuilt(NamedTuple):
+    """The part of the index that is still to be built."""
+
+    partition: int = 0
+    end: int = ALL_PARTITIONS
+    """The first partition after `partition` that needs no building."""
+    is_cleared: bool = False
+    """Whether the old entries of `partition` have been deleted."""
+    start: bytes = b""
+    """The start of the next page: of old entries, or of records once `is_cleared` is true."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_state = msgspec.msgpack.Decoder(tuple[int, Unbuilt | None]).decode
+
+
+class Queue(msgspec.Struct, gc=False):
+    """A summary of one partition's entries of one kind."""
+
+    first: bytes
+    """A lower bound on the entries. It is `end_of` the kind if there are certainly none."""
+    counted_until: bytes = b""
+    count: int = 0
+    """The number of entries before the position `counted_until`."""
+
+
+class DueIndex:
+    """Maintains and reads the due index of one node. Use it only from the event loop's thread."""
+
+    def __init__(self, store: RowStore, *, after_s: float) -> None:
+        """The caller must add the rows from `rows_for_batch` to every later batch."""
+        self._store = store
+        self.set_age(after_s)
+        self.queues: dict[int, dict[int, Queue]] = {}
+        """The queues by partition, and then by the first byte of their entries."""
+        self.is_discovered = False
+        """Whether `queues` has all partitions with entries. See `discover`."""
+        self.arrivals: dict[int, int] = {}
+        """By partition, the number of keys that got an entry for purging. The reader resets it."""
+        self.uncounted: list[tuple[Queue, int]] = []
+        """The changes to the counts that `count_accepted` will apply."""
+        self.unbuilt = _stored_unbuilt(store)
+        self.on_unbuilt: Subscribers[[]] = Subscribers()
+        self._repaired: set[int] = set()
+
+    def set_age(self, after_s: float) -> None:
+        """Set the minimum age of a record's newest write before the record is collected."""
+        self.after_ms = int(after_s * 1000)
+
+    # --- writing ----------------------------------------------------------------------------------
+
+    def rows_for(self, changes: Sequence[RecordChange]) -> list[RowChange]:
+        """Return the rows to commit with ``changes``. Call `count_accepted` after the submit."""
+        self.uncounted = []
+        rows: list[RowChange] = []
+        for change in changes:
+            partition, key, record = change.partition, change.key, change.record
+            new = () if record is None else entries_of(key, record)
+            if change.before is None or (self.is_discovered and partition not in self.queues):
+                old: tuple[bytes, ...] = ()
+            else:
+                old = entries_of(key, decode_outline(change.before))
+            if new != old:
+                self._replace(partition, old, new, rows)
+        return rows
+
+    def _replace(
+        self, partition: int, old: Sequence[bytes], new: Sequence[bytes], rows: list[RowChange]
+    ) -> None:
+        """Append the changes that replace the entries ``old`` by ``new`` to ``rows``."""
+        queues = self.queues.get(partition) or self._add_queues(partition)
+        stored_in = FIRST_PARTITION - partition
+        for entry in old:
+            if entry not in new:
+                rows.append(RowChange(Space.META, stored_in, entry, None))
+                if entry < (queue := queues[entry[0]]).counted_until:
+                    self.uncounted.append((queue, -1))
+        for entry in new:
+            if entry not in old:
+                rows.append(RowChange(Space.META, stored_in, entry, b""))
+                if entry < (queue := queues[entry[0]]).counted_until:
+                    self.uncounted.append((queue, 1))
+                if entry < queue.first:
+                    queue.first = entry
+        if new and new[0][:1] in PURGED_KINDS and not (old and old[0][:1] in PURGED_KINDS):
+            self.arrivals[partition] = self.arrivals.get(partition, 0) + 1
+
+    def count_accepted(self) -> None:
+        """Update the counts, because the store has accepted the latest result of `rows_for`."""
+        for queue, change in self.uncounted:
+            queue.count += change
+        self.uncounted = []
+
+    def rows_for_batch(self, sequence: int) -> tuple[RowChange]:
+        """Return the row to commit with the batch that has the number ``sequence``."""
+        return (RowChange(Space.META, 0, _STATE, _encode((sequence, self.unbuilt))),)
+
+    def remove(self, partition: int, entries: Sequence[bytes]) -> None:
+        """Delete entries that do not match their records. Store errors propagate.
+
+        A write that replaces a damaged record cannot compute its entries, and leaves them.
+        """
+        self.uncounted = []
+        rows: list[RowChange] = []
+        self._replace(partition, entries, (), rows)
+        self._store.submit(rows, _ignore)
+        self.count_accepted()
+
+    # --- the queues -------------------------------------------------------------------------------
+
+    def _add_queues(self, partition: int) -> dict[int, Queue]:
+        first = end_of if self.is_discovered else bytes
+        queues = self.queues[partition] = {kind[0]: Queue(first(kind)) for kind in KINDS}
+        return queues
+
+    def discover(self, partition: int) -> None:
+        """Add queues if the partition has entries. Call this for all partitions after a start."""
+        page = self._store.scan(Space.META, FIRST_PARTITION - partition, b"", 1)
+        if page.rows or page.damaged_keys or page.next_start is not None:
+            self.reset(partition)
+
+    def reset(self, partition: int) -> None:
+        """Discard the summaries of a partition's entries, so that they are read again."""
+        self.queues[partition] = {kind[0]: Queue(kind) for kind in KINDS}
+
+    def reload(self) -> None:
+        """Recover from a failed commit, which may have lost any of the latest changes."""
+        for partition in self.queues:
+            self.reset(partition)
+
+    def starts_in(self, partition: int, ranges: Sequence[KeyRange]) -> bool:
+        """Return whether the first entry of a kind may be in one of ``ranges``. Reads no rows."""
+        queues = self.queues[partition]
+        for within in ranges:  # noqa: SIM110 - each poll calls this for all partitions
+            if within.low <= queues[within.low[0]].first < within.high:
+                return True
+        return False
+
+    def oldest_ms(self, partition: int) -> int | None:
+        """Return a lower bound on the times of the partition's entries, or None if it has none."""
+        firsts = [(kind, self.queues[partition][kind[0]].first) for kind in PURGED_KINDS]
+        times = [time_of(first) for kind, first in firsts if kind < first < end_of(kind)]
+        return min(times, default=None)
+
+    def pending(self, partition: int | None = None) -> int:
+        """Return the number of deleted or expired keys, in one partition or in all of them."""
+        chosen = self.queues.values() if partition is None else (self.queues[partition],)
+        return sum(max(0, queue.count) for queues in chosen for queue in queues.values())
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def read(
+        self, partition: int, within: KeyRange, start: bytes, limit: int
+    ) -> tuple[list[bytes], bytes | None]:
+        """Return the entries after ``start`` in a range of one kind, and the next page's start."""
+        queue = self.queues[partition][within.low[0]]
+        # Starting at `first` skips the entries that were deleted since the last checkpoint.
+        left = KeyRange(max(within.low, queue.first), within.high).after(start)
+        if left.low >= left.high:
+            return [], None
+        page = self._store.scan(Space.META, FIRST_PARTITION - partition, b"", limit, left)
+        if page.damaged_keys and partition not in self._repaired:
+            self._repaired.add(partition)  # Only once, in case that the rows cannot be replaced.
+            self.rebuild(partition)
+        # All information of an entry is in its key, so a damaged entry is usually still right.
+        entries = sorted(page.keys_in(left))
+        if left.low == queue.first:
+            queue.first = entries[0] if entries else _after(page, left)
+        return entries, page.next_start
+
+    def record(self, partition: int, key: bytes) -> bytes | None:
+        """Return the encoded record of an entry's key, or None. Raises `Damaged`."""
+        return self._store.get(Space.RECORDS, partition, key)
+
+    def find_first(self, partition: int, kind: bytes, limit: int) -> bool:
+        """Move `Queue.first` past ``limit`` deleted entries. Return True once it is exact."""
+        entries, start = self.read(partition, KeyRange(kind, end_of(kind)), b"", limit)
+        queue = self.queues[partition][kind[0]]
+        if queue.first >= queue.counted_until:
+            queue.count = 0  # This corrects a count that a damaged row has made wrong.
+        return bool(entries) or start is None
+
+    def count_next(self, partition: int, kind: bytes, now_ms: int, limit: int) -> bool:
+        """Count more keys that are gone at ``now_ms``. Return True once all of them are counted.
+
+        Each entry is read only once, because `rows_for` keeps the count up to date from then on.
+        """
+        queue = self.queues[partition][kind[0]]
+        end = end_of(kind) if kind == DELETED else position(kind, now_ms + 1)
+        if queue.counted_until > end:  # The clock was set back.
+            queue.counted_until, queue.count = b"", 0
+        uncounted = KeyRange(max(kind, queue.counted_until), end)
+        entries, start = self.read(partition, uncounted, b"", limit)
+        queue.count += len(entries)
+        queue.counted_until = end if start is None else start + b"\0"
+        return start is None
+
+    # --- building ---------------------------------------------------------------------------------
+
+    def rebuild(self, partition: int | None = None) -> None:
+        """Build the entries of one partition again, or of all partitions."""
+        if partition is None:
+            self.unbuilt = Unbuilt()
+        elif self.unbuilt is None:
+            self.unbuilt = Unbuilt(partition, partition + 1)
+        else:
+            first = min(partition, self.unbuilt.partition)
+            self.unbuilt = Unbuilt(first, max(partition + 1, self.unbuilt.end))
+        self.on_unbuilt()
+
+    def _check(self) -> None:
+        for queues in self.queues.values():
+            for kind in KINDS:
+                assert kind <= queues[kind[0]].first <= end_of(kind)
+                assert kind in PURGED_KINDS or not queues[kind[0]].count, "trims are not counted"
+
+
+def _after(page: RowPage, scanned: KeyRange) -> bytes:
+    """Return the first position that a page has not covered."""
+    return scanned.high if page.next_start is None else page.next_start + b"\0"
+
+
+def _stored_unbuilt(store: RowStore) -> Unbuilt | None:
+    """Return the part of the index that a store lacks when it is opened."""
+    try:
+        row = store.get(Space.META, 0, _STATE)
+        if row is None:
+            return None if store.is_empty(Space.RECORDS) else Unbuilt()
+        sequence, unbuilt = _decode_state(row)
+    except (Damaged, msgspec.MsgspecError):
+        return Unbuilt()
+    return unbuilt if sequence == store.sequence else Unbuilt()
+
+
+def _ignore(error: object) -> None:
+    """Ignore a commit's result. If it failed, the next sweep finds the same entries."""

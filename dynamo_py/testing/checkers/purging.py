@@ -1,0 +1,44 @@
+"""Checks that a recovered node will purge and trim every record that needs it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dynamo_py.causality import decode_outline
+from dynamo_py.node.node import Node
+from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION, entries_of
+from dynamo_py.storage.engine import Space
+
+ROWS_MAX = 1000
+
+
+def check_purging(node: Node) -> list[str]:
+    """Return a violation for an overdue purge, and for each entry that no sweep would find."""
+    name, due = node.config.name, node.copies.due
+    if due.unbuilt is not None or not due.is_discovered:
+        return [f"{name} has not built its due index"]
+    collector = node.background.tombstone_collector
+    if collector.sweeps.overdue_s():
+        return [f"{name} has not purged all keys that are due: {collector.blocked()}"]
+    violations = []
+    for partition in range(node.view.ring.partitions):
+        queues = due.queues.get(partition)
+        stored = {entry for entry, _ in _rows(node, Space.META, FIRST_PARTITION - partition)}
+        violations += [
+            f"{name} would never collect {key!r}, for lack of the entry {entry!r}"
+            for key, record in _rows(node, Space.RECORDS, partition)
+            if record is not None
+            for entry in entries_of(key, decode_outline(record))
+            if entry not in stored or queues is None or entry < queues[entry[0]].first
+        ]
+    return violations
+
+
+def _rows(node: Node, space: Space, partition: int) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the rows of a partition, with None as the value of a damaged row."""
+    start: bytes | None = b""
+    while start is not None:
+        page = node.committer.scan(space, partition, start, ROWS_MAX)
+        yield from page.rows
+        yield from ((key, None) for key in page.damaged_keys)
+        start = page.next_start

@@ -1,0 +1,277 @@
+"""Purging finds its keys through the due index, on simulated nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+import trio
+
+from dynamo_py.maintenance import throttle
+from dynamo_py.maintenance.tombstones import sweeps
+from dynamo_py.replica.commits import commit
+from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.replica.tombstones.due_index import DueIndex
+from dynamo_py.storage.engine import Space
+from dynamo_py.testing import Simulation
+from dynamo_py.testing.checkers.purging import check_purging
+from dynamo_py.testing.machines.engine import SimulatedEngine
+from simulated_feeds import rolling_restart, simulated, until
+
+AFTER_S = 2
+DAY_S = 86_400
+alone = simulated(nodes=1, replicas=1, forget_after_s=AFTER_S)
+three = simulated(forget_after_s=AFTER_S)
+
+
+def metric(sim, name):
+    return [node.metrics()[name] for node in sim.nodes.values()]
+
+
+def entries(host):
+    """Return the addresses of the due index's rows on a host's disk."""
+    return [each for each in host.disk.addresses(host.database, Space.META) if is_entry(each)]
+
+
+def is_entry(address):
+    return address[1] <= FIRST_PARTITION
+
+
+async def write(bucket, name, count, **options):
+    await bucket.overwrite_many({f"{name}{number}": 0 for number in range(count)}, **options)
+
+
+async def until_stored(sim, count):
+    await until(lambda: set(metric(sim, "records")) == {count})
+
+
+@pytest.fixture
+def records_read(monkeypatch):
+    """Counts the records that scans and single reads get from the simulated disks."""
+    read = Counter()
+    scan, get = SimulatedEngine.scan, SimulatedEngine.get
+
+    def counted_scan(self, space, *arguments):
+        page = scan(self, space, *arguments)
+        read[space] += len(page.rows)
+        return page
+
+    def counted_get(self, space, *arguments):
+        read[space] += 1
+        return get(self, space, *arguments)
+
+    monkeypatch.setattr(SimulatedEngine, "scan", counted_scan)
+    monkeypatch.setattr(SimulatedEngine, "get", counted_get)
+    return read
+
+
+# --- cost --------------------------------------------------------------------------------------
+
+
+def test_purging_reads_only_the_keys_that_are_due_and_an_idle_node_reads_none(records_read):
+    async def main(sim):
+        bucket = sim.store.bucket("b", codec="json")
+        await write(bucket, "live", 500, ttl=DAY_S)
+        await write(bucket, "code", 10, ttl=30)
+        await rolling_restart(sim, 1)
+        await trio.sleep(10)
+        records_read.clear()
+        await trio.sleep(170)
+        assert metric(sim, "records") == [500]
+        assert records_read[Space.RECORDS] <= 3 * 10
+        records_read.clear()
+        await trio.sleep(3700)
+        assert records_read[Space.RECORDS] == 0
+
+    Simulation(1, 1, replicas=1, partitions=4).run(main)
+
+
+@three
+async def test_the_index_keeps_nothing_of_keys_that_are_gone_or_permanent(sim, bucket):
+    for key in ("deleted", "overwritten", "kept", "shortened"):
+        await bucket.overwrite(key, 0, ttl=DAY_S)
+    await bucket.delete("deleted")
+    await bucket.overwrite("overwritten", 1)
+    await bucket.expire("kept", None)
+    await bucket.expire("shortened", 1)
+    await until_stored(sim, 2)
+    await until(lambda: not any(map(entries, sim.hosts)))
+
+
+def test_purging_keeps_up_with_writes_although_the_throttle_grants_almost_nothing(monkeypatch):
+    for name in ("RATE_MIN", "RATE_MAX"):
+        monkeypatch.setattr(throttle, name, 1.0)
+    monkeypatch.setattr(sweeps, "KEYS_MAX", 10)
+
+    async def main(sim):
+        bucket = sim.store.bucket("b", codec="json")
+        for step in range(150):
+            await write(bucket, f"{step}-", 10, ttl=1)
+            await bucket.put(f"plain {step}", 0, ttl=1)
+            await trio.sleep(0.2)
+        assert metric(sim, "background_permits_per_second") == [1]
+        assert metric(sim, "records")[0] < 11 * 5 * 10, "the keys of at most 10 s are left"
+
+    Simulation(1, 1, replicas=1, partitions=2, forget_after_s=1).run(main)
+
+
+# --- the backlog -------------------------------------------------------------------------------
+
+
+@three
+async def test_the_metrics_show_the_backlog_and_its_age_even_after_a_restart(sim, bucket):
+    await write(bucket, "live", 5, ttl=DAY_S)
+    await write(bucket, "expiring", 20, ttl=20)
+    await write(bucket, "deleted", 7)
+    sim.crash(3)
+    for number in range(7):
+        await bucket.delete(f"deleted{number}")
+    await trio.sleep(5)
+    assert metric(sim, "tombstones_pending") == [7, 7]
+    await trio.sleep(60)
+    await bucket.overwrite("expiring0", 1)
+    sim.crash(1)
+    sim.restart(1)
+    await trio.sleep(15)
+    assert metric(sim, "tombstones_pending") == [26, 26]
+    assert all(65 < each < 80 for each in metric(sim, "tombstones_overdue_seconds"))
+    blocked = [each.background.tombstone_collector.blocked() for each in sim.nodes.values()]
+    assert sum(keys for each in blocked for keys, _ in each) == 26
+    sim.restart(3)
+    await until_stored(sim, 6)
+    await trio.sleep(5)
+    assert metric(sim, "tombstones_pending") == metric(sim, "tombstones_overdue_seconds") == [0] * 3
+
+
+@alone
+async def test_a_healthy_node_is_never_overdue(sim, bucket):
+    for step in range(60):
+        await write(bucket, f"{step}-", 2, ttl=1)
+        await trio.sleep(0.3)
+        assert metric(sim, "tombstones_overdue_seconds") == [0]
+
+
+@alone
+async def test_a_blocked_key_does_not_hold_up_the_keys_behind_it(sim, bucket):
+    await write(bucket, "damaged", 20, ttl=10)
+    await write(bucket, "intact", 20, ttl=11)
+    host = sim.host(1)
+    for address in host.disk.addresses(host.database, Space.RECORDS):
+        if b"damaged" in address[2]:
+            host.disk.corrupt_row(host.database, address)
+    await rolling_restart(sim, 1)
+    await until_stored(sim, 20)
+    await trio.sleep(5)
+    blocked = sim.nodes[1].background.tombstone_collector.blocked()
+    assert blocked == [(20, "n1, which has damaged records of them")]
+
+
+# --- settings and clocks -----------------------------------------------------------------------
+
+
+@simulated(nodes=1, replicas=1, forget_after_s=DAY_S)
+async def test_a_shorter_age_applies_to_the_tombstones_that_exist(sim, bucket):
+    await write(bucket, "expired", 3, ttl=1)
+    await bucket.overwrite("deleted", 0)
+    await bucket.delete("deleted")
+    await trio.sleep(60)
+    assert metric(sim, "records") == [4]
+    await sim.store.admin.set_config("n1", {"forget_after_s": 10})
+    await trio.sleep(12)
+    assert metric(sim, "records") == [0]
+
+
+@simulated(nodes=1, replicas=1, forget_after_s=10)
+async def test_a_tombstone_from_a_clock_that_was_ahead_waits_for_its_age_and_no_longer(sim, bucket):
+    await bucket.overwrite("key", 0)
+    sim.host(1).clock.jump(365 * DAY_S)
+    await bucket.delete("key")
+    sim.host(1).clock.correct()
+    await trio.sleep(9)
+    assert metric(sim, "records") == [1]
+    await trio.sleep(15)
+    assert metric(sim, "records") == [0]
+
+
+# --- building and repairing the index ----------------------------------------------------------
+
+
+async def as_release_0_4(sim, monkeypatch, work):
+    """Do some ``work`` on a node that ignores the due index, and then upgrade the node."""
+    with monkeypatch.context() as patch:
+        patch.setattr(DueIndex, "rows_for", lambda self, changes: [])
+        patch.setattr(DueIndex, "rows_for_batch", lambda self, sequence: ())
+        await rolling_restart(sim, 1)
+        await work()
+    await rolling_restart(sim, 1)
+
+
+@alone
+async def test_the_index_is_rebuilt_after_an_older_release_has_written(sim, bucket, monkeypatch):
+    await write(bucket, "made permanent", 9, ttl=DAY_S)
+
+    async def work():
+        await write(bucket, "made permanent", 9)
+        await write(bucket, "expiring", 9, ttl=5)
+
+    await as_release_0_4(sim, monkeypatch, work)
+    await until_stored(sim, 9)
+    await until(lambda: not entries(sim.host(1)))
+
+
+@alone
+async def test_the_index_is_built_once_and_the_build_survives_crashes(sim, bucket, monkeypatch):
+    await as_release_0_4(sim, monkeypatch, lambda: write(bucket, "key", 200, ttl=DAY_S))
+    sim.nodes[1].copies.due.rebuild()
+    for partition in range(1, 8):
+        while sim.nodes[1].copies.due.unbuilt.partition < partition:  # noqa: ASYNC110
+            await trio.sleep(0.001)
+        engine = sim.nodes[1].committer.engine
+        assert DueIndex(engine, after_s=0).unbuilt.partition >= partition - 1
+        sim.crash(1)
+        sim.restart(1)
+        while 1 not in sim.nodes:  # noqa: ASYNC110
+            await trio.sleep(0.001)
+    await until(lambda: not check_purging(sim.nodes[1]))
+    assert len(entries(sim.host(1))) == 200
+    await commit(sim.nodes[1].committer, (), durable=True)
+    assert DueIndex(sim.nodes[1].committer.engine, after_s=0).unbuilt is None
+
+
+@alone
+async def test_keys_with_damaged_entries_are_purged(sim, bucket):
+    await write(bucket, "key", 9, ttl=5)
+    host = sim.host(1)
+    for address in entries(host):
+        assert host.disk.corrupt_row(host.database, address)
+    await until_stored(sim, 0)
+    await until(lambda: not entries(host))
+
+
+@three
+async def test_the_entries_of_replaced_damaged_records_are_removed_on_every_replica(sim, bucket):
+    await write(bucket, "key", 9, ttl=60)
+    await trio.sleep(1)
+    host = sim.host(2)
+    for address in host.disk.addresses(host.database, Space.RECORDS):
+        host.disk.corrupt_row(host.database, address)
+    sim.crash(2)
+    await write(bucket, "key", 9)
+    sim.restart(2)
+    await trio.sleep(30)
+    assert entries(host)
+    await until(lambda: not entries(host))
+    await trio.sleep(5)
+    assert metric(sim, "tombstones_pending") == metric(sim, "tombstones_overdue_seconds") == [0] * 3
+    assert metric(sim, "records") == [9] * 3
+
+
+@alone
+async def test_keys_are_purged_after_the_commit_of_their_first_purge_has_failed(sim, bucket):
+    await write(bucket, "key", 9, ttl=5)
+    await trio.sleep(4)
+    sim.host(1).disk.fill(reserve_bytes=0)
+    await until(lambda: metric(sim, "commit_failures_total") != [0])
+    await trio.sleep(5)
+    sim.host(1).disk.empty()
+    await until_stored(sim, 0)
