@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.causality import decode_record
 from dynamo_py.storage.engine import Space
+from dynamo_py.strong.register import Limits
 from dynamo_py.testing.faults import RESERVE_BYTES
 from dynamo_py.testing.machines.clocks import EPOCH_MS
 from dynamo_py.testing.simulation import Simulation
@@ -106,3 +108,29 @@ def test_a_value_lives_as_long_as_its_ttl_though_each_clock_was_ahead_once(older
             assert (await bucket.get(f"short{key}")).values == ()
 
     Simulation(seed=1, nodes=5).run(main)
+
+
+@pytest.mark.parametrize("skews_s", [(8, 0, 0), (-8, 0, 0), (7, 0, -7)])
+def test_tolerated_skews_leave_few_receipts_and_cause_few_rejections(skews_s, monkeypatch):
+    async def main(sim: Simulation) -> None:
+        for number, skew_s in enumerate(skews_s, 1):
+            sim.host(number).clock.jump(skew_s)
+        await trio.sleep(2)
+        stock, keys = sim.store.bucket("strong/stock"), [f"{key}" for key in KEYS]
+        writes = [
+            lambda key: stock.counter(f"counter {key}").add(1),
+            lambda key: stock.overwrite(key, b"v", timeout=1),
+            lambda key: stock.expire(key, 60),
+        ]
+        for _ in range(8):
+            for key in keys:
+                for write in writes:
+                    await write(key)
+        assert {await stock.counter(f"counter {key}").add(1) for key in keys} == {9}
+        rows = [row for at in range(8) for row in sim.nodes[1].replica.scan(at, b"", 100).rows]
+        assert max(len(decode_record(record).retired) for _, record in rows) <= 2
+        assert 0 < len(rejections) <= 2 * len(keys)
+
+    rejections, expired = [], Limits.expired
+    monkeypatch.setattr(Limits, "expired", lambda limits: rejections.append(1) or expired(limits))
+    Simulation(seed=1, nodes=3, partitions=8).run(main)

@@ -3,6 +3,12 @@
 A *lane* is a sequence of increasing write ids, in which each key has at most one write in flight.
 Writes to different keys share the first lane. Only concurrent writes to the same key need further
 lanes, so a record usually has to remember only one lane for each client that has written it.
+
+The id of a strong write contains the time, and the key's coordinator rejects it unless that time is
+close to its own clock. The nodes' clocks may differ by more than that. The client therefore
+remembers the clock that has rejected a key's write, and keeps a separate numbering for each clock.
+With a single numbering, each return to a slower clock would need a new lane, and each lane would
+leave a receipt in the key's record.
 """
 
 from __future__ import annotations
@@ -22,6 +28,16 @@ from dynamo_py.causality.write_ids import (
 )
 from dynamo_py.runtime.process_id import process_id
 
+SAME_CLOCK_S = 1.0
+"""Maximum difference between two readings of the cluster's time that share a numbering."""
+LEAD_S_MAX = 3.0
+"""Maximum lead of a numbering over its clock, which results from a very high rate of writes. Nodes
+accept five seconds."""
+CLOCKS_MAX = 16
+"""Maximum number of clocks for which a lane keeps a numbering. The oldest is evicted."""
+CLOCKED_KEYS_MAX = 10_000
+"""Maximum number of keys whose coordinator's clock is remembered. The oldest is evicted."""
+
 _TICKS_PER_S = 1000 * TICKS_PER_MS
 _SEQUENCE_MAX = 256**SEQUENCE_BYTES - 1
 _TICKS_MAX = 256**STRONG_SEQUENCE_BYTES - 1
@@ -30,7 +46,7 @@ _TICKS_MAX = 256**STRONG_SEQUENCE_BYTES - 1
 class _Numbering:
     """The name and sequence counter of a lane. Abandoning the lane replaces both."""
 
-    __slots__ = ("last_ticks", "name", "sequences", "suffix")
+    __slots__ = ("name", "sequences", "suffix")
 
     def __init__(self, random_bytes: bytes) -> None:
         self.name = MARKER + random_bytes[len(MARKER) : LANE_BYTES]
@@ -38,16 +54,27 @@ class _Numbering:
         start = random_bytes[LANE_BYTES : LANE_BYTES + SEQUENCE_BYTES]
         self.sequences = count(int.from_bytes(start, "big") // 2)
         self.suffix = random_bytes[-len(CHANGE) :]
+
+
+class _StrongNumbering:
+    """The name and the last sequence number of a lane's strong writes under one clock."""
+
+    __slots__ = ("last_ticks", "name", "offset_s")
+
+    def __init__(self, random_bytes: bytes, offset_s: float) -> None:
+        self.name = MARKER + random_bytes[len(MARKER) : LANE_BYTES]
+        self.offset_s = offset_s
         self.last_ticks = 0
 
 
 class Lane:
     """A sequence of write ids, and the keys that have a write in flight with one of these ids."""
 
-    __slots__ = ("keys", "numbering")
+    __slots__ = ("keys", "numbering", "strong")
 
     def __init__(self, numbering: _Numbering) -> None:
         self.numbering = numbering
+        self.strong: list[_StrongNumbering] = []
         self.keys: dict[bytes, object] = {}
 
 
@@ -61,6 +88,8 @@ class Lanes:
         self._monotonic = monotonic
         self._offset_s: float | None = None
         """The cluster's time minus the monotonic time."""
+        self._key_offsets_s: dict[bytes, float] = {}
+        """Replaces `_offset_s` for the keys whose coordinator has reported its own time."""
         self._start_in_this_process()
 
     def _start_in_this_process(self) -> None:
@@ -72,6 +101,17 @@ class Lanes:
         """Record the cluster's time, as just reported by a node. A time of 0 is ignored."""
         if now_ms:
             self._offset_s = now_ms / 1000 - self._monotonic()
+
+    def observe_coordinator(self, key: bytes, now_ms: int) -> None:
+        """Like `observe_time`, but ``key`` keeps this time if other nodes report different ones."""
+        self.observe_time(now_ms)
+        if now_ms:
+            with self._lock:
+                offsets_s = self._key_offsets_s
+                offsets_s.pop(key, None)
+                offsets_s[key] = now_ms / 1000 - self._monotonic()
+                if len(offsets_s) > CLOCKED_KEYS_MAX:
+                    del offsets_s[next(iter(offsets_s))]
 
     def enter(self, key: bytes) -> Lane:
         """Reserve a lane that has no write of ``key`` in flight."""
@@ -96,20 +136,31 @@ class Lanes:
         suffix = CHANGE if is_change else numbering.suffix
         return numbering.name + sequence.to_bytes(SEQUENCE_BYTES, "big") + suffix
 
-    def next_strong_id(self, lane: Lane) -> bytes:
+    def next_strong_id(self, lane: Lane, key: bytes) -> bytes:
         """Return the id of a write to a strong bucket, which is based on the cluster's time.
 
         Nodes of release 0.3 do not report that time, so the id is then random.
         """
-        if self._offset_s is None:
+        offset_s = self._key_offsets_s.get(key, self._offset_s)
+        if offset_s is None:
             return self._random_id()
-        now_ticks = int((self._monotonic() + self._offset_s) * _TICKS_PER_S)
         with self._lock:
-            numbering = lane.numbering
+            now_ticks = int((self._monotonic() + offset_s) * _TICKS_PER_S)
+            numbering = self._strong_numbering(lane, offset_s, now_ticks)
             ticks = numbering.last_ticks = max(now_ticks, numbering.last_ticks + 1)
         if ticks > _TICKS_MAX:
             return self._random_id()
         return strong_write_id(numbering.name, ticks)
+
+    def _strong_numbering(self, lane: Lane, offset_s: float, now_ticks: int) -> _StrongNumbering:
+        numberings = lane.strong
+        for each in numberings:
+            is_usable = each.last_ticks <= now_ticks + LEAD_S_MAX * _TICKS_PER_S
+            if is_usable and abs(each.offset_s - offset_s) <= SAME_CLOCK_S:
+                return each
+        numberings.append(_StrongNumbering(self._random_id(), offset_s))
+        del numberings[:-CLOCKS_MAX]
+        return numberings[-1]
 
     def leave(self, lane: Lane, key: bytes, *, is_reusable: bool) -> None:
         """Finish a write of ``key``, and abandon the lane unless it ``is_reusable``.
@@ -121,4 +172,4 @@ class Lanes:
         del lane.keys[key]
 
     def _abandon(self, lane: Lane) -> None:
-        lane.numbering = _Numbering(self._random_id())
+        lane.numbering, lane.strong = _Numbering(self._random_id()), []

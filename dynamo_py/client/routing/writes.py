@@ -96,7 +96,7 @@ class Writes:
             try:
                 return await self._send_strong(ask, put, timeout_s)
             except WriteExpired as error:
-                self.lanes.observe_time(error.now_ms)
+                self.lanes.observe_coordinator(put.key, error.now_ms)
                 now_s = self._monotonic()
                 timeout_s, started_s = timeout_s - (now_s - started_s), now_s
                 if error.outcome == "unknown":
@@ -106,14 +106,14 @@ class Writes:
     async def _send_strong(self, ask: Ask, put: Put, timeout_s: float) -> Stored:
         key, lanes = put.key, self.lanes
         lane, is_reusable, is_known = lanes.enter(key), False, False
-        put = replace(put, write_id=lanes.next_strong_id(lane))
+        put = replace(put, write_id=lanes.next_strong_id(lane, key))
         try:
             stored = _stored(await ask(put, timeout_s=timeout_s))
             is_reusable, is_known = not stored.is_retried, True
             return stored
         except DynamoError as error:
             is_known = error.outcome == "not_applied"
-            is_reusable = is_known and not (is_settled(error) or isinstance(error, WriteExpired))
+            is_reusable = is_known and not is_settled(error)
             raise
         finally:
             lanes.leave(lane, key, is_reusable=is_reusable)

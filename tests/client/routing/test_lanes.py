@@ -45,7 +45,7 @@ def lanes(clock: Clock) -> Lanes:
 @pytest.fixture(params=["ordinary", "strong"])
 def next_id(request, lanes: Lanes):
     if request.param == "strong":
-        return lanes.next_strong_id
+        return lambda lane: lanes.next_strong_id(lane, b"key")
     return lambda lane: lanes.next_id(lane, is_change=False)
 
 
@@ -148,17 +148,50 @@ def test_strong_sequences_follow_the_cluster_and_never_go_back(lanes, clock) -> 
     lane = lanes.enter(b"key")
     clock.now_s += 2
     lanes.observe_time(0)
-    first = strong_sequence_of(lanes.next_strong_id(lane))
-    assert first == (NOW_MS + 2000) * TICKS_PER_MS
+    first = lanes.next_strong_id(lane, b"key")
+    assert strong_sequence_of(first) == (NOW_MS + 2000) * TICKS_PER_MS
+    lanes.observe_time(NOW_MS + 1500)
+    assert strong_sequence_of(lanes.next_strong_id(lane, b"key")) == strong_sequence_of(first) + 1
     lanes.observe_time(NOW_MS - 60_000)
-    assert strong_sequence_of(lanes.next_strong_id(lane)) == first + 1
-    lanes.leave(lane, b"key", is_reusable=False)
-    renewed = lanes.next_strong_id(lanes.enter(b"key"))
+    renewed = lanes.next_strong_id(lane, b"key")
     assert strong_sequence_of(renewed) == (NOW_MS - 60_000) * TICKS_PER_MS
+    assert names(renewed) != names(first)
+
+
+def test_each_key_keeps_the_clock_of_its_coordinator_and_each_clock_its_lane(lanes, clock) -> None:
+    lane, skews_ms, ids = lanes.enter(b"key"), {b"fast": 8000, b"slow": -8000}, []
+    for key, skew_ms in skews_ms.items():
+        lanes.observe_coordinator(key, NOW_MS + skew_ms)
+    for second in range(1, 30):
+        clock.now_s += 1
+        for key, skew_ms in skews_ms.items():
+            ids.append(lanes.next_strong_id(lane, key))
+            assert strong_sequence_of(ids[-1]) == (NOW_MS + skew_ms + 1000 * second) * TICKS_PER_MS
+    assert len(names(*ids)) == 2
+
+
+def test_the_oldest_clocks_and_keys_are_forgotten(lanes, monkeypatch) -> None:
+    monkeypatch.setattr(lanes_module, "CLOCKED_KEYS_MAX", 2)
+    monkeypatch.setattr(lanes_module, "CLOCKS_MAX", 2)
+    lane, ids = lanes.enter(b"key"), []
+    for number, key in enumerate((b"a", b"b", b"c")):
+        lanes.observe_coordinator(key, NOW_MS + 5000 * number)
+        ids.append(lanes.next_strong_id(lane, key))
+    assert names(lanes.next_strong_id(lane, b"a")) == names(ids[2])
+    lanes.observe_time(NOW_MS)
+    assert names(lanes.next_strong_id(lane, b"a")).isdisjoint(names(*ids))
+
+
+def test_a_lane_ends_before_its_strong_sequence_runs_too_far_ahead(lanes, monkeypatch) -> None:
+    monkeypatch.setattr(lanes_module, "LEAD_S_MAX", 0.001)
+    lane = lanes.enter(b"key")
+    ids = {lanes.next_strong_id(lane, b"key") for _ in range(100)}
+    assert len(ids) == 100
+    assert max(map(strong_sequence_of, ids)) <= (NOW_MS + 2) * TICKS_PER_MS
 
 
 @pytest.mark.parametrize("now_ms", [0, 256**STRONG_SEQUENCE_BYTES])
 def test_without_a_usable_time_a_strong_id_has_no_lane(now_ms: int) -> None:
     lanes = Lanes(lambda: b"r" * 16, float)
     lanes.observe_time(now_ms)
-    assert lanes.next_strong_id(lanes.enter(b"key")) == b"r" * 16
+    assert lanes.next_strong_id(lanes.enter(b"key"), b"key") == b"r" * 16
