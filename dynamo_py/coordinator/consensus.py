@@ -1,17 +1,19 @@
-"""The interface through which the coordinator passes strong keys to `dynamo_py.strong`.
+"""The interfaces through which the coordinator passes strong keys to `dynamo_py.strong`.
 
-As for any other key, the coordinator validates the request, applies its bucket's properties and
-forwards it to the right primary. Consensus replaces only the counting of R and W replies.
+The planner validates a strong request and applies its bucket's properties, as for any other key. A
+request that this node can decide immediately goes to `Consensus`, as part of a batch. Any other
+request goes to `StrongRouting`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import OnOutcome
 from dynamo_py.replica.writes import Write
+from dynamo_py.wire.client.values import Get, Put
 from dynamo_py.wire.messages import Message
 
 
@@ -39,12 +41,21 @@ class Consensus(Protocol):
         """
         ...
 
-    async def carry_out(
-        self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
-    ) -> Message:
-        """Run one request, and return its reply or raise its error.
 
-        ``request.answer`` is not called. ``unable`` lists the primaries earlier in the preference
-        list that have declined to coordinate the request.
+class StrongRouting(Protocol):
+    """Runs the strong requests that have to be forwarded, to wait, or to be restarted."""
+
+    async def carry_out(
+        self,
+        message: Get | Put,
+        *,
+        deadline: float,
+        is_forwarded: bool = False,
+        was_started: bool = False,
+        is_local: bool = False,
+    ) -> Message:
+        """Have the key's coordinator decide ``message``, and return its reply or raise its error.
+
+        The other arguments are those of `dynamo_py.coordinator.coordinator.Coordinator.carry_out`.
         """
         ...

@@ -13,7 +13,8 @@ wait for something first:
 - a retried put. Its coordinator first asks a quorum whether it knows an earlier attempt, because
   the write must not get a second dot in that case.
 
-Every request whose outcome is a `Retry` is also restarted by `Coordinator.carry_out`.
+Every request whose outcome is a `Retry` is also restarted by `Coordinator.carry_out`. It passes
+requests for strong keys on to `dynamo_py.strong.routing`, which has its own rules for restarts.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from typing import cast
 from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
-from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.data_types import EXPIRE
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import (
@@ -42,7 +42,7 @@ from dynamo_py.coordinator.bucket_kinds import (
     check_put,
     check_scan,
 )
-from dynamo_py.coordinator.consensus import Consensus, StrongRequest
+from dynamo_py.coordinator.consensus import Consensus, StrongRequest, StrongRouting
 from dynamo_py.coordinator.copies import own_copy
 from dynamo_py.coordinator.earlier_writes import EarlierWrites
 from dynamo_py.coordinator.forwarding import Forwarding
@@ -51,11 +51,10 @@ from dynamo_py.coordinator.home import HomeForwarding
 from dynamo_py.coordinator.planning import (
     BatchPlanner,
     GetOrPut,
-    is_first_primary_up,
     may_coordinate,
 )
 from dynamo_py.coordinator.put import PutCoordinator
-from dynamo_py.coordinator.retries import STARTS_MAX, OtherCoordinator, PlacementChanged, Retry
+from dynamo_py.coordinator.retries import STARTS_MAX, PlacementChanged, Retry
 from dynamo_py.coordinator.scan import ScanCoordinator
 from dynamo_py.errors import (
     DeadlineExceeded,
@@ -66,12 +65,10 @@ from dynamo_py.errors import (
     without_frames,
 )
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.net.links.links import Links
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import (
-    EVERYWHERE,
     VALUES_MAX,
     Copy,
     Fetched,
@@ -89,8 +86,6 @@ from dynamo_py.wire.peer.replicas import ReplicaPut
 
 UNBATCHED_MAX = 16
 """Maximum number of concurrent requests for the keys of a bulk operation that cannot be batched."""
-SETTLE_TIMEOUT_S = 5.0
-"""Timeout for resolving a strong key's proposal that was left undecided."""
 
 
 class Coordinator:
@@ -102,28 +97,27 @@ class Coordinator:
         replica: Replica,
         own_copies: OwnCopies,
         dependencies: CoordinatorDependencies,
-        links: Links,
         view: Callable[[], ClusterView],
         *,
+        planner: BatchPlanner,
+        forwarding: Forwarding,
+        home: HomeForwarding,
         strong: Consensus,
+        strong_routing: StrongRouting,
         is_voting: Callable[[int], bool],
-        latest_ms: Callable[[], int],
     ) -> None:
-        """``links`` are used to forward puts, and ``strong`` handles the keys of strong buckets.
+        """``strong`` and ``strong_routing`` handle the keys of strong buckets.
 
-        ``is_voting`` returns whether this node's replica of a partition is in sync. The expiry time
-        of a value with a ``ttl`` is counted from ``latest_ms()``.
+        ``is_voting`` returns whether this node's replica of a partition is in sync.
         """
         self._replica = replica
         self._own_copies = own_copies
-        self._forwarding = Forwarding(
-            links, dependencies.peers.in_flight, view, dependencies.clock.monotonic
-        )
-        self.home = HomeForwarding(dependencies, view, config.server.client_requests_max)
+        self._forwarding = forwarding
+        self.home = home
         self._view = view
         self._monotonic = dependencies.clock.monotonic
         self.wall_ms = dependencies.clock.wall_ms
-        self.planner = BatchPlanner(strong, wall_ms=self.wall_ms, latest_ms=latest_ms)
+        self.planner = planner
         self.is_voting = is_voting
         is_durable = config.durability == "commit"
         self.gets = GetCoordinator(own_copies, dependencies, config.coordinator)
@@ -132,6 +126,7 @@ class Coordinator:
             replica, dependencies, config.coordinator, is_durable=is_durable, is_voting=is_voting
         )
         self._strong = strong
+        self._strong_routing = strong_routing
         self._scans = ScanCoordinator(
             dependencies.peers,
             dependencies.clock,
@@ -206,38 +201,35 @@ class Coordinator:
         `begin` may already have stored the write. ``is_local`` means that the caller cannot retry
         on another node.
         """
+        if isinstance(message, GetOrPut) and message.is_decided:
+            return await self._strong_routing.carry_out(
+                message,
+                deadline=deadline,
+                is_forwarded=is_forwarded,
+                was_started=was_started,
+                is_local=is_local,
+            )
         began_s, tries_left = self._monotonic(), STARTS_MAX - was_started
-        successor: bytes | None = None
         while True:
             if isinstance(message, Put) and (was_started or message.attempt):
                 now_s = self._monotonic()
                 message, began_s = repeated(message, was_started, now_s - began_s), now_s
             try:
-                if successor is not None:
-                    return await self._forwarding.ask_coordinator(successor, message, deadline)
-                return await self._carry_out_once(message, deadline, is_forwarded, is_local)
+                return await self._carry_out_once(message, deadline, is_forwarded)
             except DynamoError as error:
                 tries_left -= 1
-                is_gone = successor is not None and isinstance(error, NodeUnavailable)
-                if not (tries_left and (is_gone or isinstance(error, Retry))):
+                if not (tries_left and isinstance(error, Retry)):
                     raise _final(error, message) from None
-                was_started, successor = error.outcome == "unknown", None
-                if isinstance(error, OtherCoordinator):
-                    is_forwarded = False  # The sender may be unable to reach that primary.
-                    # Normal forwarding would skip later primaries, and time out on slow primaries.
-                    if is_local:
-                        successor = error.node
+                was_started = error.outcome == "unknown"
 
     async def _carry_out_once(
-        self, message: Message, deadline: float, is_forwarded: bool, is_local: bool
+        self, message: Message, deadline: float, is_forwarded: bool
     ) -> Message:
         view = self._view()
         match message:
             case Scan():
                 check_scan(message, view)
                 return await self._scans.scan(view, message, deadline=deadline)
-            case Get() | Put() if message.is_decided:
-                return await self._decide(view, message, deadline, is_forwarded, is_local)
             case Put():
                 return await self._put(view, message, deadline, is_forwarded)
             case _:
@@ -274,60 +266,6 @@ class Coordinator:
     def left_s(self, deadline: float) -> float:
         """Return the seconds left until ``deadline``, or 0 if it has passed."""
         return max(0.0, deadline - self._monotonic())
-
-    async def _decide(
-        self,
-        view: ClusterView,
-        message: GetOrPut,
-        deadline: float,
-        is_forwarded: bool,
-        is_local: bool,
-    ) -> Message:
-        """Run a get or put on a strong bucket, and return its reply.
-
-        The coordinator is the key's first primary that is up, or the primary to which the request
-        was forwarded.
-        """
-        partition = view.partition_of(message.key)
-        is_primary = view.me in view.route(partition).primaries
-        request = self._strong_request(view, partition, message)
-        if view.regions.deciding != view.region:
-            return await self.home.forward(message, partition, deadline, is_forwarded)
-        if (is_primary and is_forwarded) or is_first_primary_up(view, partition):
-            return await self._agree(request, message.quorum, deadline, unable=())
-        asked = await self._forwarding.ask_primaries(view, partition, message, deadline)
-        if asked.reply is not None:
-            return asked.reply
-        try:
-            if not is_primary and is_local and asked.silent:
-                raise OtherCoordinator(asked.silent[0], view.name_of(asked.silent[0]))
-            if not is_primary:
-                text = "no primary of this key has answered: ask again"
-                raise NodeUnavailable(text, outcome="not_applied")
-            request = self._strong_request(view, partition, asked.message)
-            return await self._agree(request, message.quorum, deadline, unable=asked.unreached)
-        except DynamoError as error:
-            raise _final(error, asked.message) from None
-
-    async def _agree(
-        self, request: StrongRequest, quorum: Quorum, deadline: float, *, unable: Collection[bytes]
-    ) -> Message:
-        """Decide a request on this node, and wait for the other regions if ``quorum`` says so."""
-        reply = await self._strong.carry_out(request, deadline=deadline, unable=unable)
-        if quorum.answers == EVERYWHERE and isinstance(reply, Stored):
-            record = self._replica.record_or_none(request.partition, request.key)
-            if record is None or number_of(record) < decode_context(reply.context).vector.number:
-                raise NodeUnavailable("the write is applied, but this node could not pass it on")
-            put = ReplicaPut(request.partition, request.key, 0, record)
-            await self.home.confirm_everywhere(put, reply, deadline)
-        return reply
-
-    def _strong_request(
-        self, view: ClusterView, partition: int, message: GetOrPut
-    ) -> StrongRequest:
-        split_routing_key(message.key)
-        write = self.planner.strong_write(view, partition, message)
-        return StrongRequest(partition, message.key, write, _ignore)
 
     # --- choosing the coordinator of a put --------------------------------------------------------
 
@@ -425,15 +363,6 @@ class Coordinator:
             raise WrongState("the key exists already")
         context = decode_context(put.context).merge(record.context())
         return replace(put, context=encode_context(context), if_unchanged=True)
-
-    async def settle(self, key: bytes) -> None:
-        """Force a decision on a strong key's leftover proposal, if this node is a primary of it."""
-        # Do this even if another primary coordinates, because that node may not learn of the
-        # proposal until the key is read.
-        view = self._view()
-        if view.is_primary(view.partition_of(key), view.me) and self.home.is_here:
-            deadline = self._monotonic() + SETTLE_TIMEOUT_S
-            await self.carry_out(Get(key, Quorum(), 0), deadline=deadline)
 
     # --- settings and metrics ---------------------------------------------------------------------
 

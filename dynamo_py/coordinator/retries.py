@@ -10,11 +10,11 @@ from __future__ import annotations
 from dynamo_py.errors import NodeUnavailable, Outcome
 
 STARTS_MAX = 5
-"""Maximum number of times that a coordinator starts one request."""
+"""Maximum number of times that a coordinator starts one request, unless its key is strong."""
 
 
 class Retry(NodeUnavailable):
-    """The request has to be restarted by `Coordinator.carry_out`."""
+    """The request has to be restarted, by `Coordinator.carry_out` or `StrongRouter.carry_out`."""
 
     reason: str
 

@@ -10,6 +10,9 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.forwarding import Forwarding
+from dynamo_py.coordinator.home import HomeForwarding
+from dynamo_py.coordinator.planning import BatchPlanner
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.replica.replica import Replica
@@ -18,6 +21,7 @@ from dynamo_py.strong.coordinator import StrongCoordinator
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.strong.rivals import Rivals
+from dynamo_py.strong.routing import StrongRouter
 from dynamo_py.strong.terms import BallotTerms
 
 
@@ -60,16 +64,24 @@ class Coordinators:
             is_voting=is_voting,
             config=config.coordinator,
         )
+        planner = BatchPlanner(self.strong, wall_ms=clock.wall_ms, latest_ms=latest_ms)
+        forwarding = Forwarding(recorder().links(links), peers.in_flight, view, clock.monotonic)
+        home = HomeForwarding(dependencies, view, config.server.client_requests_max)
+        self._router = StrongRouter(
+            self.strong, planner, forwarding, home, replica, view, clock.monotonic
+        )
         self.main = Coordinator(
             config,
             replica,
             replica_requests.read,
             dependencies,
-            recorder().links(links),
             view,
+            planner=planner,
+            forwarding=forwarding,
+            home=home,
             strong=self.strong,
+            strong_routing=self._router,
             is_voting=is_voting,
-            latest_ms=latest_ms,
         )
 
     def configure(self, config: NodeConfig) -> None:
@@ -81,4 +93,4 @@ class Coordinators:
     async def settle(self) -> None:
         """Complete any Paxos proposals in strong buckets that were left undecided, until
         cancelled."""
-        await self.strong.settle(self.main.settle)
+        await self.strong.settle(self._router.settle)

@@ -23,6 +23,7 @@ These modules connect them to a node:
     rivals       decides when to leave a partition to another coordinator
     rounds       sends reads and proposals to the replicas, and collects their votes
     coordinator  takes gets and puts through those rounds
+    routing      takes a request to its key's coordinator, and restarts it
 
 docs/design/strong-buckets.md explains the design.
 

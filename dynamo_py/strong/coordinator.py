@@ -28,7 +28,7 @@ from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies
 from dynamo_py.coordinator.consensus import StrongRequest
 from dynamo_py.coordinator.put import REPLICA_BYTES_PER_S
-from dynamo_py.coordinator.retries import STARTS_MAX, BallotNeeded, RetryAlone
+from dynamo_py.coordinator.retries import BallotNeeded
 from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.coordinator.strong_expiry import has_expired
 from dynamo_py.errors import (
@@ -139,27 +139,15 @@ class StrongCoordinator:
     async def carry_out(
         self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
     ) -> Message:
-        """See `Consensus.carry_out`."""
-        first_attempt_ms, rounds_left = self._dependencies.clock.wall_ms(), STARTS_MAX
-        while True:
-            write, reply = request.write, AwaitedReply()
-            try:
-                await self.terms.hold(request.partition, deadline=deadline, unable=unable)
-                wait_s = deadline - self._monotonic()
-                self.begin(self._view(), [request._replace(answer=reply)], wait_s=wait_s)
-                return await reply.wait()
-            except DynamoError as error:
-                rounds_left -= 1
-                if not (rounds_left and isinstance(error, BallotNeeded | RetryAlone)):
-                    is_retried = write is not None and write.retried
-                    raise with_final_outcome(error, has_earlier_attempt=is_retried) from None
-                if write is not None and error.outcome == "unknown":
-                    write = replace(
-                        write,
-                        retried=True,
-                        first_attempt_ms=write.first_attempt_ms or first_attempt_ms,
-                    )
-                    request = request._replace(write=write)
+        """Obtain a ballot if necessary, run one request once, and return its reply.
+
+        The error may be a `dynamo_py.coordinator.retries.Retry`. ``request.answer`` is not called.
+        ``unable`` lists the earlier primaries that have declined to coordinate the request.
+        """
+        await self.terms.hold(request.partition, deadline=deadline, unable=unable)
+        reply, wait_s = AwaitedReply(), deadline - self._monotonic()
+        self.begin(self._view(), [request._replace(answer=reply)], wait_s=wait_s)
+        return await reply.wait()
 
     # --- admit ----------------------------------------------------------------------------------
 

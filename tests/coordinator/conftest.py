@@ -36,6 +36,9 @@ from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.forwarding import Forwarding
+from dynamo_py.coordinator.home import HomeForwarding
+from dynamo_py.coordinator.planning import BatchPlanner
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, StorageError
@@ -245,25 +248,36 @@ class World:
 
     def _assemble(self) -> None:
         clock = SimpleNamespace(monotonic=trio.current_time, wall_ms=lambda: NOW_MS)
+        dependencies = CoordinatorDependencies(
+            cast(Any, self.peers),
+            clock,
+            self.timers,
+            self.slow,
+            raise_again,
+            phases=lambda: self.phases,
+            pace=None,
+            regions=cast(Any, None),
+        )
+        config = NodeConfig(name="n0", data_dir="unused")
+        strong = Mock(can_begin=lambda view, partition: False)
+
+        def view() -> ClusterView:
+            return self.view
+
         self.coordinator = Coordinator(
-            NodeConfig(name="n0", data_dir="unused"),
+            config,
             self.replica,
             cast(Any, partial(self.peers.own_copies, self.me)),
-            CoordinatorDependencies(
-                cast(Any, self.peers),
-                clock,
-                self.timers,
-                self.slow,
-                raise_again,
-                phases=lambda: self.phases,
-                pace=None,
-                regions=cast(Any, None),
+            dependencies,
+            view,
+            planner=BatchPlanner(strong, wall_ms=clock.wall_ms, latest_ms=clock.wall_ms),
+            forwarding=Forwarding(
+                cast(Any, self.links), self.peers.in_flight, view, clock.monotonic
             ),
-            cast(Any, self.links),
-            lambda: self.view,
-            strong=Mock(can_begin=lambda view, partition: False),
+            home=HomeForwarding(dependencies, view, config.server.client_requests_max),
+            strong=strong,
+            strong_routing=Mock(),
             is_voting=lambda partition: True,
-            latest_ms=clock.wall_ms,
         )
 
     async def _offload(self, work: Callable[[], T], /) -> T:

@@ -17,6 +17,7 @@ from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.routing.attempts import as_attempt
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
 from dynamo_py.coordinator.consensus import StrongRequest
+from dynamo_py.coordinator.retries import BallotNeeded
 from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet, SiblingsFound
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -62,7 +63,10 @@ async def get_at(sim: Simulation, node: int, key: bytes) -> Fetched:
     """Have a node coordinate a get, whatever the other primaries do."""
     strong, view = sim.nodes[node].coordinators.strong, sim.nodes[node].view
     get = StrongRequest(view.partition_of(key), key, None, lambda answer: None)
-    return await strong.carry_out(get, deadline=sim.now + 2.0, unable=view.nodes)
+    deadline = sim.now + 2.0
+    while True:
+        with suppress(BallotNeeded):  # The router would restart the get, but might forward it.
+            return await strong.carry_out(get, deadline=deadline, unable=view.nodes)
 
 
 def is_filled_from(node: Node, source: Node, partition: int) -> bool:
