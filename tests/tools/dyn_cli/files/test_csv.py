@@ -375,25 +375,71 @@ def test_a_doubtful_header_is_refused_with_the_option(read, data, wishes, why):
 @pytest.mark.parametrize(
     "data",
     [
-        "id,name,,\nen,English,,\nid,Indonesian,new,\nit,Italian,,\n",
         "id,mail\nAnn,a@x.com\nid,mail,phone\nEd,e@x.com,555\n",
         "Sorted by,id,\nid,city,team\nAnn,Rome,red\nBob,Oslo,blue\n",
         "Sorted by,id,\nRegion,EU,\nid,city,age\nAnn,Rome,3\n",
         "# fields: name,id,city\nname,id,city\nAnn,a,Rome\n",
         "id,score\nAnn Lee,1\nBob Ray,2\nCy Young,3\n\nid,score,team\nEd Po,5,red\n",
-        "#language,id,speakers\nIndonesian,id,unknown\nItalian,it,65\n",
-        "#language,id,script\nEnglish,en,Latin\n\nIndonesian,id,Latin\nItalian,it,Latin\n",
         ",Sorted by,id,\n,,,\n,id,city,total\n,Ann,Rome,3\n",
         ",id,,Figures\nid,name,year,total\nA,Ann,2024,3\n",
         "Sorted by,id,\nid,2023,2024\nPE,1,2\nDE,1,3\n",
         "Sorted by,id\n\nid,total\nAnn,1\nBob,2\n",
-        "id,score\nAnn,1\n\nSorted by,id,ascending\n",
         "id,score\nAnn,1\nBob,2\n\nid,score,team\nEd,5,red\n",
+        "id,name\n1,Ann\n\nid,city\n1,Rome\n",
+        "id,age,size\nAnn,3,4\n\nid,zip,floor\nEd,5,6\n",
+        "Key:,id\n\nid,city\nAnn,Rome\n",
     ],
 )
 def test_a_file_with_two_possible_headers_is_refused(read, data):
     with pytest.raises(Refused, match=r"both have the column id: .*--header-line"):
         read(data)
+
+
+@pytest.mark.parametrize(
+    ("data", "keys"),
+    [
+        ("id,en,de\nhello,Hello,Hallo\n\nid,ID,Kennung\nbye,Bye,Adieu\n", ["hello", "id", "bye"]),
+        ("id;en\n;\nlabel;id\n", ["label"]),
+        ("en,id\n\nid,label\nDoor,door\n", ["label", "door"]),
+        ("id,value\nport,80\n\nid,auto\ntimeout,30\n", ["port", "id", "timeout"]),
+        ("id,,city,\n\nA0,x,Bonn,\n\nA1,id,Rome,\n", ["A0", "A1"]),
+        ("# of items,id,\n\nfew,Rome,\n\nmany,id,\n", ["Rome", "id"]),
+        ("id,name,,\nen,English,,\nid,Indonesian,new,\nit,Italian,,\n", ["en", "id", "it"]),
+        ("#language,id,speakers\nIndonesian,id,unknown\nItalian,it,65\n", ["id", "it"]),
+        ("#language,id\nEnglish,en\n\nIndonesian,id\nItalian,it\n", ["en", "id", "it"]),
+    ],
+)
+def test_the_first_line_stays_the_header_if_the_rows_fit_it(read, data, keys):
+    """Release 0.3 imported these files."""
+    found = read(data)
+    assert (found.column("id"), found.rejected) == (keys, {})
+    assert "as a row, though it contains id (--header-line)" in found.said
+
+
+def test_a_footer_that_names_the_key_is_only_a_rejected_row(read):
+    found = read("id,score\nAnn,1\n\nSorted by,id,ascending\n")
+    assert (found.column("id"), list(found.rejected)) == (["Ann"], [4])
+
+
+@pytest.mark.parametrize(
+    ("data", "key", "keys"),
+    [
+        ("0,1,2\n7,8,9\n", "0", [7]),
+        (",0,1\n0,a,b\n", "1", ["b"]),
+        ("0\n5\n7\n", "0", [5, 7]),
+        ("2023,2024\n5,6\n", "2024", [6]),
+        ("Customers\nid\nann\nbob\n", "id", ["ann", "bob"]),
+        ("Created,2024-01-01\nBy,Ann\n\nid\n100\n", "id", [100]),
+        ("Total,4,6\nid,a,b\nx,1,2\ny,3,4\n", "id", ["x", "y"]),
+        ("Station,52.5,13.4\nid,lat,lon\nS1,1.5,2.5\n", "id", ["S1"]),
+        ('id\tnote\n100\t"Steps:\n1\ta\n2\tb"\n101\tc\n', "id", [100, 101]),
+        ('id\ta\tb\t\n1\t"x\ty"\t\\N\t\n', "id", [1]),
+    ],
+)
+def test_other_tables_that_release_0_3_imported_are_still_read(read, data, key, keys):
+    found = read(data, key=key)
+    assert (found.column(key), found.rejected) == (keys, {})
+    assert not any('"' in str(cell) for row in found.rows for cell in row.values())
 
 
 def test_the_header_line_can_be_named(read):

@@ -42,6 +42,8 @@ _COMMENT = re.compile(rb"#(?!\d)")
 _TITLE_BYTES_MAX = 100
 """Maximum number of bytes of a skipped title line that are shown to the user."""
 _NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
+_TOTAL = re.compile(rb"(?:grand |sub)?totals?|sum|summe|gesamt|average|mean", re.I)
+"""Matches the label of a row of totals, which spreadsheets often have above the header."""
 _DELIMITER_NAMES = {"\t": "tabs", ",": "commas"}
 
 
@@ -242,20 +244,23 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     header = next(iter(headers), None)
     if header is None and _has_name(rows[0], key):
         header = rows[0]
+    if header is None and len(rows[-1].cells) == 1:  # Labels may be wider than a single column.
+        header = next((row for row in rows if _has_name(row, key)), None)
     header = header or next((row for row in rows if not _is_title(row, width)), rows[0])
     # The key may also be an unnamed column, such as the index of a pivot table.
     is_named = _has_name(header, key) or not {key, *key.split(",")}.isdisjoint(
         _unique(list(map(_name, header.cells)))
     )
     data = [cell for cell in header.cells if _DATA.fullmatch(cell.strip())]
-    if data and (not is_named or key in map(_name, data)) and _looks_like_next_row(header, rows):
+    is_doubtful = not is_named or (key in map(_name, data) and not _has_numbered_columns(header))
+    if data and is_doubtful and _looks_like_next_row(header, rows):
         raise Refused(
             f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
             f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line}"
         )
     above = [row for row in rows if row.line < header.line]
     for row in above:
-        if _is_data_row_above(row, header, rows):
+        if _is_data_row_above(row, header, rows) and not _is_summary(row, header, rows, key):
             raise Refused(
                 f"line {header.line} has the column {key}, but line {row.line} above it looks like"
                 f" a row. To skip the lines above, add --header-line {header.line}."
@@ -289,6 +294,8 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
     This is usually only the first such row. However, that row may be a label or a comment above the
     real header, and a data row may contain the name too. If it is unclear which of two rows is the
     header, both are returned.
+
+    The first row is doubted only on evidence, because any cell of a table may contain the name.
     """
     naming = [at for at, row in enumerate(rows) if _has_name(row, key)]
     if not naming:
@@ -301,6 +308,8 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
         # A header may leave its first columns unnamed, as pandas does for an index.
         names_last_columns = filled == row_filled[-len(filled) :]
         is_label = len(filled) < min(3, len(row_filled)) and not names_last_columns
+        if not _contradicts_header(rows[naming[0] :], at - naming[0], key, is_label=is_label):
+            continue
         is_comment = _COMMENT.match(first.text) and not _COMMENT.match(row.text)
         if not (is_label or (is_comment and not _has_data(row))):
             if row.cells != first.cells and _starts_second_block(rows[naming[0] :], at - naming[0]):
@@ -320,6 +329,70 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
             starts_table = not rows_between and any(map(_has_data, rows[at + 1 : at + 2]))
         return [row] if starts_table else [first, row]
     return [first]
+
+
+def _contradicts_header(rows: list[CsvRecord], at: int, key: str, *, is_label: bool) -> bool:
+    """Return whether ``rows[at]`` is unlikely to be a data row below the header ``rows[0]``.
+
+    Both rows contain ``key``. ``is_label`` says whether the first has the shape "label, value".
+    """
+    first, row, between, below = rows[0], rows[at], rows[1:at], rows[at + 1 :]
+    width = _filled_columns(first)[-1] + 1
+
+    def fits(each: CsvRecord) -> bool:
+        return bool(each.fault) or _filled_columns(each)[-1] < width <= len(each.cells)
+
+    if not all(map(fits, between)) or (below and not (fits(row) or fits(below[0]))):
+        return True
+    label, own, other = first.cells[0], _column_of(first, key), _column_of(row, key)
+    if own and own != other and (is_label or b":" in label) and not _has_data(row):
+        return True
+    if _COMMENT.match(label) and label.endswith(b" " + row.cells[0]):  # It lists the same names.
+        return True
+    # A header is text even in the columns that have only numbers, dates and similar data.
+    typed = [each for each in _filled_columns(row) if _is_data_column(below, each)]
+    if _has_data(row) or not typed:
+        return False
+    return own != other or len(typed) > 1 or (typed == [own] and _is_data_column(between, own))
+
+
+def _column_of(row: CsvRecord, key: str) -> int:
+    """Return the index of the first cell that has the name ``key``. The row must have one."""
+    return next(at for at, cell in enumerate(row.cells) if _is_name(cell, key))
+
+
+def _is_data_column(rows: list[CsvRecord], at: int) -> bool:
+    kinds = {_kind_of(row.cells[at]) for row in rows if at < len(row.cells)} - {"empty"}
+    return bool(kinds) and "text" not in kinds
+
+
+def _has_numbered_columns(row: CsvRecord) -> bool:
+    """Return whether the cells are consecutive years, or count from 0 as pandas does by default."""
+    names = [_name(row.cells[at]) for at in _filled_columns(row)]
+    start = int(names[0]) if re.fullmatch(r"(19|20)[0-9]{2}", names[0]) else 0
+    return names == [str(start + at) for at in range(len(names))]
+
+
+def _is_summary(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord], key: str) -> bool:
+    """Return whether ``row``, which resembles the rows below ``header``, is a title or a summary.
+
+    It must be the only such line, and have a label of totals or nothing like a key.
+    """
+    above = [each for each in rows if each.line < header.line]
+    if len(header.cells) == 1:  # A title cannot have fewer cells than the table.
+        return len(above) <= _LABELS_BETWEEN_MAX and not _has_data(row)
+    others = (each for each in above if each is not row)
+    if not _has_name(header, key) or any(_is_data_row_above(each, header, rows) for each in others):
+        return False
+    at = _column_of(header, key)
+    keys = [each.cells[at] for each in rows if each.line > header.line and at < len(each.cells)]
+    is_unlike_keys = _shape_of(row.cells[at]) not in map(_shape_of, keys)
+    is_total = _TOTAL.fullmatch(row.cells[0].strip(b" :"))
+    return bool(is_total) or (is_unlike_keys and not _has_data(header))
+
+
+def _shape_of(cell: bytes) -> tuple[str, bool]:
+    return _kind_of(cell), bool(re.search(rb"\d", cell))
 
 
 def _follows_blank_line(rows: list[CsvRecord], at: int) -> bool:
@@ -485,9 +558,13 @@ def _name(cell: bytes) -> str:
 def _has_name(row: CsvRecord, name: str) -> bool:
     """Return whether ``row`` contains the name of the key column or, for a key that combines
     several columns, the name of any of them."""
+    return any(_is_name(cell, name) for cell in row.cells)
+
+
+def _is_name(cell: bytes, name: str) -> bool:
     names = {name, *name.split(",")} - {""}
     # If a space precedes a quoted name, the quotes have not been removed yet.
-    return any(_name(cell) in names or _name(cell).strip('"') in names for cell in row.cells)
+    return _name(cell) in names or _name(cell).strip('"') in names
 
 
 def _below_header(header: CsvRecord, dialect: Dialect) -> CsvLayout:

@@ -19,6 +19,7 @@ from dyn_cli.files.csv.numbers import NumberFinder
 from dyn_cli.files.csv.reader import NULL, complete_records
 from dyn_cli.files.csv.records import CsvRecord, Quoting
 from dyn_cli.framework.failures import Refused
+from dynamo_py.config import KEY_BYTES_MAX
 
 _BLOCK_ROWS = 512
 _BLOCK_BYTES = 256 * 1024
@@ -41,12 +42,16 @@ class _Keys:
     hashes: set[int] = field(default_factory=set)
     repeated: int = 0
     empty: int = 0
+    is_sorted: bool = True
+    last: bytes = b""
 
     def add(self, key: bytes) -> None:
         if not key.strip():
             self.empty += 1
             return
         self.kinds.add("number" if key.isdigit() else "id" if _IDENTIFIER.search(key) else "word")
+        self.is_sorted &= (len(self.last), self.last) <= (len(key), key) or self.last <= key
+        self.last = key[:KEY_BYTES_MAX]
         if hash(key) in self.hashes:
             self.repeated += 1
         elif len(self.hashes) < _KEYS_REMEMBERED:
@@ -55,11 +60,11 @@ class _Keys:
     def are_plausible_superset_of(self, fewer: _Keys) -> bool:
         """Return whether the additional keys, compared with ``fewer``, look like real keys.
 
-        They do if they add no duplicates and are of the same kinds as the others. Plain words are
-        not distinctive enough to count.
+        They do if they add no duplicates, keep a sorted file sorted, and are of the same kinds as
+        the others. Plain words are not distinctive enough to count.
         """
         is_alike = self.kinds == fewer.kinds and "word" not in self.kinds
-        return is_alike and self.repeated <= fewer.repeated
+        return is_alike and self.repeated <= fewer.repeated and self.is_sorted >= fewer.is_sorted
 
 
 @dataclass
@@ -143,8 +148,8 @@ def _choose_quoting(
     is_proven = quoted.doubled >= max(quoted.stray, 1)
     may_be_escaped = bool(quoted.backslash_line) and not quoted.has_other_backslash
     # Text such as C:\new could be a path or an escaped line break. Assume PostgreSQL output only if
-    # the file contains \N or has no header.
-    looks_like_psql = quoted.has_null or options.columns
+    # the file has no header, or contains \N and does not quote its cells, which psql never does.
+    looks_like_psql = options.columns or (quoted.has_null and quoted.quoted <= quoted.stray)
     if may_be_escaped and not is_proven and (looks_like_psql or quoted.has_escaped_delimiter):
         escaped = read_with("backslash")
         fits = escaped.broken < quoted.broken or (
