@@ -2,7 +2,7 @@
 
 Each value is stored under a name that identifies its *kind*:
 
-    value                JSON, byte for byte as it is stored
+    value                JSON, byte for byte as it is stored, or see `STORED_TEXT`
     cbor                 a value from a CBOR bucket, converted to JSON
     text                 text that is not JSON
     base64               any other bytes
@@ -18,6 +18,7 @@ import json
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any, Literal
 
 import cbor2
@@ -51,6 +52,10 @@ COLUMNS = ("bucket", "key", "type", "value", "more")
 """The columns of an exported CSV or Parquet file. ``type`` is the kind of the value, and ``more``
 holds everything else, such as the expiry time and siblings, as JSON."""
 KINDS = ("value", "cbor", "text", "base64", *DATA_TYPES)
+STORED_TEXT = ":text"
+"""The entry of `Saved.fields` for JSON that has line breaks or surrounding whitespace. A line of
+JSON cannot keep those, so ``value`` is then compact, and this entry has the stored text. It is
+not a new member, because earlier releases would then not recognize the file as an export."""
 EXPIRES_MS_MAX = 2**62
 """The latest allowed expiry time, chosen so that nodes can add any clock offset without overflow.
 
@@ -68,7 +73,6 @@ than a single change is allowed to."""
 _FORMULA = re.compile(r"[\t\r\n]|[\s\0-\x1f\ufeff]*+[-=+@\uff0d\uff1d\uff0b\uff20]")
 """Matches the start of a cell that a spreadsheet may evaluate as a formula, including after leading
 whitespace and with full-width characters."""
-_WHITESPACE = b" \t\r\n"
 _ACTOR = 1
 """The actor ID under which imported counters, sets and maps are built. It does not collide with the
 actor IDs of nodes, which are random and higher."""
@@ -169,6 +173,8 @@ def _fits_the_import_limits(saved: Saved) -> bool:
     try:
         if saved.value is UNSET or saved.siblings:
             check_decodable(line)
+        elif STORED_TEXT in saved.fields:
+            check_decodable(_encode(saved.fields))
     except InvalidRequest:
         return False
     return True
@@ -183,7 +189,7 @@ def _saved_value(sibling: SavedValue, codec: str | None, *, is_base64: bool) -> 
     else:
         fields = {name: each for name, each in fields.items() if name != TYPE_FIELD}
     found.expires_ms = min(sibling.expires_ms, EXPIRES_MS_MAX)
-    found.fields = {name: data_of(each) for name, each in fields.items()}
+    found.fields = {name: data_of(each) for name, each in fields.items()} | found.fields
     return found
 
 
@@ -202,15 +208,35 @@ def _plain(data: bytes, codec: str | None) -> Saved:
         text = data.decode()
     except UnicodeDecodeError:
         return Saved(base64=data)
-    is_one_line = b"\n" not in data and b"\r" not in data
-    if is_one_line and data and data[0] not in _WHITESPACE and data[-1] not in _WHITESPACE:
-        try:
-            value = _check_json(data)
-            if not is_deeper(data, _JSON_DEPTH_MAX):
-                return Saved(value=value)
-        except (msgspec.DecodeError, RecursionError):
-            pass
-    return Saved(text=text)
+    try:
+        value = _check_json(data)
+    except (msgspec.DecodeError, RecursionError):
+        return Saved(text=text)
+    if is_deeper(data, _JSON_DEPTH_MAX):
+        return Saved(text=text)
+    if len(value) == len(data) and b"\n" not in data and b"\r" not in data:
+        return Saved(value=value)
+    return Saved(value=Raw(_compact(data)), fields={STORED_TEXT: text})
+
+
+def _compact(document: bytes) -> bytes:
+    return msgspec.json.format(document, indent=-1)
+
+
+def _stored_json(saved: Saved) -> bytes:
+    """Return the ``value`` with its original whitespace, unless the user has edited it."""
+    assert saved.value is not UNSET, "the kind is JSON"
+    value = bytes(saved.value)
+    if STORED_TEXT in saved.fields:
+        with suppress(msgspec.DecodeError, RecursionError):
+            if _compact(text := bytes_of(saved.fields[STORED_TEXT])) == value:
+                return text
+    return value
+
+
+def _own_fields(saved: Saved) -> dict[str, Data]:
+    """Return the fields that belong to the stored value."""
+    return {name: data for name, data in saved.fields.items() if name != STORED_TEXT}
 
 
 def _with_data_type(kind: str, data: bytes) -> Saved | None:
@@ -244,7 +270,7 @@ def values_of(saved: Saved, codec: str | None) -> list[SavedValue]:
         SavedValue(
             _data_in(each, codec),
             min(each.expires_ms, EXPIRES_MS_MAX),
-            {name: bytes_of(data) for name, data in each.fields.items()} | _type_field(each),
+            {name: bytes_of(data) for name, data in _own_fields(each).items()} | _type_field(each),
         )
         for each in (saved, *saved.siblings)
     ]
@@ -298,7 +324,7 @@ def _data_in(saved: Saved, codec: str | None) -> bytes:
     found = getattr(saved, kind)
     match kind:
         case "value":
-            data = bytes(found)
+            data = _stored_json(saved)
             return cbor_of(data) if codec == "cbor" else data
         case "cbor":
             return codec_named(codec or "cbor").encode(found)
@@ -425,9 +451,13 @@ _decode_more = msgspec.json.Decoder(_More).decode
 def to_cells(saved: Saved, *, escapes_formulas: bool = False) -> tuple[str, str, str, str, str]:
     """Return the cells of the CSV or Parquet row for ``saved``, in the order of `COLUMNS`."""
     kind = kind_of(saved)
-    value = getattr(saved, kind)
+    value, fields = getattr(saved, kind), saved.fields
     match kind:
         case "value":
+            # A cell can keep the line breaks inside a document, but not the whitespace around it.
+            data = _stored_json(saved)
+            if data == data.strip():
+                value, fields = data, _own_fields(saved)
             cell = bytes(value).decode()
         case "text":
             cell = value
@@ -435,7 +465,7 @@ def to_cells(saved: Saved, *, escapes_formulas: bool = False) -> tuple[str, str,
             cell = b64encode(value).decode()
         case _:
             cell = _encode(value).decode()
-    more = _More(UNSET, saved.expires_ms, saved.fields, saved.siblings)
+    more = _More(UNSET, saved.expires_ms, fields, saved.siblings)
     bucket, key = saved.bucket, saved.key
     if isinstance(key, Base64):
         more.key, key = key, ""

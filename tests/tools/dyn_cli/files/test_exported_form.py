@@ -162,3 +162,29 @@ def test_a_late_expiry_time_is_clamped() -> None:
 def test_an_empty_set_inside_a_map_is_a_loss() -> None:
     assert saved_module.loss_of(Saved(map={"m_map": {"s_set": []}}))
     assert not saved_module.loss_of(Saved(map={"r_register": "", "c_counter": 0}))
+
+
+def saved_json(data: bytes, codec: str | None = None) -> Saved:
+    dot = Dot(1, 1, 1)
+    record = Record(vector_of([dot]), (Sibling(dot, data, 7, b"w" * 16),))
+    return saved_key(b"b\0k", encode_record(record), codec)
+
+
+@pytest.mark.parametrize("codec", [None, "json"])
+@pytest.mark.parametrize(
+    "data", [b'{\n  "a": [1.50, "x y"]\n}', b'{"a":\r[1.50,"x y"]}', b' {"a":[1.50,"x y"]}\n']
+)
+def test_json_is_exported_as_json_whatever_its_whitespace(data: bytes, codec: str | None) -> None:
+    saved = saved_json(data, codec)
+    line, cells = saved_module.to_line(saved), cells_of(saved)
+    assert line.splitlines() == [line]
+    assert b'"value":{"a":[1.50,"x y"]}' in line
+    assert (cells["type"], bool(cells["more"])) == ("json", data != data.strip())
+    for again in (from_line(line), from_cells(cells)):
+        assert values_of(again, codec) == [(data, 0, {})]
+    assert values_of(from_line(line), "cbor") == [(cbor2.dumps({"a": [1.5, "x y"]}), 0, {})]
+
+
+def test_an_edited_value_takes_precedence_over_its_stored_text() -> None:
+    line = saved_module.to_line(saved_json(b"[\n1]")).replace(b'"value":[1]', b'"value":[2]')
+    assert values_of(from_line(line), None) == [(b"[2]", 0, {})]

@@ -28,6 +28,7 @@ RAW = {
     "no text": b"\xff\x00\xfe",
     "empty": b"",
     "spaces": b' {"a": 1} \n',
+    "indented": b'{\r\n  "a": [\n    1.50\n  ]\n}',
     "nul": b"a\0b",
     "cells": b'a,"b";c\td\r',
     b"\xff key": b"key",
