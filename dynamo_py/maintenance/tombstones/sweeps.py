@@ -173,11 +173,20 @@ class Sweeps:
     async def _sweep_when_due(self, kind: bytes) -> None:
         while True:
             if ready := self._ready(kind):
-                # With regions, a batch takes four long round trips.
-                is_urgent = self._view().remote or (kind == DELETED and self.overdue_s())
-                at_once = WATCHES_MAX if is_urgent else 1
-                await for_each(ready, partial(self._sweep, kind), at_once=at_once)
+                await for_each(ready, partial(self._sweep, kind), at_once=self._concurrency(kind))
             await trio.sleep(self._poll_s)
+
+    def _concurrency(self, kind: bytes) -> int:
+        """Return the number of partitions to sweep at once.
+
+        A batch spends most of its time waiting for four round trips, which are long between regions
+        and on busy nodes. A single node waits for nothing, so concurrent batches would only block
+        its clients for longer.
+        """
+        view = self._view()
+        if kind != DELETED:
+            return WATCHES_MAX if view.remote else 1
+        return WATCHES_MAX if len(view.nodes) > 1 or self.overdue_s() else 1
 
     def _ready(self, kind: bytes) -> list[int]:
         """Return the partitions that need a sweep now."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 import pytest
 import trio
@@ -113,6 +114,23 @@ def test_purging_keeps_up_with_writes_although_the_throttle_grants_almost_nothin
         assert metric(sim, "records")[0] < 11 * 5 * 10, "the keys of at most 10 s are left"
 
     Simulation(1, 1, replicas=1, partitions=2, forget_after_s=1).run(main)
+
+
+def test_purging_keeps_up_with_writes_although_every_round_is_slow(monkeypatch):
+    monkeypatch.setattr(sweeps, "KEYS_MAX", 2)
+
+    async def main(sim):
+        bucket = sim.store.bucket("b", codec="json")
+        for k in sim.nodes:
+            sim.slow(k, delay_s=0.1)
+        async with trio.open_nursery() as nursery:
+            for step in range(40):
+                nursery.start_soon(partial(write, bucket, f"{step}-", 15, ttl=1))
+                await trio.sleep(1)
+        assert max(metric(sim, "tombstones_overdue_seconds")) < 10
+        assert max(metric(sim, "records")) < 15 * 20
+
+    Simulation(1, 3, partitions=32, forget_after_s=5).run(main)
 
 
 # --- the backlog -------------------------------------------------------------------------------
