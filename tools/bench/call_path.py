@@ -7,17 +7,22 @@ begin phase, because the client reads the replicas directly, without a coordinat
 A function counts only if it was called during each of several requests, which excludes background
 work. It counts once, even if it runs on several nodes. Comprehensions and lambdas do not count,
 because they are read as part of the function that contains them.
+
+The number of *calls* includes every call of a function on the client and on all nodes, until the
+last replica has stored the write. It is the same on every machine, so a test holds it to `BUDGET`.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import cache, partial
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import trio
@@ -34,6 +39,19 @@ WARM_UP = 200
 """Number of untraced requests that first fill the caches of all partitions."""
 REQUESTS = 10
 PAUSE_S = 0.5
+TAIL_S = 0.02
+"""Time after a reply in which the remaining replicas finish the request."""
+TOGETHER = 32
+"""Number of concurrent requests in the rows that measure batches."""
+BUDGET = {
+    "put": 732,
+    "get": 260,
+    "overwrite": 742,
+    "put with a ttl": 753,
+    "concurrent puts": 4800,
+    "concurrent gets": 2825,
+}
+"""The most calls that each operation may take. The last two are for `TOGETHER` requests."""
 PHASES = {
     "read": PhaseQueues._read,
     "begin": PhaseQueues._begin,
@@ -42,8 +60,14 @@ PHASES = {
 }
 """The function that runs each phase of the event loop."""
 
-Functions = dict[CodeType, None]
-"""A set of functions, in the order of their first calls."""
+
+class CallPath(NamedTuple):
+    """The code that one operation runs through."""
+
+    functions: list[CodeType]
+    """The functions that ran for every request, in the order of their first calls."""
+    calls: int
+    """The lowest total number of calls for one request. Background work adds to the others."""
 
 
 def file_of(function: CodeType) -> str:
@@ -51,6 +75,7 @@ def file_of(function: CodeType) -> str:
     return str(Path(function.co_filename).relative_to(ROOT))
 
 
+@cache
 def _counts(function: CodeType) -> bool:
     path = Path(function.co_filename)
     if function.co_name.startswith("<") or not path.is_relative_to(ROOT):
@@ -60,13 +85,13 @@ def _counts(function: CodeType) -> bool:
 
 
 @contextmanager
-def called() -> Iterator[Functions]:
-    """Collect the functions that the body calls. The result is final once the body has ended."""
-    found: Functions = {}
+def called() -> Iterator[Counter[CodeType]]:
+    """Count the calls of each function in the body. The result is final once the body has ended."""
+    found: Counter[CodeType] = Counter()
 
     def record(frame: FrameType, event: str, argument: object) -> None:
         if event == "call":
-            found.setdefault(frame.f_code)
+            found[frame.f_code] += 1
 
     sys.setprofile(record)
     try:
@@ -77,36 +102,59 @@ def called() -> Iterator[Functions]:
             del found[function]
 
 
-async def path_of(request: Callable[[str], Awaitable[object]]) -> list[CodeType]:
-    """Call ``request`` with several keys, and return the functions that ran every time."""
+async def path_of(request: Callable[[str], Awaitable[object]]) -> CallPath:
+    """Call ``request`` with several keys, and return the code that ran every time."""
     runs = []
     for number in range(REQUESTS):
-        await trio.sleep(PAUSE_S)  # Lets the previous request finish on all replicas.
+        await trio.sleep(PAUSE_S)
         with called() as functions:
             await request(f"key {number}")
+            await trio.sleep(TAIL_S)
         runs.append(functions)
-    return [each for each in runs[0] if all(each in run for run in runs)]
+    always = [each for each in runs[0] if all(each in run for run in runs)]
+    return CallPath(always, min(sum(run[each] for each in always) for run in runs))
 
 
-async def _paths(simulation: Simulation) -> dict[str, list[CodeType]]:
+async def _together(request: Callable[[str], Awaitable[object]], key: str) -> None:
+    async with trio.open_nursery() as nursery:
+        for number in range(TOGETHER):
+            nursery.start_soon(request, f"{key}-{number}")
+
+
+async def _paths(simulation: Simulation) -> dict[str, CallPath]:
     bucket: Any = simulation.store.bucket("bench")
     for number in range(WARM_UP):
         await bucket.put(f"warm-up {number}", b"")
         await bucket.get(f"warm-up {number}")
+    contexts = {}
+
+    async def put(key: str) -> None:
+        contexts[key] = (await bucket.put(key, b"value")).context
+
     return {
-        "put": await path_of(lambda key: bucket.put(key, b"value")),
+        "put": await path_of(put),
         "get": await path_of(bucket.get),
+        "overwrite": await path_of(lambda key: bucket.put(key, b"new", context=contexts[key])),
+        "put with a ttl": await path_of(lambda key: bucket.put(f"{key}s", b"value", ttl=3600)),
+        "concurrent puts": await path_of(partial(_together, put)),
+        "concurrent gets": await path_of(partial(_together, bucket.get)),
     }
+
+
+def paths() -> dict[str, CallPath]:
+    """Run each operation in the simulator, and return its path."""
+    return Simulation(nodes=3).run(_paths)
 
 
 @click.command()
 @click.option("--order", is_flag=True, help="List them in the order of their first calls.")
 def main(order: bool) -> None:
-    """Count the functions that one put and one get run through, and their files."""
+    """Count the functions that puts and gets run through, their files, and their calls."""
     logging.getLogger("dynamo_py").setLevel(logging.ERROR)  # Simulated nodes warn of open ports.
-    for operation, functions in Simulation(nodes=3).run(_paths).items():
+    for operation, (functions, calls) in paths().items():
         files = {file_of(each) for each in functions}
         click.echo(f"{operation}: {len(functions)} functions in {len(files)} files")
+        click.echo(f"  calls: {calls} (budget {BUDGET[operation]})")
         phases = [name for name, phase in PHASES.items() if phase.__code__ in functions]
         click.echo(f"  phases: {', '.join(phases)}")
         for function in functions if order else ():
