@@ -44,7 +44,7 @@ PYTEST := $(BIN)/python -m pytest --quiet --numprocesses=$(TEST_PROCESSES) --dis
 # To choose the interpreter yourself, run `make PYTHON=/path/to/python3 test`.
 PYTHON = $(shell tools/fastest-python)
 
-.PHONY: help bench bench-analysis bench-compare bench-peers demo shop test test-long tests check lint ruff types \
+.PHONY: help bench bench-analysis bench-compare bench-peers demo shop test test-all test-rest test-long tests check lint ruff types \
 	imports compiled up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client
 
 help: ## list the targets
@@ -56,12 +56,20 @@ demo: $(RUN_READY) ## run a shopping cart on three real nodes, and kill and rest
 shop: $(RUN_READY) ## serve the cart as a web page: split the network and watch carts merge
 	@$(BIN)/shopping-cart web
 
-test: ## run `make check` and all tests except the long ones
+test: ## run `make check` and the quick tests (about three minutes)
 	@$(MAKE) --jobs=2 --output-sync check compiled
 	@$(MAKE) tests
 
-test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) $(ANALYSIS_READY) ## run the long tests: the manual, upgrades, more simulations
-	@$(PYTEST) -m long
+test-all: ## run every check and every test (about half an hour)
+	@$(MAKE) test
+	@$(MAKE) test-rest
+
+# Everything that `make test` leaves out.
+test-rest:
+	@$(MAKE) --jobs=1 docs test-long test-pythons test-lowest
+
+test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) $(ANALYSIS_READY) ## run the slow and the long tests: real nodes, the manual, more simulations
+	@$(PYTEST) -m "slow or long"
 
 # Skipped from Python 3.13 on, because the lowest versions have no wheels for it.
 test-lowest: $(BIN)/python ## test the client with the lowest allowed dependency versions
@@ -150,7 +158,7 @@ compiled: $(TEST_READY)
 	@found=$$($(BIN)/python -m pytest -qq --collect-only 2>&1) || { echo "$$found"; exit 1; }
 
 tests: $(TEST_READY)
-	@$(PYTEST) -m "not long"
+	@$(PYTEST) -m "not (slow or long)"
 
 # Recreates the environment if it is incomplete, or if its Python interpreter no longer exists.
 $(BIN)/python:
