@@ -125,9 +125,10 @@ class SecurityConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of failed logins per minute for one user from one host, after which further
     logins are rejected immediately. The limit for all users together is ten times as high."""
     trust_s: Annotated[float, SECONDS, AT_RUNTIME] = 3600.0
-    """Seconds for which a node that cannot reach half of the members still trusts the users and
-    permissions that it knows, before it starts to reject clients. Decrease it if revoking a
-    permission must take effect everywhere, and increase it if reads and writes must continue."""
+    """Seconds for which a node that reaches neither half of all members nor half of its region
+    still trusts the users and permissions that it knows, before it rejects clients. It does not
+    limit an isolated region. Decrease it if a revoked permission must end sooner on such a node,
+    and increase it if reads and writes must continue."""
     node_names: Annotated[tuple[str, ...], AT_RUNTIME] = ()
     """Names (URIs, host names or IP addresses) that identify a certificate as a node's certificate.
     A node's certificate must contain at least one of them."""

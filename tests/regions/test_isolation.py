@@ -9,7 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from dynamo_py import WrongState, gossip
+from dynamo_py import PermissionDenied, WrongState, gossip
 from dynamo_py.client.arguments import access_of
 from dynamo_py.testing.machines import encryption
 from dynamo_py.testing.machines.network import Pipe
@@ -169,6 +169,29 @@ async def test_an_isolated_minority_authenticates_and_changes_users(sim, eu, us,
     sim.heal()
     await eventually(lambda: sim.nodes[1].view.access.is_user("app"), 10)
     await eventually(lambda: any(b'"app"' in line for line in audited), 10)
+
+
+@pytest.mark.long
+@in_regions({"eu": 5, "us": 3}, is_encrypted=True)
+async def test_an_isolated_region_honours_a_revoked_right_but_a_lone_node_does_not(sim, eu, us):
+    await eu.admin.add_user("app")
+    await eu.admin.grant("app", "read", bucket="b")
+    token = await eu.admin.add_token("app")
+    for k in sim.numbers_in("us"):
+        await us.admin.set_config(f"n{k}", {"security.trust_s": 1})
+    await sim.wait_converged()
+    sim.split([1, 2, 3, 4, 5], [6, 7], [8])
+    await eu.admin.revoke("app", "read", bucket="b")
+    await eventually(lambda: sim.nodes[8].access_control.why_closed)
+    await eventually(lambda: all(len(sim.nodes[k].view.up) == 2 for k in (6, 7)))
+    await trio.sleep(3)
+    sim.access = access_of(f"token:{token}", f"{encryption.directory()}/ca.crt")
+    async with sim.client("app", region="us") as app:
+        await app.bucket("b").get("k")
+        sim.heal()
+        await sim.wait_converged()
+        with pytest.raises(PermissionDenied):
+            await app.bucket("b").get("k")
 
 
 @in_regions()
