@@ -96,10 +96,10 @@ def is_settled(error: DynamoError) -> bool:
 def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: bool = False) -> D:
     """Turn the error of one attempt into the error of the whole request, correcting its outcome.
 
-    This is the only function that changes an outcome. Pass ``is_write=False`` if the request cannot
-    have changed anything, and ``has_earlier_attempt=True`` if an earlier attempt may have been
-    applied, or may still be. If the outcome changes, the result is a copy, because the requests of
-    a batch share their errors.
+    Only this function and `after_earlier_step` change an outcome. Pass ``is_write=False`` if the
+    request cannot have changed anything, and ``has_earlier_attempt=True`` if an earlier attempt may
+    have been applied, or may still be. If the outcome changes, the result is a copy, because the
+    requests of a batch share their errors.
     """
     outcome: Outcome = error.outcome
     if error._is_settled or not is_write:
@@ -112,6 +112,16 @@ def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: 
     if outcome == "unknown":  # The original message may advise a retry, so add a warning.
         args = (f"{error.message} (but an earlier attempt may have been applied)",)
     return _rebuilt(type(error), args, error.__dict__ | {"outcome": outcome})
+
+
+def after_earlier_step(error: D) -> D:
+    """Turn the error of one step into the error of a call whose earlier steps may be applied."""
+    if error.outcome == "unknown":
+        return error
+    args = (f"{error.message} (but an earlier step may have been applied)",)
+    return _rebuilt(
+        type(error), args, error.__dict__ | {"outcome": "unknown", "_is_settled": False}
+    )
 
 
 def _rebuilt(kind: type[D], args: tuple[object, ...], attributes: dict[str, object]) -> D:

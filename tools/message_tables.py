@@ -26,6 +26,7 @@ from dynamo_py.wire.messages import (
     DECLARED,
     FIELDS_BEFORE,
     AboutKeys,
+    Condition,
     Declaration,
     Message,
     Request,
@@ -37,7 +38,7 @@ PAGES = {
     "PROTOCOL.md": [*(each for each in TOPICS if ".client." in each.__name__), messages],
     "NODE_PROTOCOL.md": [each for each in TOPICS if ".peer." in each.__name__],
 }
-NO_MESSAGES = (None, Message, Request, AboutKeys, Declaration)
+NO_MESSAGES = (None, Message, Request, AboutKeys, Condition, Declaration)
 ANSWERS = {each.answer for each in DECLARED.values()}
 HEADING = "\n## Messages\n"
 NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
@@ -102,11 +103,15 @@ def _section(kind: type, node: ast.ClassDef) -> str:
 
 
 def _declaration_sentences(kind: type, declared: Declaration) -> Iterator[str]:
-    """Yield sentences about a message's declaration: its level, permission and response."""
+    """Yield sentences about a message's declaration: its level, right, effect and response."""
     if declared.since and kind not in ANSWERS:
         yield f"Added in level {declared.since}."
     if declared.needs is not None:
         yield _need(declared.needs)
+    if isinstance(changes := declared.changes_state, Condition):
+        yield f"It changes state {'if' if changes.is_set else 'unless'} `{changes.field}` is set."
+    elif changes:
+        yield "It changes state."
     if declared.answer is not None:
         has_placement = "placement_digest" in kind.__annotations__
         yield f"The reply is `{declared.answer.__name__}`{' or `OtherPlacement`' * has_placement}."

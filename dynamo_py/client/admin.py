@@ -18,6 +18,7 @@ from dynamo_py.client.properties import (
     properties_from,
 )
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_keys
 from dynamo_py.client.users import User, scope_of, user_from
@@ -185,11 +186,12 @@ class Admin:
         Raises `WrongState` if too few nodes would remain for quorums, unless ``force`` is set.
         """
         message = DrainNode(node, force)
-        first = last = await ask_for(self._requests, message, timeout_s=timeout)
-        while last.delivering:
-            if on_progress is not None:
-                on_progress(last.delivering)
-            last = await ask_for(self._requests, message, timeout_s=timeout)
+        with as_one_call(self._requests) as requests:
+            first = last = await ask_for(requests, message, timeout_s=timeout)
+            while last.delivering:
+                if on_progress is not None:
+                    on_progress(last.delivering)
+                last = await ask_for(requests, message, timeout_s=timeout)
         return msgspec.structs.replace(last, already=first.already)
 
     async def commit(self, *, force: bool = False, timeout: float = PLAN_S) -> Changed:
@@ -427,13 +429,14 @@ class Admin:
         ``on_progress`` is called after each partition. ``timeout`` applies to each request, not to
         the whole call.
         """
-        deleted = await delete_keys(
-            self._requests, bucket_prefix(bucket), timeout_s=timeout, on_progress=on_progress
-        )
-        known = await ask_for(self._requests, GetBuckets(), timeout_s=timeout)
-        if any(e.bucket == bucket and e.properties != NO_PROPERTIES for e in known.entries):
-            message = SetBucket(bucket, **NO_PROPERTIES._asdict())
-            await ask_for(self._requests, message, timeout_s=timeout)
+        with as_one_call(self._requests) as requests:
+            deleted = await delete_keys(
+                requests, bucket_prefix(bucket), timeout_s=timeout, on_progress=on_progress
+            )
+            known = await ask_for(requests, GetBuckets(), timeout_s=timeout)
+            if any(e.bucket == bucket and e.properties != NO_PROPERTIES for e in known.entries):
+                message = SetBucket(bucket, **NO_PROPERTIES._asdict())
+                await ask_for(requests, message, timeout_s=timeout)
         return deleted
 
     async def users(self, *, timeout: float = TIMEOUT_S) -> dict[str, User]:

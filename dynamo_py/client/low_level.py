@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans import whole_buckets
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
@@ -71,7 +72,8 @@ class LowLevelClient:
 
         Returns the number of deleted keys that had a value.
         """
-        return await whole_buckets.delete_keys(self.requests, prefix, timeout_s=TIMEOUT_S)
+        with as_one_call(self.requests) as requests:
+            return await whole_buckets.delete_keys(requests, prefix, timeout_s=TIMEOUT_S)
 
     async def pause(self, seconds_max: float) -> None:
         """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""

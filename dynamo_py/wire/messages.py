@@ -3,8 +3,8 @@
 `dynamo_py.wire.client` defines the requests of clients, and `dynamo_py.wire.peer` defines the
 requests between nodes. A message is encoded as an array of its fields, in declaration order. A
 request names the type of its reply by inheriting from ``Request[Reply]``. A decorator declares
-everything else: the message's number, which is never reused, whether clients or nodes send it, and
-the right that it requires.
+everything else: the message's number, which is never reused, whether clients or nodes send it,
+whether it changes state, and the right that it requires.
 
 To add a field, put it last and give it a default. Decoders reject anything that they do not know,
 so a new field or message needs a new protocol level (see `dynamo_py.wire.levels`). In the
@@ -69,8 +69,7 @@ class AboutKeys(NamedTuple):
     """``key`` if the request names one key, ``bulk`` if it lists several keys, ``range`` if it
     searches a range of keys, or ``upload`` if it asks for permission to send a large value."""
     writes: bool = False
-    """Whether the request carries values. Such a request may be large, and may have been applied
-    even if no reply arrives."""
+    """Whether the request carries values, and so may be large."""
     is_coordinated: bool = True
     """Whether the node coordinates the request among replicas. A starting node rejects such
     requests until it has confirmed that its data directory is not an old copy."""
@@ -90,6 +89,24 @@ class AboutKeys(NamedTuple):
         ]
 
 
+class Condition(NamedTuple):
+    """Declares that a request changes state only for some values of one field."""
+
+    field: str
+    is_set: bool
+    """Whether the request changes state if the field is true, or if it is false."""
+
+
+def only_if(field: str) -> Condition:
+    """Return the ``changes_state`` of a request that only reads unless ``field`` is set."""
+    return Condition(field, is_set=True)
+
+
+def unless(field: str) -> Condition:
+    """Return the ``changes_state`` of a request that only reads if ``field`` is set."""
+    return Condition(field, is_set=False)
+
+
 class Declaration(NamedTuple):
     """The metadata of a message type, as declared by its decorator."""
 
@@ -104,6 +121,9 @@ class Declaration(NamedTuple):
     about_keys: AboutKeys | None = None
     """The traits of a client request about keys, or None for any other message."""
     answer: type[Message] | None = None
+    changes_state: bool | Condition = False
+    """Whether the request can change keys, the cluster state, or a node's settings or duties. Such
+    a request may have been applied even if no reply arrives."""
 
 
 DECLARED: dict[type[Message], Declaration] = {}
@@ -115,6 +135,14 @@ RETIRED = (50, 51)
 
 K = TypeVar("K", bound=type)
 M = TypeVar("M", bound=type[Message])
+
+
+def changes_state(asked: Message) -> bool:
+    """Return whether this request can change state, according to its declaration."""
+    declared = DECLARED[type(asked)].changes_state
+    if isinstance(declared, Condition):
+        return bool(getattr(asked, declared.field)) == declared.is_set
+    return declared
 
 
 def part(*, fields_before: tuple[int, ...]) -> Callable[[K], K]:
@@ -136,15 +164,21 @@ def message(
 
 
 def node_request(
-    number: int, *, since: int = 0, fields_before: tuple[int, ...] = ()
+    number: int,
+    *,
+    changes_state: bool | Condition = True,
+    since: int = 0,
+    fields_before: tuple[int, ...] = (),
 ) -> Callable[[M], M]:
-    """Return a decorator that declares a request that only nodes send."""
-    return _declared(Declaration(number, since, nodes_ask=True), fields_before)
+    """Return a decorator that declares a request that only nodes send. See `request`."""
+    declaration = Declaration(number, since, nodes_ask=True, changes_state=changes_state)
+    return _declared(declaration, fields_before)
 
 
 def request(
     number: int,
     *,
+    changes_state: bool | Condition,
     needs: Need,
     about_keys: AboutKeys | None = None,
     shows: Shows | None = None,
@@ -154,11 +188,16 @@ def request(
 ) -> Callable[[M], M]:
     """Return a decorator that declares a request that clients send.
 
+    ``changes_state`` decides the outcome that a caller reports if no reply arrives. It has no
+    default, because a wrong False would report an applied change as ``not_applied``.
+
     ``needs`` is the right that the client must have. ``shows`` removes from the reply everything
     that the user may not see. ``nodes_ask`` says whether nodes also send the request to each other.
     ``about_keys`` is required for a request that reads or writes keys.
     """
-    declaration = Declaration(number, since, needs, shows, nodes_ask, about_keys)
+    declaration = Declaration(
+        number, since, needs, shows, nodes_ask, about_keys, changes_state=changes_state
+    )
     return _declared(declaration, fields_before)
 
 
@@ -172,6 +211,11 @@ def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Calla
         for name in declaration.about_keys.attributes() if declaration.about_keys else ():
             if not hasattr(kind, name):
                 raise TypeError(f"{kind.__name__} has no {name}, which its `about_keys` requires")
+        changes, about = declaration.changes_state, declaration.about_keys
+        if isinstance(changes, Condition) and not hasattr(kind, changes.field):
+            raise TypeError(f"{kind.__name__} has no {changes.field}, which `changes_state` names")
+        if about is not None and about.writes and changes is not True:
+            raise TypeError(f"{kind.__name__} carries values, so it changes state")
         (base,) = getattr(kind, "__orig_bases__", (None,))
         answer = next(iter(get_args(base)), None)
         if needs is ANY_USER and declaration.shows is None and answer is not Done:

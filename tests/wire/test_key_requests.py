@@ -33,4 +33,4 @@ def test_a_request_must_have_the_attributes_that_its_traits_require() -> None:
         ring: int
 
     with pytest.raises(TypeError, match="DeleteMany has no first_key"):
-        request(250, needs=ANY_USER, about_keys=AboutKeys("bulk"))(DeleteMany)
+        request(250, changes_state=True, needs=ANY_USER, about_keys=AboutKeys("bulk"))(DeleteMany)

@@ -15,26 +15,9 @@ from dynamo_py.errors import (
     StorageError,
     with_final_outcome,
 )
-from dynamo_py.wire.client.buckets import SetBucket
-from dynamo_py.wire.client.members import ChangeMember, ClearChanges, CommitChanges
-from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
 from dynamo_py.wire.client.values import repeated
-from dynamo_py.wire.key_requests import (
-    AGED,
-    WRITES,
-)
-from dynamo_py.wire.messages import Message
-
-CHANGING: tuple[type[Message], ...] = (
-    *WRITES,
-    SetBucket,
-    ChangeMember,
-    CommitChanges,
-    ClearChanges,
-    ChangeUser,
-    ChangeGrant,
-)
-"""Requests that change state, and so may have taken effect even if no reply arrived."""
+from dynamo_py.wire.key_requests import AGED
+from dynamo_py.wire.messages import Message, changes_state
 
 _INFORMATIVE = (QuorumNotMet, StorageError, Overloaded, DeadlineExceeded, NodeUnavailable)
 """Error classes, most informative first. For example, "two of three replicas are down" is more
@@ -45,7 +28,7 @@ def as_attempt(message: Message, attempt: int, age_s: float) -> Message:
     """Return ``message`` marked as a retry of a request that may already have been applied."""
     if isinstance(message, AGED):
         return repeated(message, attempt, age_s)
-    if isinstance(message, ChangeMember | CommitChanges | ChangeUser | ChangeGrant):
+    if "attempt" in message.__struct_fields__:
         return msgspec.structs.replace(message, attempt=attempt)
     return message
 
@@ -104,5 +87,5 @@ def timed_out(timeout_s: float) -> DeadlineExceeded:
 def concluded(error: DynamoError, message: Message, unknown_attempts: int) -> DynamoError:
     """Return the final error of a request, with an outcome that accounts for all its attempts."""
     return with_final_outcome(
-        error, is_write=isinstance(message, CHANGING), has_earlier_attempt=unknown_attempts > 0
+        error, is_write=changes_state(message), has_earlier_attempt=unknown_attempts > 0
     )

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from dynamo_py.client.routing.requests import RequestSender
+from dynamo_py.errors import DynamoError
 
 CONCURRENT_PARTITIONS = 8
 
@@ -54,8 +55,14 @@ class PartitionWalk:
         *,
         concurrency: int = CONCURRENT_PARTITIONS,
         on_progress: OnProgress | None = None,
+        finishes_steps: bool = False,
     ) -> None:
-        """An empty prefix stands for all buckets. ``on_progress`` runs after each partition."""
+        """An empty prefix stands for all buckets. ``on_progress`` runs after each partition.
+
+        With ``finishes_steps``, an error does not cancel the other running steps, so that the
+        outcomes of their requests are known.
+        """
+        self._finishes_steps = finishes_steps
         self._requests = requests
         self._prefixes = prefixes
         self._concurrency = concurrency
@@ -66,6 +73,7 @@ class PartitionWalk:
     async def run(self, step: Step, positions: Positions = MappingProxyType({})) -> None:
         """Call ``step`` for each page after ``positions``. Its first error ends the walk."""
         waiting = iter(range(self.progress.partitions))
+        errors: list[DynamoError] = []
         self._report()
 
         async def walk_in_turn() -> None:
@@ -73,11 +81,23 @@ class PartitionWalk:
                 for number, prefix in enumerate(self._prefixes, partition * len(self._prefixes)):
                     keys, start = WalkedRange(number, partition, prefix), positions.get(number, b"")
                     while start is not None:
-                        start = await step(keys, start)
+                        if errors:
+                            return
+                        try:
+                            start = await step(keys, start)
+                        except DynamoError as error:
+                            if not self._finishes_steps:
+                                raise
+                            errors.append(error)
                 self.progress.partitions_done += 1
                 self._report()
 
         await self._requests.in_parallel(walk_in_turn, self._concurrency)
+        if errors:
+            try:
+                raise errors[0]
+            finally:
+                errors.clear()  # Their tracebacks would form a reference cycle with this frame.
 
     def _report(self) -> None:
         if self._on_progress is not None:

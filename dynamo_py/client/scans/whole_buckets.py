@@ -157,7 +157,7 @@ async def delete_keys(
     deletes the keys that it has found, and raises `QuorumNotMet` to report that other keys may
     remain.
     """
-    walk = PartitionWalk(requests, [prefix], on_progress=on_progress)
+    walk = PartitionWalk(requests, [prefix], on_progress=on_progress, finishes_steps=True)
     incomplete: set[int] = set()
     waits_until_s: dict[int, float] = {}
 

@@ -42,6 +42,8 @@ class HttpRequest(msgspec.Struct, eq=False):
     """The client's ``X-Request-Id``, or a generated id. It appears in the response and the log."""
     login: Login | None = None
     """The login of ``user``. A long response uses it to detect that the credential is revoked."""
+    has_changed_state: bool = False
+    """Whether the handler has applied a change, so that a later error is not ``not_applied``."""
 
 
 class HttpResponse(msgspec.Struct, eq=False):

@@ -31,7 +31,7 @@ from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.parameters import read_quorum, timeout_s_of, write_quorum
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
-from dynamo_py.wire.messages import Message
+from dynamo_py.wire.messages import Message, changes_state
 
 if TYPE_CHECKING:
     from dynamo_py.http.serving.server import HttpServer
@@ -124,7 +124,9 @@ class Resource:
         reply = AwaitedReply()
         wait_s = timeout_s_of(request.query) if timeout_s is None else timeout_s
         self.node.take_request(message, timeout_s=wait_s, user=request.user, on_reply=reply)
-        return expected(kind, await reply.wait(), message)
+        answer = await reply.wait()
+        request.has_changed_state |= changes_state(message)
+        return expected(kind, answer, message)
 
     async def get(self, request: HttpRequest, key: bytes) -> Fetched:
         """Read the routing key ``key``, using the quorum in the request's query."""

@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable, after_earlier_step
 from dynamo_py.http.protocol.connection import READ_BYTES, HttpConnection, Paused
 from dynamo_py.http.protocol.exchange import Handler, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.protocol.identification import RequestIds, log_request, path_of
@@ -288,6 +288,8 @@ def _response_to(error: Exception, request: HttpRequest) -> HttpResponse:
         path = path_of(request)
         log.error("request %s failed: %s %s", request.id, request.method, path, exc_info=error)
         error = HttpError(500, "this request failed: the node's log says why")
+    elif isinstance(error, DynamoError) and request.has_changed_state:
+        error = after_earlier_step(error)
     response = response_to(error)
     if response.status >= 500 and isinstance(error, DynamoError):
         log_request("request failed", request, status=response.status, reason=error.message)

@@ -204,5 +204,6 @@ class ConfigRequests:
         forwarded = GetConfig("") if changes is None else SetConfig("", changes)
         reply = await self._links.ask(node.peer_address, forwarded, wait_s=ANSWER_S, node=node.node)
         if not isinstance(reply, Config):
-            raise ProtocolError(f"{message.node} answered with a {type(reply).__name__}")
+            text = f"{message.node} answered with a {type(reply).__name__}"
+            raise ProtocolError(text, outcome="unknown")
         return reply

@@ -18,7 +18,13 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.home import home_unavailable
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, WrongState
+from dynamo_py.errors import (
+    DynamoError,
+    InvalidRequest,
+    QuorumNotMet,
+    WrongState,
+    after_earlier_step,
+)
 from dynamo_py.maintenance.peer_calls import send
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.server.dispatch import ClientHandlers
@@ -77,25 +83,32 @@ class FencingRequests:
         if view.level < LEVEL_WITH_STRONG:
             view.check_level(LEVEL_WITH_STRONG, "fencing tokens")
         promised: list[int] = []
+        has_sent = False
 
         async def ask(partition: int) -> None:
-            promised.append(await self._ask_primaries(partition, ballot))
+            nonlocal has_sent
+            view = self._view()
+            home = _reachable_home(view, partition)
+            has_sent = True
+            promised.append(await self._ask_primaries(view, home, partition, ballot))
 
-        await for_each(range(view.ring.partitions), ask, at_once=PARTITIONS_IN_FLIGHT_MAX)
+        try:
+            await for_each(range(view.ring.partitions), ask, at_once=PARTITIONS_IN_FLIGHT_MAX)
+        except DynamoError as error:
+            if ballot and has_sent:  # Other partitions may have promised.
+                raise after_earlier_step(error) from None
+            raise
         return max(promised)
 
-    async def _ask_primaries(self, partition: int, ballot: int) -> int:
+    async def _ask_primaries(
+        self, view: ClusterView, home: str, partition: int, ballot: int
+    ) -> int:
         """Ask the home's primaries to promise ``ballot``, and return their highest promise.
 
         Raises `QuorumNotMet` unless a majority replies.
         """
-        view = self._view()
-        if view.regions.deciding is None:
-            raise home_unavailable(view)
-        placement = view.placement_in(view.regions.deciding)
+        placement = view.placement_in(home)
         primaries = placement.preference_list(partition).primaries
-        if view.regions.deciding != view.region and view.up.isdisjoint(primaries):
-            raise home_unavailable(view, *primaries)
         # No node proposes under this promise, so it cannot compete with a coordinator. Marking it
         # as established lets a replica grant it again, so a retry also waits for the commit.
         asked = AskPromise(
@@ -134,3 +147,14 @@ class FencingRequests:
                 outcome="unknown" if ballot else "not_applied",
             )
         return max(promised.values())
+
+
+def _reachable_home(view: ClusterView, partition: int) -> str:
+    """Return the home region. Raises `QuorumNotMet` if it is moving, or is remote and down."""
+    home = view.regions.deciding
+    if home is None:
+        raise home_unavailable(view)
+    primaries = view.placement_in(home).preference_list(partition).primaries
+    if home != view.region and view.up.isdisjoint(primaries):
+        raise home_unavailable(view, *primaries)
+    return home

@@ -32,7 +32,7 @@ from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, after_earlier_step
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.server.admin.all_members import ask_members
@@ -157,12 +157,16 @@ class MemberRequests:
             region = _region_named(view, asked.region)
             check_target(view, region, asked.replicas, is_forced=asked.force)
             stats = await self._stats(region.id)
-            if asked.replicas != region.target.replicas and not asked.is_dry_run:
+            is_change = asked.replicas != region.target.replicas and not asked.is_dry_run
+            if is_change:
                 target = VersionedCount(region.target.version + 1, asked.replicas)
                 await self._membership.state.decide(regions=[region._replace(target=target)])
                 log.info("target number of replicas set", region=region.name, target=asked.replicas)
                 await self._announce()
-        plan = await self._plan_in(view, region.id, view.members, asked.replicas, is_sized=True)
+        try:
+            plan = await self._plan_in(view, region.id, view.members, asked.replicas, is_sized=True)
+        except DynamoError as error:
+            raise (after_earlier_step(error) if is_change else error) from None
         waits = []
         if is_changing(region):
             waits = list(obstacles(view, region, stats))

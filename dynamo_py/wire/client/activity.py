@@ -124,7 +124,7 @@ def _with_readable_keys(node: NodeActivity, rights: Rights) -> NodeActivity:
     )
 
 
-@request(102, needs=ANY_USER, shows=_visible_activity, nodes_ask=True, since=1)
+@request(102, changes_state=False, needs=ANY_USER, shows=_visible_activity, nodes_ask=True, since=1)
 class GetActivity(Request[Activity], frozen=True):
     """Request the latencies, errors and busiest keys of client requests on all nodes.
 

@@ -22,6 +22,7 @@ from dynamo_py.wire.messages import (
     Span,
     message,
     request,
+    unless,
 )
 from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ADMIN_ALL, Scopes, write_of
@@ -55,12 +56,12 @@ class Access(Message, frozen=True):
     skipped too, and are not listed separately."""
 
 
-@request(36, needs=ADMIN_ALL, since=2)
+@request(36, changes_state=False, needs=ADMIN_ALL, since=2)
 class GetAccess(Request[Access], frozen=True):
     """Request all users, their rights and the hashes of their credentials."""
 
 
-@request(38, needs=ADMIN_ALL, since=2)
+@request(38, changes_state=True, needs=ADMIN_ALL, since=2)
 class RestoreAccess(Request[Access], frozen=True):
     """Restore users like `RestoreUsers`, but without saying which backup they come from.
 
@@ -72,7 +73,7 @@ class RestoreAccess(Request[Access], frozen=True):
     """The users, credentials and rights to restore, as returned by `GetAccess`."""
 
 
-@request(143, needs=ADMIN_ALL, since=3)
+@request(143, changes_state=unless("is_trial"), needs=ADMIN_ALL, since=3)
 class RestoreUsers(Request[Access], frozen=True):
     """Restore users, credentials and rights from a backup.
 
@@ -164,6 +165,7 @@ class RestoredMany(Message, frozen=True):
 
 @request(
     39,
+    changes_state=True,
     needs=write_of("keys"),
     about_keys=AboutKeys("bulk", writes=True),
     since=2,

@@ -207,7 +207,7 @@ class Buckets(Message, frozen=True):
     have since been unset. For `SetBucket`, only the changed bucket."""
 
 
-@request(28, needs=ANY_USER, shows=_visible_buckets)
+@request(28, changes_state=False, needs=ANY_USER, shows=_visible_buckets)
 class GetBuckets(Request[Buckets], frozen=True):
     """Request the properties of all buckets that have any.
 
@@ -215,7 +215,7 @@ class GetBuckets(Request[Buckets], frozen=True):
     """
 
 
-@request(29, needs=admin_of("whole_bucket"), fields_before=(9, 10))
+@request(29, changes_state=True, needs=admin_of("whole_bucket"), fields_before=(9, 10))
 class SetBucket(Request[Buckets], frozen=True):
     """Change the properties of a bucket on all nodes.
 
@@ -278,7 +278,7 @@ class KeyCounts(Message, frozen=True):
     replica was available and nothing was counted."""
 
 
-@request(98, needs=ANY_USER, shows=_visible_counts, nodes_ask=True, since=1)
+@request(98, changes_state=False, needs=ANY_USER, shows=_visible_counts, nodes_ask=True, since=1)
 class CountKeys(Request[KeyCounts], frozen=True):
     """Count the keys of each bucket in one page of a partition.
 

@@ -109,7 +109,7 @@ class ChangePage(Message, frozen=True):
     page shows the current records instead."""
 
 
-@request(150, needs=read_of("prefix"), about_keys=AboutKeys("range"), since=3)
+@request(150, changes_state=False, needs=read_of("prefix"), about_keys=AboutKeys("range"), since=3)
 class ReadChanges(Request[ChangePage], frozen=True):
     """Read the next page of changed keys, with their current records.
 
@@ -135,7 +135,13 @@ class ReadChanges(Request[ChangePage], frozen=True):
     starts after the cut. The sweep then ends with a position just before the cut."""
 
 
-@request(152, needs=read_of("prefix"), about_keys=AboutKeys("range", is_routed=False), since=3)
+@request(
+    152,
+    changes_state=False,
+    needs=read_of("prefix"),
+    about_keys=AboutKeys("range", is_routed=False),
+    since=3,
+)
 class AwaitChanges(Request[Done], frozen=True):
     """Wait until a key may have changed, or until ``wait_ms`` has passed."""
 
@@ -147,7 +153,7 @@ class AwaitChanges(Request[Done], frozen=True):
     """The maximum time to wait, in milliseconds. A node limits it to 5,000."""
 
 
-@request(153, needs=write_of("prefix"), nodes_ask=True, since=3)
+@request(153, changes_state=True, needs=write_of("prefix"), nodes_ask=True, since=3)
 class ExpireCursors(Request[Done], frozen=True):
     """Invalidate the existing positions of all feeds that overlap a prefix, as a restore does."""
 

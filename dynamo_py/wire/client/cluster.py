@@ -68,7 +68,7 @@ def _visible_ring(user: str, rights: Rights, asked: Message, answer: Ring) -> Ri
     return replace(answer, buckets=entries_for(rights, answer.buckets))
 
 
-@request(16, needs=ANY_USER, shows=_visible_ring)
+@request(16, changes_state=False, needs=ANY_USER, shows=_visible_ring)
 class GetRing(Request[Ring], frozen=True):
     """Request the ring, which a client uses to send each request to a node that stores the key."""
 
@@ -161,7 +161,7 @@ class Status(Message, frozen=True):
     is not in effect."""
 
 
-@request(18, needs=READ_ALL)
+@request(18, changes_state=False, needs=READ_ALL)
 class GetStatus(Request[Status], frozen=True):
     """Request the status of the cluster, as seen by the receiving node."""
 
@@ -218,7 +218,7 @@ class Explanation(Message, frozen=True):
     """If the key is a lock that is currently held, the host name and process id of the holder."""
 
 
-@request(20, needs=read_of("key"))
+@request(20, changes_state=False, needs=read_of("key"))
 class Explain(Request[Explanation], frozen=True):
     """Ask which nodes are responsible for a key, and what each node stores for it."""
 
@@ -264,7 +264,7 @@ class HintFigures(Message, frozen=True):
     """The names of the members that did not reply. Their hints are missing from this reply."""
 
 
-@request(24, needs=READ_ALL, nodes_ask=True)
+@request(24, changes_state=False, needs=READ_ALL, nodes_ask=True)
 class GetHints(Request[HintFigures], frozen=True):
     """Request stats about the hints that all nodes hold for hinted handoff.
 
@@ -302,7 +302,7 @@ class Sync(Message, frozen=True):
     this reply."""
 
 
-@request(26, needs=READ_ALL, nodes_ask=True)
+@request(26, changes_state=False, needs=READ_ALL, nodes_ask=True)
 class GetSync(Request[Sync], frozen=True):
     """Ask which replicas anti-entropy has found to be identical.
 
@@ -353,7 +353,7 @@ class Transfers(Message, frozen=True):
     """The names of the members that did not reply."""
 
 
-@request(82, needs=READ_ALL, nodes_ask=True)
+@request(82, changes_state=False, needs=READ_ALL, nodes_ask=True)
 class GetTransfers(Request[Transfers], frozen=True):
     """Request the progress of all partition transfers in the cluster.
 

@@ -27,7 +27,7 @@ class TakenCut(Message, frozen=True):
     """The cluster's time at the cut, in milliseconds since 1970."""
 
 
-@request(165, needs=read_of("prefixes"), since=3)
+@request(165, changes_state=True, needs=read_of("prefixes"), since=3)
 class TakeCut(Request[TakenCut], frozen=True):
     """Take a cut, which the nodes keep for one minute.
 
@@ -39,7 +39,7 @@ class TakeCut(Request[TakenCut], frozen=True):
     """Between 1 and 1,024 prefixes of the routing keys that the cut covers."""
 
 
-@request(167, needs=ANY_USER, since=3)
+@request(167, changes_state=True, needs=ANY_USER, since=3)
 class RenewCut(Request[Done], frozen=True):
     """Keep a cut for one minute from now. It has no effect on a lost cut or on another user's."""
 
@@ -47,7 +47,7 @@ class RenewCut(Request[Done], frozen=True):
     """The id of the cut."""
 
 
-@request(168, needs=ANY_USER, since=3)
+@request(168, changes_state=True, needs=ANY_USER, since=3)
 class ReleaseCut(Request[Done], frozen=True):
     """Discard a cut. It has no effect on a lost cut or on another user's."""
 

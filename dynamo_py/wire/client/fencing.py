@@ -19,7 +19,7 @@ def _unfiltered(user: str, rights: Rights, asked: Message, answer: TokenBound) -
     return answer
 
 
-@request(140, needs=ANY_USER, shows=_unfiltered, since=3)
+@request(140, changes_state=False, needs=ANY_USER, shows=_unfiltered, since=3)
 class GetTokenBound(Request[TokenBound], frozen=True):
     """Request an upper bound on all fencing tokens that the cluster has issued.
 
@@ -27,7 +27,7 @@ class GetTokenBound(Request[TokenBound], frozen=True):
     """
 
 
-@request(142, needs=ADMIN_ALL, since=3)
+@request(142, changes_state=True, needs=ADMIN_ALL, since=3)
 class RaiseTokens(Request[Done], frozen=True):
     """Ensure that all future fencing tokens are greater than a given value.
 

@@ -59,6 +59,7 @@ class FoundPage(Message, frozen=True):
 
 @request(
     125,
+    changes_state=False,
     needs=read_of("bucket"),
     about_keys=AboutKeys("range", is_routed=False),
     nodes_ask=True,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo_py.wire.messages import Counter, Message, Name, Request, message, request
+from dynamo_py.wire.messages import Counter, Message, Name, Request, message, request, unless
 from dynamo_py.wire.rights import ADMIN_ALL, READ_ALL
 
 JOIN = "join"
@@ -26,7 +26,7 @@ class Changed(Message, frozen=True):
     """The changes that are now waiting for `CommitChanges`, as human-readable lines."""
 
 
-@request(90, needs=ADMIN_ALL)
+@request(90, changes_state=True, needs=ADMIN_ALL)
 class ChangeMember(Request[Changed], frozen=True):
     """Add a node to the cluster, or make it leave, or remove or replace it.
 
@@ -50,7 +50,7 @@ class ChangeMember(Request[Changed], frozen=True):
     attempt has already made the change."""
 
 
-@request(92, needs=ADMIN_ALL)
+@request(92, changes_state=True, needs=ADMIN_ALL)
 class CommitChanges(Request[Changed], frozen=True):
     """Apply all staged membership changes.
 
@@ -64,7 +64,7 @@ class CommitChanges(Request[Changed], frozen=True):
     attempt has already made the change."""
 
 
-@request(93, needs=ADMIN_ALL)
+@request(93, changes_state=True, needs=ADMIN_ALL)
 class ClearChanges(Request[Changed], frozen=True):
     """Discard all staged membership changes. Nodes waiting to join are rejected and shut down."""
 
@@ -141,7 +141,7 @@ class Plan(Message, frozen=True):
     """The names of the members that did not report the sizes of their partitions."""
 
 
-@request(94, needs=READ_ALL)
+@request(94, changes_state=False, needs=READ_ALL)
 class GetPlan(Request[Plan], frozen=True):
     """Preview which data the staged membership changes would move.
 
@@ -171,7 +171,7 @@ class Loss(Message, frozen=True):
     """The number of partitions that would lose at least one replica, but less than a majority."""
 
 
-@request(110, needs=READ_ALL, since=1)
+@request(110, changes_state=False, needs=READ_ALL, since=1)
 class GetLoss(Request[Loss], frozen=True):
     """Ask how much data may be lost if some members are removed."""
 
@@ -208,7 +208,7 @@ class Drained(Message, frozen=True):
     """The hints that cannot be delivered, with one entry per target."""
 
 
-@request(100, needs=ADMIN_ALL, nodes_ask=True, since=1)
+@request(100, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=1)
 class DrainNode(Request[Drained], frozen=True):
     """Take a node out of service until it is restarted.
 
@@ -250,7 +250,7 @@ class ReplicasPlan(Message, frozen=True):
     """The reasons that the change cannot proceed now, as human-readable lines."""
 
 
-@request(191, needs=ADMIN_ALL, since=3)
+@request(191, changes_state=unless("is_dry_run"), needs=ADMIN_ALL, since=3)
 class SetReplicas(Request[ReplicasPlan], frozen=True):
     """Change a region's number of replicas (N). It moves there in the background, in steps."""
 

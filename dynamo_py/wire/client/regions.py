@@ -44,7 +44,7 @@ class Regions(Message, frozen=True):
     """The regions, oldest first."""
 
 
-@request(187, needs=READ_ALL, since=3)
+@request(187, changes_state=False, needs=READ_ALL, since=3)
 class GetRegions(Request[Regions], frozen=True):
     """Request the list of regions."""
 
@@ -82,12 +82,12 @@ def _unfiltered(user: str, rights: Rights, asked: Message, answer: OtherRegions)
     return answer
 
 
-@request(198, needs=ANY_USER, shows=_unfiltered, since=4)
+@request(198, changes_state=False, needs=ANY_USER, shows=_unfiltered, since=4)
 class GetOtherRegions(Request[OtherRegions], frozen=True):
     """Request how far the replying node's region is behind each other region."""
 
 
-@request(189, needs=ADMIN_ALL, since=3)
+@request(189, changes_state=True, needs=ADMIN_ALL, since=3)
 class AddRegion(Request[Changed], frozen=True):
     """Create a region from the nodes that are waiting for it. It then fills in the background."""
 
@@ -97,7 +97,7 @@ class AddRegion(Request[Changed], frozen=True):
     """The region's number of replicas (N), or 0 for the N of the replying node's region."""
 
 
-@request(190, needs=ADMIN_ALL, since=3)
+@request(190, changes_state=True, needs=ADMIN_ALL, since=3)
 class RemoveRegion(Request[Changed], frozen=True):
     """Close a region to clients, and remove it once the other regions have all its data."""
 
@@ -107,7 +107,7 @@ class RemoveRegion(Request[Changed], frozen=True):
     """Whether to remove it immediately, and give up the writes that no other region has."""
 
 
-@request(193, needs=ADMIN_ALL, since=3)
+@request(193, changes_state=True, needs=ADMIN_ALL, since=3)
 class SetHome(Request[Changed], frozen=True):
     """Start handing the strong buckets over to another region. `Region.is_home` shows the end."""
 

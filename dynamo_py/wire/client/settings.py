@@ -39,7 +39,7 @@ class Config(Message, frozen=True):
     """All settings for `GetConfig`, or only the changed settings for `SetConfig`."""
 
 
-@request(104, needs=ADMIN_ALL, nodes_ask=True, since=1)
+@request(104, changes_state=False, needs=ADMIN_ALL, nodes_ask=True, since=1)
 class GetConfig(Request[Config], frozen=True):
     """Request the settings of a running node.
 
@@ -50,7 +50,7 @@ class GetConfig(Request[Config], frozen=True):
     """The name of the node, or empty for the node that receives the request."""
 
 
-@request(105, needs=ADMIN_ALL, nodes_ask=True, since=1)
+@request(105, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=1)
 class SetConfig(Request[Config], frozen=True):
     """Change settings of a running node until it restarts.
 

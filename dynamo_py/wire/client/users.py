@@ -53,7 +53,7 @@ def _visible_users(user: str, rights: Rights, asked: Message, answer: Users) -> 
     return Users([each for each in answer.users if each.name == user])
 
 
-@request(112, needs=ANY_USER, shows=_visible_users, since=1)
+@request(112, changes_state=False, needs=ANY_USER, shows=_visible_users, since=1)
 class GetUsers(Request[Users], frozen=True):
     """Request the users and their rights.
 
@@ -62,7 +62,7 @@ class GetUsers(Request[Users], frozen=True):
     """
 
 
-@request(114, needs=ADMIN_ALL, shows=_visible_users, since=1)
+@request(114, changes_state=True, needs=ADMIN_ALL, shows=_visible_users, since=1)
 class ChangeUser(Request[Users], frozen=True):
     """Add or remove a user, or change a user's credentials."""
 
@@ -85,7 +85,7 @@ class ChangeUser(Request[Users], frozen=True):
         return f"ChangeUser({self.kind!r}, {self.user!r})"
 
 
-@request(115, needs=admin_of("granted_scope"), shows=_visible_users, since=1)
+@request(115, changes_state=True, needs=admin_of("granted_scope"), shows=_visible_users, since=1)
 class ChangeGrant(Request[Users], frozen=True):
     """Grant a right or a role to a user, or revoke it."""
 

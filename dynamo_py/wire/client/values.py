@@ -18,6 +18,7 @@ from dynamo_py.wire.messages import (
     Request,
     Span,
     message,
+    only_if,
     request,
 )
 from dynamo_py.wire.rights import ANY_USER, Scopes, read_of, write_of
@@ -90,6 +91,7 @@ class Stored(Message, frozen=True):
 
 @request(
     10,
+    changes_state=True,
     needs=write_of("key"),
     about_keys=AboutKeys("key", writes=True, is_aged=True),
     nodes_ask=True,
@@ -179,6 +181,7 @@ class Put(Request[Stored], frozen=True):
 
 @request(
     31,
+    changes_state=False,
     needs=ANY_USER,
     about_keys=AboutKeys("upload", is_coordinated=False, is_routed=False),
     since=1,
@@ -213,7 +216,7 @@ class Fetched(Message, frozen=True):
     """The number of nodes in ``replied`` that are primaries of the key."""
 
 
-@request(12, needs=read_of("key"), about_keys=AboutKeys("key"), nodes_ask=True)
+@request(12, changes_state=False, needs=read_of("key"), about_keys=AboutKeys("key"), nodes_ask=True)
 class Get(Request[Fetched], frozen=True):
     """Read a key from a quorum of its replicas."""
 
@@ -260,7 +263,13 @@ class Copy(Message, frozen=True):
     seconds, because it costs busy nodes less."""
 
 
-@request(34, needs=read_of("key"), about_keys=AboutKeys("key", is_coordinated=False), since=1)
+@request(
+    34,
+    changes_state=False,
+    needs=read_of("key"),
+    about_keys=AboutKeys("key", is_coordinated=False),
+    since=1,
+)
 class GetCopy(Request[Copy], frozen=True):
     """Read the receiving node's own replica of a key, without involving other nodes.
 
@@ -316,6 +325,7 @@ class ScanPage(Message, frozen=True):
 
 @request(
     14,
+    changes_state=only_if("deletes"),
     needs=read_of("prefix", write_if="deletes"),
     about_keys=AboutKeys("range"),
     nodes_ask=True,
@@ -406,7 +416,11 @@ class StoredMany(Message, frozen=True):
 
 
 @request(
-    32, needs=write_of("keys"), about_keys=AboutKeys("bulk", writes=True, is_aged=True), since=1
+    32,
+    changes_state=True,
+    needs=write_of("keys"),
+    about_keys=AboutKeys("bulk", writes=True, is_aged=True),
+    since=1,
 )
 class OverwriteMany(Request[StoredMany], frozen=True):
     """Write up to 128 values. Each replaces all existing values that the node finds for its key.

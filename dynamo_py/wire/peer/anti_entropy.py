@@ -39,7 +39,7 @@ class Roots(Message, frozen=True):
     """The indices in ``roots`` of the replicas that the replying node is still bootstrapping."""
 
 
-@node_request(53)
+@node_request(53, changes_state=False)
 class GetRoots(Request[Roots], frozen=True):
     """Request the root hashes of the Merkle trees of several partitions."""
 
@@ -56,7 +56,7 @@ class TreeHashes(Message, frozen=True):
     tree has not been built yet."""
 
 
-@node_request(55)
+@node_request(55, changes_state=False)
 class GetTree(Request[TreeHashes], frozen=True):
     """Request the child hashes of some nodes in a partition's Merkle tree."""
 
@@ -90,7 +90,7 @@ class RangeSums(Message, frozen=True):
     built yet."""
 
 
-@node_request(129, since=2)
+@node_request(129, changes_state=False, since=2)
 class GetRangeSums(Request[RangeSums], frozen=True):
     """Request the digests of key ranges, to locate the differences between two large replicas."""
 
@@ -127,7 +127,7 @@ class Leaves(Message, frozen=True):
     the node examined the whole range."""
 
 
-@node_request(57)
+@node_request(57, changes_state=False)
 class GetLeaves(Request[Leaves], frozen=True):
     """Ask which records in some Merkle tree leaves differ from the sender's records."""
 
@@ -162,7 +162,7 @@ class Records(Message, frozen=True):
     """The routing keys whose record failed its checksum."""
 
 
-@node_request(59)
+@node_request(59, changes_state=False)
 class GetRecords(Request[Records], frozen=True):
     """Request the records of several keys from the receiving node's own replica."""
 

@@ -11,7 +11,16 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo_py.wire.messages import Counter, Done, Message, NodeId, Request, message, node_request
+from dynamo_py.wire.messages import (
+    Counter,
+    Done,
+    Message,
+    NodeId,
+    Request,
+    message,
+    node_request,
+    only_if,
+)
 from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
 from dynamo_py.wire.region_entries import HomeState
 
@@ -46,7 +55,7 @@ class Promised(Message, frozen=True):
     """The home region as the node knows it. Like a promise, it binds the node's successors."""
 
 
-@node_request(120, since=2, fields_before=(5, 5, 5))
+@node_request(120, changes_state=only_if("ballot"), since=2, fields_before=(5, 5, 5))
 class AskPromise(Request[Promised], frozen=True):
     """Ask a primary to reject all lower ballots in a partition's strong buckets (Paxos prepare).
 
@@ -83,7 +92,7 @@ class Ballots(Message, frozen=True):
     """The home region as the node knows it. Like a promise, it binds the node's successors."""
 
 
-@node_request(123, since=2)
+@node_request(123, changes_state=False, since=2)
 class GetBallots(Request[Ballots], frozen=True):
     """Request the highest ballot that the receiving node has promised in each of some
     partitions."""
@@ -103,7 +112,7 @@ class ChosenRecord(NamedTuple):
     """The record's version number. It consists of the ballot in the upper bits, and a counter."""
 
 
-@node_request(122, since=2)
+@node_request(122, changes_state=True, since=2)
 class Chosen(Request[Done], frozen=True):
     """Tell a primary that proposals were chosen, so that it stores them as the keys' records.
 

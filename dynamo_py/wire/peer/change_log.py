@@ -18,7 +18,7 @@ class LogTime(Message, frozen=True):
     """If requested, each prefix with the time of its last `ExpireCursors`."""
 
 
-@node_request(154, since=3)
+@node_request(154, changes_state=False, since=3)
 class GetLogTime(Request[LogTime], frozen=True):
     """Request the current time of the receiving node's change log."""
 
@@ -61,7 +61,7 @@ class ChangedKeys(Message, frozen=True):
     """The partitions whose log was on this node at their ``last_read`` time, but was not read."""
 
 
-@node_request(156, since=3)
+@node_request(156, changes_state=False, since=3)
 class ListChanges(Request[ChangedKeys], frozen=True):
     """List the keys that the receiving node has stored during a period, by partition and key.
 
@@ -113,7 +113,7 @@ class StoredStates(Message, frozen=True):
     """The proposals that were pending at the cut, as pairs of a key's index and a record."""
 
 
-@node_request(158, since=3)
+@node_request(158, changes_state=False, since=3)
 class ReadStates(Request[StoredStates], frozen=True):
     """Read committed records from the receiving node's replicas, without hints or proposals."""
 
@@ -127,7 +127,7 @@ class ReadStates(Request[StoredStates], frozen=True):
     """The id of a cut to read instead of the current records, or empty."""
 
 
-@node_request(160, since=3)
+@node_request(160, changes_state=False, since=3)
 class WatchLog(Request[Done], frozen=True):
     """Wait until the receiving node may have stored a key with a prefix, or until a timeout."""
 
@@ -157,7 +157,7 @@ class LogEntries(Message, frozen=True):
     """On the last page, each prefix with the time of its last `ExpireCursors`."""
 
 
-@node_request(161, since=3)
+@node_request(161, changes_state=False, since=3)
 class GetLogEntries(Request[LogEntries], frozen=True):
     """Request a page of one partition's change log, in order to take it over."""
 

@@ -33,7 +33,7 @@ class FencedReplica(Message, frozen=True):
     """The ``start`` to send for the next page, or None if this is the last page."""
 
 
-@node_request(203, since=3)
+@node_request(203, changes_state=True, since=3)
 class FenceReplica(Request[FencedReplica], frozen=True):
     """Make a primary store a claim to the home, which stops its part in Paxos."""
 
@@ -53,7 +53,7 @@ class FenceReplica(Request[FencedReplica], frozen=True):
     """The routing key after which the page starts. Empty for the first page."""
 
 
-@node_request(202, since=3)
+@node_request(202, changes_state=True, since=3)
 class AdoptReplica(Request[Done], frozen=True):
     """Make a primary in the new home store the state of a fenced replica."""
 

@@ -35,7 +35,7 @@ class Entries(Message, frozen=True):
     ``voting`` is None, and covers only partitions that the node is a primary of."""
 
 
-@node_request(127, since=2, fields_before=(8, 8, 8))
+@node_request(127, changes_state=False, since=2, fields_before=(8, 8, 8))
 class GetEntries(Request[Entries], frozen=True):
     """Request one page of the receiving node's secondary index for a field, in index order."""
 

@@ -120,7 +120,7 @@ class AccessEntry(NamedTuple):
         return f"AccessEntry({self.user!r}, {self.kind!r}, version={self.version})"
 
 
-@node_request(48, fields_before=(7, 8, 8))
+@node_request(48, changes_state=True, fields_before=(7, 8, 8))
 class Table(Request[Done], frozen=True):
     """The cluster state that all nodes must agree on: token owners, members, buckets and users.
 
@@ -153,7 +153,7 @@ class Table(Request[Done], frozen=True):
     """The owners of the ring tokens in each later region, by region id."""
 
 
-@node_request(47)
+@node_request(47, changes_state=False)
 class GetTable(Request[Table], frozen=True):
     """Request the complete cluster state, including all token owners and members."""
 
@@ -176,7 +176,7 @@ class Readmission(Message, frozen=True):
     """The complete cluster state."""
 
 
-@node_request(49, fields_before=(6, 7, 7))
+@node_request(49, changes_state=True, fields_before=(6, 7, 7))
 class Join(Request[Table], frozen=True):
     """Ask to admit the sender to the cluster. The reply arrives once it has been admitted.
 
@@ -205,7 +205,7 @@ class Join(Request[Table], frozen=True):
     """The name of the node's region. It may be empty if the cluster has only one region."""
 
 
-@node_request(52)
+@node_request(52, changes_state=True)
 class Gossip(Message, frozen=True):
     """A message of the gossip failure detector. It is sent with request id 0 and gets no reply."""
 
@@ -236,7 +236,7 @@ class Progress(Message, frozen=True):
     """With regions, the partitions of which the replying node may have lost records."""
 
 
-@node_request(76)
+@node_request(76, changes_state=False)
 class AskProgress(Request[Progress], frozen=True):
     """Ask a member for the last commit sequence number that the sender reported to it.
 
@@ -273,7 +273,7 @@ class FounderVote(Message, frozen=True):
     """The id of the founder that the node last voted for, or empty if it has not voted."""
 
 
-@node_request(96, since=1)
+@node_request(96, changes_state=True, since=1)
 class ElectFounder(Request[FounderVote], frozen=True):
     """Request a promise or a vote in the election of the node that founds a new cluster.
 
@@ -342,12 +342,12 @@ class NodeFacts(Message, frozen=True):
     """The node's remaining work for a change of the number of replicas, or empty if it has none."""
 
 
-@node_request(22)
+@node_request(22, changes_state=False)
 class GetNodeFacts(Request[NodeFacts], frozen=True):
     """Request the receiving node's own stats."""
 
 
-@node_request(117, since=2)
+@node_request(117, changes_state=True, since=2)
 class Audited(Request[Done], frozen=True):
     """Add lines to the receiver's audit log. The sender is the member that performed the
     actions."""

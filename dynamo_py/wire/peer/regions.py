@@ -24,7 +24,7 @@ class RegionAcks(Message, frozen=True):
     """The partitions whose records are not known to be on a majority of the region's primaries."""
 
 
-@node_request(180, since=3)
+@node_request(180, changes_state=True, since=3)
 class RegionPuts(Request[RegionAcks], frozen=True):
     """Merge records from another region, and pass the results on to the other local primaries."""
 
@@ -34,7 +34,7 @@ class RegionPuts(Request[RegionAcks], frozen=True):
     """The partition, the routing key and the encoded form of each record."""
 
 
-@node_request(182, since=3)
+@node_request(182, changes_state=True, since=3)
 class PullPartition(Request[Done], frozen=True):
     """Ask a primary in another region to fetch the records that it lacks from the sender.
 
@@ -62,7 +62,7 @@ class Delivered(Message, frozen=True):
     """The partitions whose replica on this node is in sync, and has been delivered."""
 
 
-@node_request(183, since=3)
+@node_request(183, changes_state=False, since=3)
 class GetDelivered(Request[Delivered], frozen=True):
     """Ask which of the receiver's replicas have reached a majority in another region.
 
@@ -87,6 +87,6 @@ class RegionReport(Message, frozen=True):
     """For each region that this node is adding or removing, the reason that it has not finished."""
 
 
-@node_request(185, since=3)
+@node_request(185, changes_state=False, since=3)
 class GetRegionReport(Request[RegionReport], frozen=True):
     """Request the receiving node's contribution to the list of regions."""

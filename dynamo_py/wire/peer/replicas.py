@@ -45,7 +45,7 @@ class ReplicaAck(Message, frozen=True):
     """Whether the node's replica is in sync, and so counts towards read quorums."""
 
 
-@node_request(40, fields_before=(7, 7))
+@node_request(40, changes_state=True, fields_before=(7, 7))
 class ReplicaPut(Request[ReplicaAck], frozen=True):
     """Merge a record into the receiving node's replica, or store it as a hint for another node.
 
@@ -91,7 +91,7 @@ class ReplicaRecord(Message, frozen=True):
     """The ids of the nodes for which this node holds a hint of the key."""
 
 
-@node_request(42, fields_before=(3, 3))
+@node_request(42, changes_state=False, fields_before=(3, 3))
 class ReplicaGet(Request[ReplicaRecord], frozen=True):
     """Read a key from the receiving node's own replica.
 
@@ -125,7 +125,7 @@ class ReplicaAcks(Message, frozen=True):
     yet."""
 
 
-@node_request(86)
+@node_request(86, changes_state=True)
 class ReplicaPuts(Request[ReplicaAcks], frozen=True):
     """A batch of one or more `ReplicaPut` requests.
 
@@ -148,7 +148,7 @@ class ReplicaRecords(Message, frozen=True):
     """One result per get, in request order, or None if the stored record is damaged."""
 
 
-@node_request(88)
+@node_request(88, changes_state=False)
 class ReplicaGets(Request[ReplicaRecords], frozen=True):
     """A batch of one or more `ReplicaGet` requests."""
 
@@ -176,7 +176,7 @@ class Page(Message, frozen=True):
     """In a page of a cut, the proposals that were pending, as pairs of a key and a record."""
 
 
-@node_request(45, fields_before=(7, 7, 10))
+@node_request(45, changes_state=False, fields_before=(7, 7, 10))
 class GetPage(Request[Page], frozen=True):
     """Request one page of records from the receiving node's replica of a partition, in key
     order."""
@@ -209,7 +209,7 @@ class GetPage(Request[Page], frozen=True):
     """The routing key up to which the client has received this range of the cut, or empty."""
 
 
-@node_request(61)
+@node_request(61, changes_state=True)
 class HandOff(Request[Done], frozen=True):
     """Deliver a hint to the primary that it was stored for (hinted handoff).
 

@@ -18,7 +18,7 @@ class SnapshotStatus(Message, frozen=True):
     """The limit that prevents the node from taking a snapshot, or empty."""
 
 
-@node_request(169, since=3)
+@node_request(169, changes_state=False, since=3)
 class ProbeSnapshot(Request[SnapshotStatus], frozen=True):
     """Ask whether the receiving node could take a snapshot now."""
 
@@ -26,7 +26,7 @@ class ProbeSnapshot(Request[SnapshotStatus], frozen=True):
     """The user who wants the cut, or empty for a client without a credential."""
 
 
-@node_request(171, since=3)
+@node_request(171, changes_state=True, since=3)
 class TakeSnapshot(Request[SnapshotStatus], frozen=True):
     """Take a snapshot, and delay all replies about keys until `ConfirmSnapshot` arrives.
 
@@ -42,7 +42,7 @@ class TakeSnapshot(Request[SnapshotStatus], frozen=True):
     """The prefixes of the routing keys that the snapshot covers."""
 
 
-@node_request(172, since=3)
+@node_request(172, changes_state=True, since=3)
 class ConfirmSnapshot(Request[SnapshotStatus], frozen=True):
     """Report that all nodes of a cut have their snapshot, so that the receiver can reply again."""
 
@@ -50,7 +50,7 @@ class ConfirmSnapshot(Request[SnapshotStatus], frozen=True):
     """The id of the cut."""
 
 
-@node_request(173, since=3)
+@node_request(173, changes_state=True, since=3)
 class KeepSnapshot(Request[SnapshotStatus], frozen=True):
     """Renew or end the lease of a snapshot."""
 

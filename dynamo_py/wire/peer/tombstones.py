@@ -23,7 +23,7 @@ from typing import NamedTuple
 from dynamo_py.wire.messages import Counter, Done, Message, NodeId, Request, message, node_request
 
 
-@node_request(62)
+@node_request(62, changes_state=False)
 class Flush(Request[Done], frozen=True):
     """Wait until the receiver has handled all earlier messages on this connection.
 
@@ -57,7 +57,7 @@ class Inspection(Message, frozen=True):
     """The state of each key, in request order."""
 
 
-@node_request(63)
+@node_request(63, changes_state=False)
 class InspectKeys(Request[Inspection], frozen=True):
     """Ask a member what it has on disk for some keys, and make it watch them for later writes.
 
@@ -77,7 +77,7 @@ class InspectKeys(Request[Inspection], frozen=True):
     """The routing keys to inspect. At most 200 are allowed."""
 
 
-@node_request(65)
+@node_request(65, changes_state=False)
 class Barrier(Request[Done], frozen=True):
     """Wait until the member has finished all work that it has started on a partition.
 
@@ -99,7 +99,7 @@ class Confirmed(Message, frozen=True):
     the inspection."""
 
 
-@node_request(66, fields_before=(7, 7, 7))
+@node_request(66, changes_state=True, fields_before=(7, 7, 7))
 class Confirm(Request[Confirmed], frozen=True):
     """Ask a member which of the inspected keys have been written since `InspectKeys`.
 
@@ -147,7 +147,7 @@ class Collected(Message, frozen=True):
     """The indices of the requested rows whose records were deleted or trimmed."""
 
 
-@node_request(68)
+@node_request(68, changes_state=True)
 class Collect(Request[Collected], frozen=True):
     """Delete or trim records, provided that they have not changed since the inspection.
 
@@ -177,7 +177,7 @@ class Watermark(Message, frozen=True):
     none."""
 
 
-@node_request(70)
+@node_request(70, changes_state=False)
 class AskWatermark(Request[Watermark], frozen=True):
     """Request a node's watermark: its commit sequence number in its last tombstone collection."""
 

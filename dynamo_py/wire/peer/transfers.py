@@ -21,7 +21,7 @@ class CopyProgress(Message, frozen=True):
     """The reason why the copying failed, or empty if it has not failed."""
 
 
-@node_request(78)
+@node_request(78, changes_state=True)
 class CopyPartition(Request[CopyProgress], frozen=True):
     """Ask a future primary of a partition to copy the partition's data.
 
@@ -47,7 +47,7 @@ class CopyConfirmed(Message, frozen=True):
     """The reply to `ConfirmCopy`. The Merkle trees were equal, and the new replica is on disk."""
 
 
-@node_request(80)
+@node_request(80, changes_state=True)
 class ConfirmCopy(Request[CopyConfirmed], frozen=True):
     """Ask the receiver of a transfer to confirm that its new replica is complete.
 
@@ -86,6 +86,6 @@ class Sizes(Message, frozen=True):
     """The sizes of the partitions that the node has finished counting."""
 
 
-@node_request(84)
+@node_request(84, changes_state=False)
 class GetSizes(Request[Sizes], frozen=True):
     """Request the sizes of the partitions that the receiving node is a primary of."""

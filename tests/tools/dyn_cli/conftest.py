@@ -72,7 +72,7 @@ def use_store(monkeypatch: pytest.MonkeyPatch) -> Callable[[object], None]:
         @asynccontextmanager
         async def connect(*addresses: str, **named: Any) -> Any:
             await trio.lowlevel.checkpoint()
-            yield store
+            yield SimpleNamespace(low_level=SimpleNamespace(requests=NoConnection()))
 
         monkeypatch.setattr("dynamo_py.client.connecting.connect", connect)
         monkeypatch.setattr("dynamo_py.client.backends.on_threads.ThreadedRequests", NoConnection)

@@ -13,6 +13,7 @@ from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
+    from dynamo_py.client.routing.requests import Requests
     from dynamo_py.embedded.sharing.directory import SharedDirectory
     from dynamo_py.sync import Store as BlockingStore
 
@@ -52,12 +53,8 @@ def with_store(
     """
     from dynamo_py.client.arguments import access_of, options_from, required_region
     from dynamo_py.client.backends.on_threads import CONNECTING_S, ThreadedRequests
-    from dynamo_py.client.bucket import Store
     from dynamo_py.errors import DeadlineExceeded
     from dynamo_py.runtime.loop.real_clock import clock_and_random
-
-    async def run_work() -> T:
-        return await work(Store(requests))
 
     with ExitStack() as cleanup:
         if settings.data is None:
@@ -76,11 +73,22 @@ def with_store(
         try:
             if settings.data is None:
                 requests.connect(timeout_s or CONNECTING_S)
-            return requests.run_within(deadline_s - requests.monotonic(), run_work())
+            return requests.run_within(
+                deadline_s - requests.monotonic(), _as_one_call(work, requests)
+            )
         except DeadlineExceeded:
             raise  # A single request timed out. Its error is more specific than the one below.
         except TimeoutError:
             raise DeadlineExceeded(f"not done within {timeout_s:g} s") from None
+
+
+async def _as_one_call(work: Callable[[Store], Awaitable[T]], requests: Requests) -> T:
+    """Run ``work``, and give its error an outcome that covers the whole command."""
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.client.routing.steps import as_one_call
+
+    with as_one_call(requests) as steps:
+        return await work(Store(steps))
 
 
 @contextmanager
@@ -136,7 +144,7 @@ def with_store_in_trio(
                     async with connect(*settings.nodes) as store:
                         is_connected = True
                         scope.deadline += GRACE_S
-                        return await work(store)
+                        return await _as_one_call(work, store.low_level.requests)
                 except NodeUnavailable as error:
                     if is_connected or not waits_for_nodes or timeout_s is None:
                         raise
@@ -166,5 +174,5 @@ async def _with_embedded_store(
 
     async with shared_store(_embedded_store(data, timeout_s), None) as store:
         with trio.move_on_after(inf if timeout_s is None else timeout_s + GRACE_S):
-            return await work(store)
+            return await _as_one_call(work, store.low_level.requests)
     raise DeadlineExceeded(f"not done within {timeout_s:g} s")

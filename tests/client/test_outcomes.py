@@ -1,0 +1,193 @@
+"""A call that may have changed anything never reports the outcome ``not_applied``."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+import trio
+
+from dyn_cli.main import run as run_command
+from dynamo_py import DynamoError, Overloaded, PermissionDenied, WrongState, open_node, sync
+from dynamo_py.coordinator.get import GetCoordinator
+from dynamo_py.server.admin import fencing_requests, region_requests
+from dynamo_py.server.admin.bucket_requests import BucketRequests
+from dynamo_py.server.admin.draining import Draining
+from dynamo_py.server.clients.tasks import ClientTasks
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.members import Drained
+from dynamo_py.wire.client.values import Scan
+from dynamo_py.wire.messages import DECLARED, Done, Request, node_request, only_if, request
+from dynamo_py.wire.rights import ANY_USER
+
+CHANGES = {
+    "set_bucket": lambda admin: admin.set_bucket("b", ttl=60, timeout=1),
+    "drop_bucket": lambda admin: admin.drop_bucket("b", timeout=1),
+    "set_replicas": lambda admin: admin.set_replicas(1, timeout=1),
+    "raise_fencing_tokens": lambda admin: admin.raise_fencing_tokens(2**40, timeout=1),
+    "set_config": lambda admin: admin.set_config("n1", {"forget_after_s": 77}, timeout=1),
+    "drain": lambda admin: admin.drain("n1", timeout=1),
+    "add_region": lambda admin: admin.add_region("us", timeout=1),
+    "set_home": lambda admin: admin.set_home("main", timeout=1),
+    "remove_region": lambda admin: admin.remove_region("us", force=True, timeout=1),
+    "leave": lambda admin: admin.leave("n1", timeout=1),
+    "commit": lambda admin: admin.commit(timeout=1),
+    "clear": lambda admin: admin.clear(timeout=1),
+    "add_user": lambda admin: admin.add_user("ann", timeout=1),
+    "grant": lambda admin: admin.grant("ann", "read", everything=True, timeout=1),
+}
+READS = {
+    "dry_run": lambda admin: admin.set_replicas(1, dry_run=True, timeout=1),
+    "status": lambda admin: admin.status(timeout=1),
+    "config": lambda admin: admin.config("n1", timeout=1),
+    "fencing_token_bound": lambda admin: admin.fencing_token_bound(timeout=1),
+    "bucket_sizes": lambda admin: admin.bucket_sizes(timeout=1),
+}
+
+
+async def error_of(call):
+    with pytest.raises(DynamoError) as caught:
+        await call
+    return caught.value
+
+
+def test_after_a_lost_reply_every_change_is_unknown_and_every_read_is_not_applied():
+    async def main(sim):
+        found = {}
+        for name, call in (CHANGES | READS).items():
+            async with sim.client(name) as store:
+                sim.network.block((host.machine, name) for host in sim.hosts)
+                found[name] = (await error_of(call(store.admin))).outcome
+        return found
+
+    found = Simulation(nodes=1, partitions=4).run(main)
+    assert found == dict.fromkeys(CHANGES, "unknown") | dict.fromkeys(READS, "not_applied")
+
+
+def test_each_client_reports_a_change_without_a_reply_as_unknown(run, cluster_elsewhere):
+    async def main(store):
+        cluster_elsewhere.answer_all(lambda message: None)
+        with pytest.raises(DynamoError) as caught:
+            await store.admin.remove_region("us", force=True, timeout=0.05)
+        assert caught.value.outcome == "unknown"
+
+    run(main, *cluster_elsewhere.addresses)
+
+
+def test_a_forwarded_change_whose_reply_is_lost_is_unknown():
+    async def main(sim):
+        await sim.wait_converged()
+        sim.network.block([("n2", "n1"), ("n2", "laptop"), ("laptop", "n2")])
+        async with sim.client("laptop") as store:
+            call = store.admin.set_config("n2", {"forget_after_s": 77}, timeout=1)
+            assert (await error_of(call)).outcome == "unknown"
+        assert sim.nodes[2].config.forget_after_s == 77
+
+    Simulation(nodes=2, replicas=2, partitions=4).run(main)
+
+
+def refuse(*arguments):
+    raise WrongState("refused")
+
+
+def test_a_drop_is_not_applied_only_if_it_has_deleted_nothing(monkeypatch):
+    carry_out, denied = ClientTasks._carry_out, {0, 1, 2, 3}
+
+    async def deny(self, message, job):
+        if isinstance(message, Scan) and message.partition in denied:
+            await trio.sleep(message.partition / 100)
+            raise PermissionDenied("denied")
+        return await carry_out(self, message, job)
+
+    async def main(sim):
+        await sim.store.bucket("b").overwrite_many({f"k{n}": b"v" for n in range(20)})
+        assert (await error_of(sim.store.admin.drop_bucket("b"))).outcome == "not_applied"
+        denied.difference_update({0, 1, 2})
+        assert (await error_of(sim.store.admin.drop_bucket("b"))).outcome == "unknown"
+        denied.clear()
+        assert 0 < await sim.store.bucket("b").count() < 20
+        assert (await error_of(sim.store.admin.drop_bucket("b"))).outcome == "unknown"
+        assert await sim.store.bucket("b").count() == 0
+
+    monkeypatch.setattr(ClientTasks, "_carry_out", deny)
+    monkeypatch.setattr(BucketRequests, "get", refuse)
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+async def test_an_embedded_drain_that_fails_while_it_waits_is_unknown(monkeypatch, tmp_path):
+    async def drain(self, *, is_forced):
+        monkeypatch.setattr(Draining, "drain", lambda self, is_forced: refuse())
+        return Drained(False, 1, [])
+
+    monkeypatch.setattr(Draining, "drain", drain)
+    async with open_node(data_dir=tmp_path / "n", name="n1", partitions=4) as node:
+        assert (await error_of(node.store.admin.drain("n1"))).outcome == "unknown"
+        assert (await error_of(node.store.admin.drain("n1"))).outcome == "not_applied"
+
+
+def test_tokens_that_were_raised_in_some_partitions_are_unknown(monkeypatch):
+    def home(view, partition):
+        return view.region if partition < 2 else refuse()
+
+    async def main(sim):
+        assert (await error_of(sim.store.admin.fencing_token_bound())).outcome == "not_applied"
+        assert (await error_of(sim.store.admin.raise_fencing_tokens(2**40))).outcome == "unknown"
+        assert sim.nodes[1].proposals.promised(0).ballot
+
+    monkeypatch.setattr(fencing_requests, "PARTITIONS_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(fencing_requests, "_reachable_home", home)
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    ports = {"listen": "127.0.0.1:0", "http_listen": "127.0.0.1:0"}
+    with sync.open_node(data_dir=tmp_path_factory.mktemp("n") / "n", partitions=4, **ports) as node:
+        yield node
+
+
+@pytest.mark.parametrize(
+    ("command", "outcome"), [("region home main", "unknown"), ("region list", "not_applied")]
+)
+def test_a_command_that_fails_after_its_change_is_unknown(
+    node, monkeypatch, capsys, command, outcome
+):
+    monkeypatch.setattr(region_requests, "list_regions", refuse)
+    assert run_command(["--json", "--node", node.addresses["client"], *command.split()])
+    assert json.loads(capsys.readouterr().out)["error"]["outcome"] == outcome
+
+
+def test_an_http_write_whose_value_cannot_be_read_back_is_unknown(node, monkeypatch):
+    def shed(self, view, gets, answer, *, wait_s):
+        answer([get.number for get in gets], [Overloaded("busy")] * len(gets))
+
+    monkeypatch.setattr(GetCoordinator, "begin", shed)
+    with closing(HTTPConnection(node.addresses["http"], timeout=20)) as connection:
+        for method, outcome in (("GET", "not_applied"), ("PUT", "unknown")):
+            headers = {"Content-Type": "text/plain"}
+            connection.request(method, "/buckets/b/keys/k?returnbody=true", b"v", headers)
+            response = connection.getresponse()
+            assert b"busy" in response.read()
+            assert response.headers["X-Dynamo-Outcome"] == outcome
+
+
+def test_a_request_cannot_be_declared_without_saying_whether_it_changes_state():
+    class Purge(Request[Done], frozen=True):
+        pass
+
+    with pytest.raises(TypeError, match="changes_state"):
+        request(250, needs=ANY_USER)
+    with pytest.raises(TypeError, match="Purge has no force"):
+        node_request(250, changes_state=only_if("force"))(Purge)
+
+
+def test_a_request_that_needs_more_than_the_right_to_read_changes_state():
+    reads = {
+        kind.__name__
+        for kind, declared in DECLARED.items()
+        if declared.needs and declared.needs.right in ("write", "admin")
+        if not declared.changes_state
+    }
+    assert reads == {"GetAccess", "GetConfig"}
