@@ -26,8 +26,8 @@ from dynamo_py.wire.messages import (
     DECLARED,
     FIELDS_BEFORE,
     AboutKeys,
-    Condition,
     Declaration,
+    FieldTest,
     Message,
     Request,
 )
@@ -38,7 +38,7 @@ PAGES = {
     "PROTOCOL.md": [*(each for each in TOPICS if ".client." in each.__name__), messages],
     "NODE_PROTOCOL.md": [each for each in TOPICS if ".peer." in each.__name__],
 }
-NO_MESSAGES = (None, Message, Request, AboutKeys, Condition, Declaration)
+NO_MESSAGES = (None, Message, Request, AboutKeys, FieldTest, Declaration)
 ANSWERS = {each.answer for each in DECLARED.values()}
 HEADING = "\n## Messages\n"
 NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
@@ -108,7 +108,7 @@ def _declaration_sentences(kind: type, declared: Declaration) -> Iterator[str]:
         yield f"Added in level {declared.since}."
     if declared.needs is not None:
         yield _need(declared.needs)
-    if isinstance(changes := declared.changes_state, Condition):
+    if isinstance(changes := declared.changes_state, FieldTest):
         yield f"It changes state {'if' if changes.is_set else 'unless'} `{changes.field}` is set."
     elif changes:
         yield "It changes state."

@@ -40,6 +40,7 @@ from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
+from dynamo_py.maintenance.roll_call import DamageTimes
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector
@@ -126,6 +127,7 @@ class Background:
         logs = LogHandover(copies.change_log, peers, self._view, self.throttle.permit, extend)
         self.receiver = TransferReceiver(exchanges, copies.store, handover, logs)
         self.cleanup = Cleanup(exchanges, self.receiver, handover)
+        self.damage_times = DamageTimes()
         self.bootstrap = Bootstrap(in_sync_replicas, exchanges, self.receiver, handover, logs)
 
     def _log_trimmer(self, config: NodeConfig, clock: Clock) -> LogTrimmer:
@@ -227,6 +229,7 @@ class Background:
 
     def on_damage(self, partition: int) -> None:
         """Handle the discovery of a damaged record in ``partition``."""
+        self.damage_times.add(partition)
         self.receiver.discard_confirmation(partition)
         self.bootstrap.on_damage(partition)
 

@@ -650,3 +650,5 @@ class Node:
     def _check(self) -> None:
         for each in (self.copies, self.background, self.links, self.requests):
             each._check()
+        self.regions._check()
+        self.home._check()

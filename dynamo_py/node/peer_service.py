@@ -21,6 +21,7 @@ from dynamo_py.feed.watches import LogWatches
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.refill import refilling
+from dynamo_py.maintenance.roll_call import DamageTimes
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.net.links.link import one_by_one
 from dynamo_py.net.links.trio_link import Link
@@ -101,7 +102,9 @@ def replica_requests(
     )
 
 
-def _progress(membership: Membership, replicas: InSyncReplicas, asked: AskProgress) -> Progress:
+def _progress(
+    membership: Membership, replicas: InSyncReplicas, damage: DamageTimes, asked: AskProgress
+) -> Progress:
     return Progress(
         membership.progress_of(asked.node),
         replicas.incomplete(),
@@ -109,6 +112,7 @@ def _progress(membership: Membership, replicas: InSyncReplicas, asked: AskProgre
         replicas.is_suspended,
         sorted(replicas.voting()),
         sorted(replicas.lost),
+        damage.ages_ms(),
     )
 
 
@@ -162,7 +166,7 @@ class PeerService:
             config=settings.answer,
             admit=self._admit,
             forwarded=on_forwarded,
-            progress=partial(_progress, membership, in_sync_replicas),
+            progress=partial(_progress, membership, in_sync_replicas, background.damage_times),
             monotonic=clock.monotonic,
             on_latency=background.throttle.record_latency,
             incoming_links=connections.incoming_links,

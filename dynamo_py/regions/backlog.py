@@ -83,3 +83,7 @@ class RegionBacklog:
     def behind_since_s(self) -> float:
         """The time of the oldest write that the region may be missing, or infinity."""
         return min((self._unreachable_s, *(first_s for first_s, _ in self._missed.values())))
+
+    def _check(self) -> None:
+        assert all(first_s <= last_s for first_s, last_s in self._missed.values())
+        assert self._returned_s <= self._unreachable_s

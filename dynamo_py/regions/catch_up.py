@@ -3,8 +3,8 @@
 There are two kinds of round:
 
 - A *repair* covers the partitions in the backlog. A partition leaves the backlog when a majority of
-  its remote primaries has everything that this node had at the start of the round. Before it,
-  this node offers the keys that its change log names (`missed_writes`).
+  its remote primaries has everything that this node had at the start of the round, and still has
+  it at the end. Before it, this node offers the keys that its change log names (`missed_writes`).
 - A *check* runs every ``exchange_interval_s``, and covers the partitions for which it is this
   node's turn. It finds the differences that no node knows about, such as a delivered hint.
   If it fails, the partition enters the backlog, and so counts towards the lag.
@@ -28,6 +28,7 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.peer_calls import ask, while_up
+from dynamo_py.maintenance.roll_call import RollCall
 from dynamo_py.regions.backlog import RegionBacklog
 from dynamo_py.regions.missed_writes import Digests, MissedWrites
 from dynamo_py.regions.pulls import Pulls
@@ -103,7 +104,7 @@ class CatchUp:
             # While this node is catching up, a check would scan its replicas without any result.
             intervals = POSTPONED_INTERVALS_MAX if self._pulls.is_busy else 1
             if trio.current_time() >= checked_s + intervals * self._interval_s():
-                await self._check(self._view())
+                await self._run_check(self._view())
                 checked_s = trio.current_time()
 
     async def _repair(self, view: ClusterView) -> bool:
@@ -112,24 +113,28 @@ class CatchUp:
             return False
         started_s, placement = trio.current_time(), view.remote[self._region]
         required = majority(placement.ring.replicas_in_force)
-        holders = dict.fromkeys(sorted(self._backlog.partitions), 0)
+        holders: dict[int, list[bytes]] = {at: [] for at in sorted(self._backlog.partitions)}
+        roll_call = RollCall(self._anti_entropy.peers, self._view)
         for turn in range(placement.ring.replicas_in_force):
             peers = {
                 partition: node
-                for partition, count in holders.items()
-                if count < required
+                for partition, nodes in holders.items()
+                if len(nodes) < required
                 for node in self._primaries_up(view, partition)[turn : turn + 1]
             }
             stored, busy = await self._offer(view, peers)
             for partition in stored:
-                holders[partition] += 1
+                holders[partition].append(peers[partition])
             for partition in busy:  # Another primary would fetch the same records again.
                 del holders[partition]
+        holders = {at: nodes for at, nodes in holders.items() if len(nodes) >= required}
+        await roll_call.take({node for nodes in holders.values() for node in nodes})
         now = self._view().remote.get(self._region, placement)
-        for partition, count in holders.items():
-            if count >= required and now.digest(partition) == placement.digest(partition):
+        for partition, nodes in holders.items():
+            is_held = len(roll_call.holders(nodes, partition)) >= required
+            if is_held and now.digest(partition) == placement.digest(partition):
                 self._backlog.confirm(partition, started_s)
-        return any(count >= required for count in holders.values())
+        return bool(holders)
 
     async def _offer_missed_writes(self, view: ClusterView) -> None:
         started_s = trio.current_time()
@@ -164,7 +169,7 @@ class CatchUp:
             await self._missed_writes.offer(partition, period_s, send)
             self._listed.add(partition)
 
-    async def _check(self, view: ClusterView) -> None:
+    async def _run_check(self, view: ClusterView) -> None:
         started_s = trio.current_time()
         peers = {
             partition: node
@@ -239,6 +244,10 @@ class CatchUp:
 
         await for_each(sorted(by_node), compare, at_once=PEERS_MAX)
         return equal
+
+    def _check(self) -> None:
+        assert POLL_S <= self._pause_s <= POLL_S_MAX
+        assert all(0 <= partition < self._view().ring.partitions for partition in self._listed)
 
 
 def _is_turn(view: ClusterView, partition: int, number: int) -> bool:

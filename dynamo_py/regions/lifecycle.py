@@ -12,8 +12,9 @@ Removing a region must not lose any write, so all its nodes have to be up:
 2. Wait for their running requests, and until all records are on their primaries.
 3. Wait until each of these primaries has delivered its records to every other open region.
 
-If the last step has taken long, it is repeated, because a node may have lost its disk after it
-confirmed its partitions.
+A node may lose its disk after it has replied, so all steps are repeated if any node has restarted
+meanwhile. The last step is also repeated if it has taken long, because this node may be unable to
+reach every node that has received records.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.maintenance.roll_call import RollCall
 from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.delivery import why_undelivered
 from dynamo_py.runtime.lifetimes import for_each
@@ -54,6 +56,8 @@ class RegionLifecycle:
         self._ready_s: dict[RegionEntry, float] = {}
         """The time up to which records have to be delivered, for each changing region."""
         self._fresh_s: dict[RegionEntry, float] = {}
+        self._roll_calls: dict[RegionEntry, RollCall] = {}
+        """For each changing region, the roll call that began before its first step."""
         self.blocked: dict[str, str] = {}
         """The reason that each region's change has not finished, by region id."""
 
@@ -70,13 +74,15 @@ class RegionLifecycle:
                 await for_each(closed, partial(self._advance, view), at_once=len(closed))
                 await trio.sleep(POLL_S)
             else:
-                self._ready_s, self._fresh_s, self.blocked = {}, {}, {}
+                self._ready_s, self._fresh_s, self._roll_calls, self.blocked = {}, {}, {}, {}
                 await changed.wait()
 
     async def _advance(self, view: ClusterView, entry: RegionEntry) -> None:
         is_filling, state = entry.state == FILLING, self._membership.state
+        if entry not in self._ready_s:
+            self._roll_calls[entry] = RollCall(self._peers, lambda: self._membership.view)
         why = await (self._why_unfilled if is_filling else self._why_needed)(view, entry)
-        if why := why or self._why_outdated(entry):
+        if why := why or self._why_outdated(entry) or await self._why_restarted(view, entry):
             self.blocked[entry.id] = why
         elif state.members is view.members:
             finished = entry._replace(state=ACTIVE if is_filling else REMOVED)
@@ -88,6 +94,13 @@ class RegionLifecycle:
             else:
                 self.blocked.pop(entry.id, None)
                 log.info("region added" if is_filling else "region removed", region=entry.name)
+
+    async def _why_restarted(self, view: ClusterView, entry: RegionEntry) -> str:
+        """Start again if a node may have lost the records, or the state, that it has confirmed."""
+        names = ", ".join(sorted(map(view.name_of, await self._roll_calls[entry].restarted())))
+        if names:
+            del self._ready_s[entry]
+        return names and f"the partitions are compared again, because {names} may have restarted"
 
     def _why_outdated(self, entry: RegionEntry) -> str:
         """Require new confirmations of all partitions if the first of them may be too old."""
@@ -137,6 +150,11 @@ class RegionLifecycle:
             return "has hints to deliver"
         transfers = await ask(self._peers, view, node, GetTransfers())
         return "has replicas to hand over" if transfers.left or transfers.cleaning else ""
+
+    def _check(self) -> None:
+        assert self._ready_s.keys() | self._fresh_s.keys() <= self._roll_calls.keys()
+        assert all(entry.state not in (ACTIVE, REMOVED) for entry in self._roll_calls)
+        assert all(fresh_s > FRESH_S for fresh_s in self._fresh_s.values())
 
 
 def _open_regions(view: ClusterView) -> list[str]:

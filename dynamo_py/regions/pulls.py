@@ -84,10 +84,10 @@ class Pulls:
     async def _serve(self, asked: PullPartition, reply: OnReply) -> None:
         answer: Message | DynamoError = Done()
         try:
-            self._check(asked)
+            self._check_placement(asked)
             async with while_up(self._view, asked.source):
                 outcome = await self._pull(asked)
-            self._check(asked)
+            self._check_placement(asked)
             if outcome.failed:
                 answer = NodeUnavailable("some records could not be read")
         except DynamoError as error:
@@ -115,7 +115,7 @@ class Pulls:
             self._listed_count -= 1
             self._listed_ended_s = trio.current_time()
 
-    def _check(self, asked: PullPartition) -> None:
+    def _check_placement(self, asked: PullPartition) -> None:
         if self._view().placement.digest(asked.partition) != asked.placement_digest:
             raise NodeUnavailable("the ring is changing")
 
@@ -144,3 +144,8 @@ class Pulls:
     def _on_stored(self, started_s: float) -> None:
         if trio.current_time() - started_s > SLOW_STORE_S:
             self.rows_max = min(self.rows_max, max(BUSY_ROWS, self.rows_max // 2))
+
+    def _check(self) -> None:
+        assert 0 <= self._listed_count <= len(self._running) <= PULLS_MAX
+        assert ROWS_MIN <= self.rows_max <= ROWS_MAX
+        assert all(at == (each.partition, each.source) for at, (each, _) in self._queued.items())

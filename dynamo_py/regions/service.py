@@ -43,6 +43,7 @@ class _Remote(NamedTuple):
 
     backlog: RegionBacklog
     stream: RegionStream
+    catch_up: CatchUp
     scope: trio.CancelScope
 
 
@@ -100,7 +101,7 @@ class RegionService:
         for region in sorted(self._remotes.keys() - view.remote.keys()):
             self._remotes.pop(region).scope.cancel()
         for region in view.remote:
-            backlog, stream, _ = self._remotes.get(region) or self._add_remote(region)
+            backlog, stream, *_ = self._remotes.get(region) or self._add_remote(region)
             stream.on_view(view)
             if view.is_reachable(region):
                 # The first primaries share the work, whichever nodes have coordinated the writes.
@@ -127,8 +128,16 @@ class RegionService:
         stream = RegionStream(region, backlog, self._anti_entropy.replica, self._peers, self._view)
         for partition in self._in_sync_replicas.held():
             backlog.reset(partition, trio.current_time())
-        remote = self._remotes[region] = _Remote(backlog, stream, trio.CancelScope())
-        self._nursery.start_soon(self._run_remote, region, remote)
+        catch_up = CatchUp(
+            region,
+            backlog,
+            self._anti_entropy,
+            MissedWrites(self._change_log, self._anti_entropy),
+            self._pulls,
+            interval_s=self._interval_s,
+        )
+        remote = self._remotes[region] = _Remote(backlog, stream, catch_up, trio.CancelScope())
+        self._nursery.start_soon(self._run_remote, remote)
         return remote
 
     def _on_in_sync(self, partition: int) -> None:
@@ -141,21 +150,13 @@ class RegionService:
         self._nursery.start_soon(self._supervise, "region lifecycle", self._lifecycle.run)
         await self._remote_check.run()  # Its error stops the node.
 
-    async def _run_remote(self, region: str, remote: _Remote) -> None:
-        catch_up = CatchUp(
-            region,
-            remote.backlog,
-            self._anti_entropy,
-            MissedWrites(self._change_log, self._anti_entropy),
-            self._pulls,
-            interval_s=self._interval_s,
-        )
+    async def _run_remote(self, remote: _Remote) -> None:
         with remote.scope:
             await self._confirmed.wait()
             await self._remote_check.passed.wait()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._supervise, "region stream", remote.stream.run)
-                nursery.start_soon(self._supervise, "region catch-up", catch_up.run)
+                nursery.start_soon(self._supervise, "region catch-up", remote.catch_up.run)
 
     # --- writes -----------------------------------------------------------------------------------
 
@@ -213,7 +214,7 @@ class RegionService:
         """Return the age of the oldest write that each other region may be missing."""
         return {
             region: max(0.0, trio.current_time() - since_s)
-            for region, (backlog, stream, _) in self._remotes.items()
+            for region, (backlog, stream, *_) in self._remotes.items()
             for since_s in [min(backlog.behind_since_s, stream.behind_since_s)]
         }
 
@@ -228,3 +229,13 @@ class RegionService:
         regions = self._view().regions
         lags_s = [lag_s for region, lag_s in self.lags_s().items() if region in regions.filled]
         return {"region_lag_seconds": max(lags_s, default=0.0)}
+
+    def _check(self) -> None:
+        assert self._remotes.keys() == self._view().remote.keys()
+        assert self._has_had_remotes or not self._remotes
+        for backlog, stream, catch_up, scope in self._remotes.values():
+            assert not scope.cancel_called
+            for each in (backlog, stream, catch_up):
+                each._check()
+        self._pulls._check()
+        self._lifecycle._check()

@@ -151,3 +151,13 @@ class RegionStream:
             self._backlog.miss(partition, batch.oldest_s, sent_s)
         if self._waiting:
             self._work.set()
+
+    def _check(self) -> None:
+        sizes_bytes = [len(key) + KEY_OVERHEAD_BYTES for _, key in self._waiting]
+        assert self._waiting_bytes == sum(sizes_bytes)
+        assert sum(sizes_bytes[:-1]) < WAITING_BYTES_MAX
+        assert list(self._waiting.values()) == sorted(self._waiting.values()), "oldest first"
+        used_bytes = self._window.size_bytes - self._window.free_bytes
+        assert used_bytes == sum(batch.size_bytes for batch in self._in_flight)
+        assert all(batch.oldest_s <= sent_s for batch, (_, sent_s) in self._in_flight.items())
+        self._window._check()

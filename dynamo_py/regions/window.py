@@ -50,3 +50,7 @@ class SendWindow:
                 self.size_bytes = min(WINDOW_BYTES_MAX, self.size_bytes + size_bytes)
         elif sent_s > self._halved_s:  # One queue delays many messages, but counts only once.
             self.size_bytes, self._halved_s = max(WINDOW_BYTES_MIN, self.size_bytes // 2), now_s
+
+    def _check(self) -> None:
+        assert WINDOW_BYTES_MIN <= self.size_bytes <= WINDOW_BYTES_MAX
+        assert self._used_bytes >= 0

@@ -89,7 +89,7 @@ class AboutKeys(NamedTuple):
         ]
 
 
-class Condition(NamedTuple):
+class FieldTest(NamedTuple):
     """Declares that a request changes state only for some values of one field."""
 
     field: str
@@ -97,14 +97,14 @@ class Condition(NamedTuple):
     """Whether the request changes state if the field is true, or if it is false."""
 
 
-def only_if(field: str) -> Condition:
+def only_if(field: str) -> FieldTest:
     """Return the ``changes_state`` of a request that only reads unless ``field`` is set."""
-    return Condition(field, is_set=True)
+    return FieldTest(field, is_set=True)
 
 
-def unless(field: str) -> Condition:
+def unless(field: str) -> FieldTest:
     """Return the ``changes_state`` of a request that only reads if ``field`` is set."""
-    return Condition(field, is_set=False)
+    return FieldTest(field, is_set=False)
 
 
 class Declaration(NamedTuple):
@@ -121,7 +121,7 @@ class Declaration(NamedTuple):
     about_keys: AboutKeys | None = None
     """The traits of a client request about keys, or None for any other message."""
     answer: type[Message] | None = None
-    changes_state: bool | Condition = False
+    changes_state: bool | FieldTest = False
     """Whether the request can change keys, the cluster state, or a node's settings or duties. Such
     a request may have been applied even if no reply arrives."""
 
@@ -140,7 +140,7 @@ M = TypeVar("M", bound=type[Message])
 def changes_state(asked: Message) -> bool:
     """Return whether this request can change state, according to its declaration."""
     declared = DECLARED[type(asked)].changes_state
-    if isinstance(declared, Condition):
+    if isinstance(declared, FieldTest):
         return bool(getattr(asked, declared.field)) == declared.is_set
     return declared
 
@@ -166,7 +166,7 @@ def message(
 def node_request(
     number: int,
     *,
-    changes_state: bool | Condition = True,
+    changes_state: bool | FieldTest = True,
     since: int = 0,
     fields_before: tuple[int, ...] = (),
 ) -> Callable[[M], M]:
@@ -178,7 +178,7 @@ def node_request(
 def request(
     number: int,
     *,
-    changes_state: bool | Condition,
+    changes_state: bool | FieldTest,
     needs: Need,
     about_keys: AboutKeys | None = None,
     shows: Shows | None = None,
@@ -212,9 +212,9 @@ def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Calla
             if not hasattr(kind, name):
                 raise TypeError(f"{kind.__name__} has no {name}, which its `about_keys` requires")
         changes, about = declaration.changes_state, declaration.about_keys
-        if isinstance(changes, Condition) and not hasattr(kind, changes.field):
+        if isinstance(changes, FieldTest) and not hasattr(kind, changes.field):
             raise TypeError(f"{kind.__name__} has no {changes.field}, which `changes_state` names")
-        if about is not None and about.writes and changes is not True:
+        if about is not None and about.writes and changes is False:
             raise TypeError(f"{kind.__name__} carries values, so it changes state")
         (base,) = getattr(kind, "__orig_bases__", (None,))
         answer = next(iter(get_args(base)), None)

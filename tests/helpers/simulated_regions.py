@@ -20,7 +20,11 @@ def in_regions(regions=TWO, **options):
         def run(**arguments):
             async def main(sim, *stores):
                 if len(stores) == len(regions):
-                    return await test(sim, *stores, **arguments)
+                    await test(sim, *stores, **arguments)
+                    for node in sim.nodes.values():
+                        node.regions._check()
+                        node.home._check()
+                    return None
                 region = list(regions)[len(stores)]
                 async with sim.client(f"app-{region}", region=region) as store:
                     return await main(sim, *stores, store)
@@ -53,6 +57,12 @@ async def caught_up(sim):
 
 def lag_s(node):
     return node.regions.metrics()["region_lag_seconds"]
+
+
+def primaries_of(sim, region, key):
+    view = sim.nodes[sim.numbers_in(region)[0]].view
+    numbers = {node.view.me: k for k, node in sim.nodes.items()}
+    return [numbers[node] for node in view.route(view.partition_of(key)).primaries]
 
 
 def records_in(sim, region):

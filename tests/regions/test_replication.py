@@ -224,7 +224,7 @@ async def test_a_large_write_that_is_still_on_its_way_is_not_sent_again(sim, eu,
         nursery.start_soon(arrive)
 
     await caught_up(sim)
-    monkeypatch.setattr(CatchUp, "_check", AsyncMock())
+    monkeypatch.setattr(CatchUp, "_run_check", AsyncMock())
     monkeypatch.setattr(Relay, "store", store_late)
     async with trio.open_nursery() as nursery:
         await eu.bucket("b").put("k", bytes(300_000), w="everywhere")

@@ -64,6 +64,10 @@ class PeerAsking(Protocol):
         """Send ``message`` to ``node``, and call ``on_reply`` with the reply or an error."""
         ...
 
+    def link_to(self, view: ClusterView, node: bytes) -> object | None:
+        """Return an object that identifies the open link to ``node``, or None if there is none."""
+        ...
+
 
 class _Asked(NamedTuple):
     """A request that was sent to a node, kept so that it can be repeated."""
@@ -171,6 +175,10 @@ class Peers:
             asked.on_reply(reply)
         finally:
             self.in_flight.end(asked.ticket)
+
+    def link_to(self, view: ClusterView, node: bytes) -> object | None:
+        """See `PeerAsking.link_to`."""
+        return self if node == view.me else self._links.link_to(view.address_of(node))
 
     def tell(self, view: ClusterView, node: bytes, message: Message) -> None:
         """Send ``node`` a message without waiting for a reply. The message may be lost."""

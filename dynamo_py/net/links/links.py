@@ -111,10 +111,14 @@ class Links(OutgoingLinks[Link]):
         if link is not None:
             link.tell(message)
 
+    def link_to(self, address: str) -> Link | None:
+        """Return the open link to ``address``, or None. Each connection has its own object."""
+        found = self._destinations.get(address)
+        return None if found is None else found.link
+
     def is_unauthenticated(self, address: str) -> bool:
         """Return whether a link to ``address`` is open, but its peer showed no node certificate."""
-        found = self._destinations.get(address)
-        link = None if found is None else found.link
+        link = self.link_to(address)
         return link is not None and not self._has_node_certificate(link.connection)
 
     def close_refused(self, check: Callable[[Connection], None]) -> None:

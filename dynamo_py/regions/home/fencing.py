@@ -148,3 +148,9 @@ class ReplicaFencing:
             raise NodeUnavailable("is handing its replica over")
         if not self._is_voting(partition):
             raise NodeUnavailable("is not in sync")
+
+    def _check(self) -> None:
+        known = self._membership.state.members.regions.home_state
+        assert known.merged(self._stored) == known, "a stored fence is in force"
+        assert self._delivered.until_s <= self._delivered.expires_s
+        self._recent._check()

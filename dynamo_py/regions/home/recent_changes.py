@@ -33,3 +33,9 @@ class RecentChanges:
     def since(self, partition: int, since_s: float) -> set[bytes]:
         """Return the known keys of a partition that have changed at or after ``since_s``."""
         return {key for key, at_s in self._changed_s[partition].items() if at_s >= since_s}
+
+    def _check(self) -> None:
+        assert len(self._partitions) == sum(map(len, self._changed_s.values())) <= KEYS_MAX
+        times_s = [self._changed_s[partition][key] for key, partition in self._partitions.items()]
+        assert times_s == sorted(times_s), "the oldest change is evicted first"
+        assert all(at_s >= self.complete_since_s for at_s in times_s[:1])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import trio
@@ -63,6 +64,8 @@ class HomeService:
         self._in_sync_replicas = in_sync_replicas
         self._supervise = supervisor.supervise
         self._fencing: ReplicaFencing | None = None
+        self._takeover: HomeTakeover | None = None
+        """This node's part in the current takeover, once it is this node's turn."""
         self.blocked: dict[str, str] = {}
         """The reason that this node's takeover has not finished, by the id of its region."""
         self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = dict.fromkeys(
@@ -73,6 +76,7 @@ class HomeService:
     def start(self, nursery: trio.Nursery) -> None:
         """Run in ``nursery``. A cluster that never had a second region needs no tasks."""
         self._nursery = nursery
+        self._proposals.home = self._membership.view.regions.home_state
         self._membership.observe(self._on_view)
 
     def _on_view(self, view: ClusterView) -> None:
@@ -80,6 +84,11 @@ class HomeService:
         proposals.is_fenced = view.regions.deciding != view.region
         if proposals.is_fenced or home.term != proposals.home.term:
             self._strong.terms.end_all()
+        if _has_opened_elsewhere(proposals.home, view):
+            # The next move may have begun already, for example if this node has been rolled back.
+            # It would adopt proposals that the last home has never seen.
+            with suppress(DynamoError):
+                self._drop_proposals()
         proposals.home = home
         self._strong.lock_embargo.observe(home.loss)
         if self._fencing is None and len(view.regions) > 1:
@@ -110,11 +119,14 @@ class HomeService:
             if view.regions.deciding == view.region:
                 await self._announce(view)
             elif view.regions.deciding is not None:
-                # The home has adopted every proposal that may have been chosen.
-                for partition, _ in self._proposals.undecided():
-                    self._proposals.drop(partition)
+                self._drop_proposals()
             with trio.move_on_after(CHECK_S):
                 await self._membership.changed.wait()
+
+    def _drop_proposals(self) -> None:
+        """Drop all proposals, because another home has adopted any that may have been chosen."""
+        for partition, _ in self._proposals.undecided():
+            self._proposals.drop(partition)
 
     async def _take_over(self) -> None:
         """Return once no takeover is due, and run its steps whenever it is this node's turn.
@@ -122,22 +134,22 @@ class HomeService:
         The first node may be up but unable to finish, for example because its disk is full. The
         other nodes therefore join one by one. A claim restarts their delays.
         """
-        takeover: HomeTakeover | None = None
+        self._takeover = None
         term, since_s = self._membership.view.regions.home_state.term, trio.current_time()
         while self._has_to_take_over(view := self._membership.view):
             if term != view.regions.home_state.term:
                 term, since_s = view.regions.home_state.term, trio.current_time()
             rank = sum(node < view.me for node in view.local_up)
             is_turn = (trio.current_time() - since_s) / STANDBY_S >= 2**rank - 1
-            if is_turn or (takeover and takeover.claimed == term):
-                takeover = takeover or HomeTakeover(self._membership, self._peers)
-                if not (why := await takeover.advance()):
+            if is_turn or (self._takeover and self._takeover.claimed == term):
+                self._takeover = self._takeover or HomeTakeover(self._membership, self._peers)
+                if not (why := await self._takeover.advance()):
                     continue
                 self.blocked = {view.region: why}
             else:
-                takeover, self.blocked = None, {}
+                self._takeover, self.blocked = None, {}
             await trio.sleep(RETRY_S)
-        self.blocked = {}
+        self._takeover, self.blocked = None, {}
 
     async def _check_leftovers(self) -> None:
         """Mark each term of this region as cleared, once all other regions' nodes confirm it."""
@@ -179,6 +191,26 @@ class HomeService:
             news = news._replace(loss=home.loss._replace(age_s=int(age_s)))
         if news != HomeState():
             await self._membership.state.decide(regions=view.regions.with_home(news))
+
+    def _check(self) -> None:
+        view = self._membership.view
+        home = view.regions.home_state
+        assert self._proposals.home == home
+        assert self._proposals.is_fenced == (view.regions.deciding != view.region)
+        assert self._proposals.is_fenced or not home.claims, "no region decides during a move"
+        assert home.cleared <= home.opened
+        assert all(claim > home.opened for claim in home.claims)
+        assert self.blocked.keys() <= {view.region}
+        for each in (self._fencing, self._takeover):
+            if each is not None:
+                each._check()
+
+
+def _has_opened_elsewhere(before: HomeState, view: ClusterView) -> bool:
+    """Return whether another region has opened a term that is later than this node's proposals."""
+    opened = view.regions.home_state.opened
+    has_adopted = any(claim > opened and claim.region == view.region for claim in before.claims)
+    return opened > before.opened and opened.region != view.region and not has_adopted
 
 
 class FenceInheritingPeers(Peers):

@@ -4,6 +4,7 @@
     claim     add a term to the cluster state; a node that knows it takes no part in Paxos
     fence     have a majority of every partition in every region store the claim
     adopt     store their ballots, proposals and recent records on a majority in this region
+    confirm   check that the nodes of these majorities have not lost their disks meanwhile
     open      mark the term as open, so that this region starts to decide
 
 Only the claim and the opening are stored, so any node of the region can start again at any time,
@@ -26,6 +27,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
 from dynamo_py.maintenance.peer_calls import ask, wait_reply
+from dynamo_py.maintenance.roll_call import RollCall
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.delivery import why_undelivered
@@ -59,6 +61,13 @@ class _Plan(NamedTuple):
     """The regions whose records are needed."""
     ballot_min: int
     """The lowest ballot to adopt if a home was lost, and otherwise 0."""
+
+
+class _Majority(NamedTuple):
+    """The primaries of one partition that have stored a fence or a page."""
+
+    nodes: frozenset[bytes]
+    needed: int
 
 
 def _plan_of(regions: RegionMap) -> _Plan:
@@ -96,8 +105,13 @@ class HomeTakeover:
         self.claimed: HomeTerm | None = None
         """The last term that this node has claimed."""
         self._plan = _plan_of(membership.view.regions)
-        self._adopted: set[tuple[str, int]] = set()
-        """The region and the number of each partition that is finished under this plan."""
+        self._adopted: dict[tuple[str, int], set[_Majority]] = {}
+        """The region and the number of each partition that is finished under this plan, with the
+        majorities on which that depends."""
+        self._roll_call = self._new_roll_call()
+
+    def _new_roll_call(self) -> RollCall:
+        return RollCall(self._peers, lambda: self._membership.view)
 
     async def advance(self) -> str:
         """Take the next step. Return the reason that it has to be repeated, or ""."""
@@ -163,21 +177,28 @@ class HomeTakeover:
     async def _take_over(self, view: ClusterView) -> str:
         plan, reasons = _plan_of(view.regions), []
         if plan != self._plan:
-            self._plan, self._adopted = plan, set()
+            self._plan, self._adopted = plan, {}
+        if not self._adopted:
+            self._roll_call = self._new_roll_call()
 
         async def fence(item: tuple[str, int]) -> None:
             if self._is_outdated():
                 return
-            # The last records of a lost home may have reached only the slowest replica.
-            carry_over, is_lost = partial(self._carry_over, view, *item), plan.ballot_min > 0
-            if why := await _on_majority(view, *item, carry_over, waits_for_all=is_lost):
-                reasons.append(why)
+            adopters: set[_Majority] = set()
+            carry_over, is_lost = partial(self._carry_over, view, *item, adopters), plan.ballot_min
+            try:
+                # The last records of a lost home may have reached only the slowest replica.
+                fenced = await _on_majority(view, *item, carry_over, waits_for_all=bool(is_lost))
+            except NodeUnavailable as error:
+                reasons.append(error.message)
             else:
-                self._adopted.add(item)
+                self._adopted[item] = {fenced, *adopters}
 
         items = [(region, at) for region in plan.fenced for at in range(view.ring.partitions)]
         left = [item for item in items if item not in self._adopted]
         await for_each(left, fence, at_once=PARTITIONS_IN_FLIGHT_MAX)
+        if not (reasons or self._is_outdated()) and (why := await self._why_unconfirmed(view)):
+            reasons.append(why)
         if self._is_outdated():
             return "the regions have changed"
         if reasons:
@@ -188,6 +209,19 @@ class HomeTakeover:
             return why
         log.info("home moved", region=view.regions[view.region].name)
         return ""
+
+    async def _why_unconfirmed(self, view: ClusterView) -> str:
+        """Repeat the partitions whose majorities may have lost a fence or a page since replying."""
+        roll_call, missing = self._roll_call, set[bytes]()
+        majorities = [(item, each) for item, its in self._adopted.items() for each in its]
+        await roll_call.take({node for _, each in majorities for node in each.nodes})
+        self._roll_call = self._new_roll_call()
+        for (region, partition), (nodes, needed) in majorities:
+            if len(holders := roll_call.holders(nodes, partition)) < needed:
+                self._adopted.pop((region, partition), None)
+                missing |= nodes.difference(holders)
+        names = ", ".join(sorted(map(view.name_of, missing)))
+        return names and f"{names} may have lost data during the move, which is copied again"
 
     def _is_outdated(self) -> bool:
         return _plan_of(self._membership.view.regions) != self._plan
@@ -200,9 +234,9 @@ class HomeTakeover:
         return int(age_s * 1000) if region in self._plan.sources else None
 
     async def _carry_over(
-        self, view: ClusterView, region: str, partition: int, node: bytes
+        self, view: ClusterView, region: str, partition: int, adopters: set[_Majority], node: bytes
     ) -> None:
-        """Fence one replica, and store its state on a majority in this region."""
+        """Fence one replica, and store its state on local majorities, which join ``adopters``."""
         plan, home = self._plan, view.regions.home_state
         digest = view.placement_in(region).digest(partition)
         start: bytes | None = b""
@@ -220,8 +254,10 @@ class HomeTakeover:
                 page = replace(page, ballot=max(page.ballot, plan.ballot_min))
                 adopt = AdoptReplica(partition, view.placement.digest(partition), page)
                 store = partial(self._send_page, view, adopt)
-                if why := await _on_majority(view, view.region, partition, store):
-                    raise NodeUnavailable(f"waits for {why}")
+                try:
+                    adopters.add(await _on_majority(view, view.region, partition, store))
+                except NodeUnavailable as error:
+                    raise NodeUnavailable(f"waits for {error.message}") from None
                 start = page.next_start
         finally:
             self._peers.in_flight.end(ticket)
@@ -239,6 +275,15 @@ class HomeTakeover:
         self._peers.ask(view, node, asked, wait_s=REPLY_S, on_reply=on_reply)
         await wait_reply(reply, Done)
 
+    def _check(self) -> None:
+        assert self.claimed is None or self.claimed.region == self._membership.view.region
+        assert self._fresh_s >= FRESH_S
+        assert self._plan.claims or not self._adopted, "only a claim fences"
+        for (region, _), majorities in self._adopted.items():
+            assert region in self._plan.fenced
+            assert majorities
+            assert all(len(each.nodes) >= each.needed > 0 for each in majorities)
+
 
 async def _on_majority(
     view: ClusterView,
@@ -247,25 +292,26 @@ async def _on_majority(
     action: Callable[[bytes], Awaitable[None]],
     *,
     waits_for_all: bool = False,
-) -> str:
-    """Run ``action`` for the live primaries until a majority succeeds. Otherwise return why not.
+) -> _Majority:
+    """Run ``action`` for the live primaries until a majority succeeds, or raise `NodeUnavailable`.
 
     The remaining actions are then cancelled, unless ``waits_for_all`` is set.
     """
     primaries = view.placement_in(region).preference_list(partition).primaries
-    needed, reasons = majority(len(primaries)), []
+    needed, done, reasons = majority(len(primaries)), set[bytes](), []
 
     async def run(node: bytes) -> None:
-        nonlocal needed
         try:
             await action(node)
-            needed -= 1
+            done.add(node)
         except DynamoError as error:
             reasons.append(f"{view.name_of(node)}: {error.message}")
-        if needed <= 0 and not waits_for_all:
+        if len(done) >= needed and not waits_for_all:
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         for node in filter(view.is_up, primaries):
             nursery.start_soon(run, node)
-    return "" if needed <= 0 else min(reasons, default="too many nodes are down")
+    if len(done) < needed:
+        raise NodeUnavailable(min(reasons, default="too many nodes are down"))
+    return _Majority(frozenset(done), needed)

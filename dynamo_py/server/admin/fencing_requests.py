@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.home import home_unavailable
@@ -26,6 +27,7 @@ from dynamo_py.errors import (
     after_earlier_step,
 )
 from dynamo_py.maintenance.peer_calls import send
+from dynamo_py.maintenance.roll_call import RollCall
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.strong.ballots import COUNT_BITS, ballot_of
@@ -47,6 +49,14 @@ PARTITIONS_IN_FLIGHT_MAX = 128
 
 _NO_COORDINATOR = bytes(16)
 _AFTER_ALL_KEYS = b"\xff"
+
+
+class _Promises(NamedTuple):
+    """The replies of one partition's primaries."""
+
+    ballots: dict[bytes, int]
+    """The promise of each primary that counts."""
+    needed: int
 
 
 class FencingRequests:
@@ -82,15 +92,15 @@ class FencingRequests:
         view = self._view()
         if view.level < LEVEL_WITH_STRONG:
             view.check_level(LEVEL_WITH_STRONG, "fencing tokens")
-        promised: list[int] = []
-        has_sent = False
+        promised: dict[int, _Promises] = {}
+        has_sent, roll_call = False, RollCall(self._peers, self._view)
 
         async def ask(partition: int) -> None:
             nonlocal has_sent
             view = self._view()
             home = _reachable_home(view, partition)
             has_sent = True
-            promised.append(await self._ask_primaries(view, home, partition, ballot))
+            promised[partition] = await self._ask_primaries(view, home, partition, ballot)
 
         try:
             await for_each(range(view.ring.partitions), ask, at_once=PARTITIONS_IN_FLIGHT_MAX)
@@ -98,12 +108,14 @@ class FencingRequests:
             if ballot and has_sent:  # Other partitions may have promised.
                 raise after_earlier_step(error) from None
             raise
-        return max(promised)
+        if ballot:
+            await _confirm(roll_call, promised)
+        return max(max(each.ballots.values()) for each in promised.values())
 
     async def _ask_primaries(
         self, view: ClusterView, home: str, partition: int, ballot: int
-    ) -> int:
-        """Ask the home's primaries to promise ``ballot``, and return their highest promise.
+    ) -> _Promises:
+        """Ask the home's primaries to promise ``ballot``, and return their promises.
 
         Raises `QuorumNotMet` unless a majority replies.
         """
@@ -146,7 +158,19 @@ class FencingRequests:
                 acked=tuple(sorted(map(view.name_of, promised))),
                 outcome="unknown" if ballot else "not_applied",
             )
-        return max(promised.values())
+        return _Promises(promised, needed)
+
+
+async def _confirm(roll_call: RollCall, promised: dict[int, _Promises]) -> None:
+    """Raise `QuorumNotMet` unless a majority of each partition still has its promise."""
+    await roll_call.take({n for each in promised.values() for n in each.ballots}, wait_s=ANSWER_S)
+    for partition, (ballots, needed) in promised.items():
+        if len(roll_call.holders(ballots, partition)) < needed:
+            raise QuorumNotMet(
+                f"a primary of partition {partition} may have lost its disk while the fencing"
+                " tokens were being raised: try again",
+                required=needed,
+            )
 
 
 def _reachable_home(view: ClusterView, partition: int) -> str:

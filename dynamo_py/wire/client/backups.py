@@ -165,7 +165,7 @@ class RestoredMany(Message, frozen=True):
 
 @request(
     39,
-    changes_state=True,
+    changes_state=unless("is_trial"),
     needs=write_of("keys"),
     about_keys=AboutKeys("bulk", writes=True),
     since=2,

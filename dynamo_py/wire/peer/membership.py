@@ -213,7 +213,7 @@ class Gossip(Message, frozen=True):
     """The message as encoded by the ``gossip`` package. This protocol does not interpret it."""
 
 
-@message(77, fields_before=(1, 2, 2))
+@message(77, fields_before=(1, 2, 2, 6))
 class Progress(Message, frozen=True):
     """The reply to `AskProgress`.
 
@@ -234,6 +234,9 @@ class Progress(Message, frozen=True):
     """The partitions whose replicas on the replying node count towards quorums."""
     lost: list[Counter] = msgspec.field(default_factory=list)
     """With regions, the partitions of which the replying node may have lost records."""
+    damaged: list[tuple[Counter, Counter]] = msgspec.field(default_factory=list)
+    """The partitions in which the replying process has found damage, each with the milliseconds
+    since it last did."""
 
 
 @node_request(76, changes_state=False)

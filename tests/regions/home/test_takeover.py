@@ -18,7 +18,7 @@ from dynamo_py.wire.client.values import Put, Quorum, Scan
 from dynamo_py.wire.peer.ballots import GetBallots
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from dynamo_py.wire.region_entries import HomeState, HomeTerm
-from simulated_regions import contents, eventually, in_regions
+from simulated_regions import contents, eventually, in_regions, primaries_of
 
 THREE = {"eu": 1, "us": 1, "ap": 1}
 
@@ -262,6 +262,7 @@ async def test_a_stale_node_serves_no_page_and_inherits_the_fence_with_the_promi
     assert not stale.proposals.is_fenced
     await ask(stale.background.anti_entropy.peers, stale.view, sim.nodes[2].view.me, GetBallots([]))
     assert stale.proposals.is_fenced
+    await eventually(lambda: all(sim.nodes[k].proposals.is_fenced for k in (2, 3)))
 
 
 @in_regions({"eu": 1, "us": 1}, replicas=1)
@@ -300,12 +301,7 @@ async def test_a_replica_that_has_missed_two_moves_does_not_vote(sim, eu, us):
     for _ in range(20):
         acked = (await eu.bucket("strong/b").overwrite("k", b"v")).acked
         assert set(acked) == {view.name_of(node.view.me) for node in (coordinator, others[1])}
-
-
-def primaries_of(sim, region, key):
-    view = sim.nodes[sim.numbers_in(region)[0]].view
-    numbers = {node.view.me: k for k, node in sim.nodes.items()}
-    return [numbers[node] for node in view.route(view.partition_of(key)).primaries]
+    others[0].proposals.home = view.regions.home_state
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
