@@ -23,8 +23,9 @@ from feeds import cursor_now, read_all
 from ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASED = ("ec85b52", "4aae3d3", "cfbaeca")
-WITH_STRONG_BUCKETS = ("cfbaeca",)
+RELEASED = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a")
+WITH_STRONG_BUCKETS = ("cfbaeca", "d4a6757a")
+WITH_LANES = WITH_FEEDS = ("d4a6757a",)
 NODES = 3
 
 CLIENT = """
@@ -305,6 +306,16 @@ async def check_feed_names_older_nodes(cluster: Cluster, older: set[int]) -> Non
             await read_all(store.bucket("followed"))
 
 
+async def check_feed_continues(cluster: Cluster, cursor: str, key: str) -> str:
+    """Check that ``cursor`` yields a new write of ``key``, and return the next cursor."""
+    async with dynamo_py.connect(*cluster.addresses) as store:
+        bucket = store.bucket("restarts")
+        await bucket.put(key, b"1", timeout=30)
+        seen, cursor = await read_all(bucket, cursor)
+    assert (key, b"1") in seen
+    return cursor
+
+
 async def check_feed_after_an_upgrade(cluster: Cluster) -> None:
     """Check that a feed starts with the key that the older release has stored, and resumes."""
     async with dynamo_py.connect(*cluster.addresses) as store:
@@ -326,6 +337,7 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
         await cluster.wait_ready()
         async with dynamo_py.connect(*cluster.addresses) as store:
             await store.bucket("followed").put("old", b"1", timeout=30)
+            cursor = await cursor_now(store.bucket("restarts")) if commit in WITH_FEEDS else None
         older = set(range(NODES))
         programs = [(source, CLIENT, []) for source in (released, ROOT)]
         if has_strong:
@@ -346,7 +358,9 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
                 if has_strong:
                     await wait_for_strong_progress(cluster)
                 older ^= {number}
-                if older:
+                if commit in WITH_FEEDS:
+                    cursor = await check_feed_continues(cluster, cursor, f"{release}-{number}")
+                elif older:
                     await check_feed_names_older_nodes(cluster, older)
             await cluster.wait_ready(release)
             if not older:
@@ -358,6 +372,8 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
             assert failed == []
         if has_strong:
             await check_strong_reports(cluster, dict(zip(WEIGHTS, reports[2:], strict=True)))
+        if commit in WITH_LANES:  # Every retry is recognized.
+            assert [report["failed"] for report in reports[2:]] == [[], []]
 
 
 async def install(cluster: Cluster, source: Path, numbers: range) -> None:

@@ -1,7 +1,8 @@
-"""Exports of release 0.3 import unchanged.
+"""Exports of releases 0.3 and 0.4 import unchanged.
 
-``export-1`` has two buckets as that release exported them, and ``stored.jsonl`` has the bytes that
+``export-1`` has two buckets as release 0.3 exported them, and ``stored.jsonl`` has the bytes that
 its node held. Some cells start with an apostrophe, which later releases use as an escape.
+``export-2`` is the same for release 0.4.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from dynamo_py.client.values.codecs import value_of
 from dynamo_py.wire.client.backups import SavedValue
 from dynamo_py.wire.keys import routing_key
 
-FOLDER = Path(__file__).with_name("export-1")
+CODECS = {"export-1": {"all": None, "cbor": "cbor"}, "export-2": {"carts": None, "sessions": None}}
+"""The files of each folder, with the codec of their bucket."""
 
 
 def comparable(values: list[SavedValue]) -> list[tuple[object, ...]]:
@@ -30,7 +32,7 @@ def comparable(values: list[SavedValue]) -> list[tuple[object, ...]]:
     return found
 
 
-def stored() -> dict[bytes, object]:
+def stored(folder: Path) -> dict[bytes, object]:
     return {
         bytes.fromhex(row["routing_key"]): comparable(
             [
@@ -40,18 +42,19 @@ def stored() -> dict[bytes, object]:
                 for data, ms, fields in row["values"]
             ]
         )
-        for row in map(json.loads, (FOLDER / "stored.jsonl").read_bytes().splitlines())
+        for row in map(json.loads, (folder / "stored.jsonl").read_bytes().splitlines())
     }
 
 
 @pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
-def test_an_export_of_release_0_3_imports_unchanged(suffix: str) -> None:
-    imported = {}
-    for name, codec in (("all", None), ("cbor", "cbor")):
-        path = FOLDER / f"{name}.{suffix}"
+@pytest.mark.parametrize("version", CODECS)
+def test_an_export_of_each_release_imports_unchanged(version: str, suffix: str) -> None:
+    imported, folder = {}, Path(__file__).with_name(version)
+    for name, codec in CODECS[version].items():
+        path = folder / f"{name}.{suffix}"
         plan, guesses = find_plan(path, ImportOptions())
         assert (plan.is_exported, guesses) == (True, [])
         for row in read_plan(path, plan, 0, 1):
             key = routing_key(row.content.bucket, row.content.key_bytes)
             imported[key] = comparable(values_of(row.content, codec))
-    assert imported == stored()
+    assert imported == stored(folder)
