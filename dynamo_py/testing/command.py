@@ -68,8 +68,8 @@ ONE_RUN = (
         type=click.Choice(["standard", *MIXES]),
         default="standard",
         help="Client operations: standard (a mix), strong (only strong buckets and locks), listed"
-        " (ordered scans and secondary index queries), bulk (backups, restores, bulk writes), or"
-        " sessions (expire against deletes).",
+        " (ordered scans and secondary index queries), bulk (backups, restores, bulk writes),"
+        " sessions (expire against deletes), or conflicts (concurrent and expiring values).",
     ),
     click.option(
         "--topology",

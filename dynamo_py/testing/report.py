@@ -19,8 +19,8 @@ class StandardRun:
       or a list of fault kinds such as "split,crash,pause".
     - ``operations_per_s`` is the combined load of all clients, per virtual second.
     - ``workloads`` is "standard" (a mix), "strong" (only strong buckets and locks), "listed"
-      (ordered scans and secondary index queries), "bulk" (the requests of backups and imports), or
-      "sessions" (`expire` against deletes).
+      (ordered scans and secondary index queries), "bulk" (the requests of backups and imports),
+      "sessions" (`expire` against deletes), or "conflicts" (concurrent and expiring values).
     - ``topology`` is "fixed" (one region with a constant N), "replicas" (N changes), "regions"
       (several regions, whose N and home change), or "mixed" (the seed chooses).
     """
@@ -31,7 +31,7 @@ class StandardRun:
     faults: str = "bounded"
     clients: int = 8
     operations_per_s: float = 20.0
-    workloads: Literal["standard", "strong", "listed", "bulk", "sessions"] = "standard"
+    workloads: Literal["standard", "strong", "listed", "bulk", "sessions", "conflicts"] = "standard"
     topology: Literal["mixed", "fixed", "replicas", "regions"] = "mixed"
 
 

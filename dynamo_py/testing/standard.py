@@ -52,6 +52,7 @@ from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.monitors.ownership import OwnershipMonitor
 from dynamo_py.testing.monitors.reads import ReadMonitor
 from dynamo_py.testing.monitors.reserve import ReserveMonitor
+from dynamo_py.testing.read_paths import ReadPaths
 from dynamo_py.testing.region_loss import RegionLoss
 from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
@@ -299,6 +300,7 @@ class _Execution:
             await self._heal()
             await self._check_workloads()
             await self._check_feeds(follower, absent)
+            await self._check_read_paths()
         return self._report()
 
     async def _absent_reader(self) -> CheckedReader:
@@ -499,6 +501,13 @@ class _Execution:
                         await reader.finish(store)
         for reader in readers:
             self.violations += reader.violations[:SHOWN_MAX]
+
+    async def _check_read_paths(self) -> None:
+        # Replicas that have lost records or have not converged may well answer differently.
+        if self.is_bounded and not self.violations:
+            async with self.sim.client("paths", region=self._survivor) as store:
+                paths = ReadPaths(self.sim, store, self.sim.streams.named("read paths"))
+                self.violations += (await paths.violations())[:SHOWN_MAX]
 
     def _report(self) -> Report:
         names = ("operations", "acknowledged", "unknown", "not_applied", "degraded")

@@ -88,6 +88,11 @@ def test_extended_sessions_break_no_promise(seed):
 
 
 @pytest.mark.long
+def test_all_ways_of_reading_agree_on_keys_with_conflicts():
+    assert faults_of(StandardRun(1, duration_s=15.0, workloads="conflicts", topology="regions"))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ALONE)
 def test_one_kind_of_fault_by_itself_breaks_no_promise(kind):
     runs = [StandardRun(seed, duration_s=30.0, faults=kind) for seed in SEEDS_ALONE]

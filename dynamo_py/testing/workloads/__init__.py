@@ -11,6 +11,7 @@ from typing import NamedTuple
 from dynamo_py.testing.workloads.blind import Blind
 from dynamo_py.testing.workloads.bulk import BackedUp, NewKeys, ReplacedKeys
 from dynamo_py.testing.workloads.carts import Carts
+from dynamo_py.testing.workloads.conflicts import Conflicts
 from dynamo_py.testing.workloads.counters import MergedCounters
 from dynamo_py.testing.workloads.data_types import DataTypes
 from dynamo_py.testing.workloads.listed import IndexedRegisters, SortedRegisters
@@ -107,7 +108,19 @@ def sessions_mix() -> list[Weighted]:
     return [Weighted(4, Sessions()), Weighted(1, Sessions("strong/sessions"))]
 
 
-MIXES = {"strong": strong_mix, "listed": listed_mix, "bulk": bulk_mix, "sessions": sessions_mix}
+def conflicts_mix() -> list[Weighted]:
+    """Return a mix that leaves conflicts, on which the ways of reading could disagree."""
+    last_wins = Conflicts("newest conflicts", last_wins_from_step=100)
+    return [Weighted(1, Conflicts()), Weighted(1, last_wins)]
+
+
+MIXES = {
+    "strong": strong_mix,
+    "listed": listed_mix,
+    "bulk": bulk_mix,
+    "sessions": sessions_mix,
+    "conflicts": conflicts_mix,
+}
 """The alternatives to the standard mix, by their names on the command line."""
 
 

@@ -1,0 +1,173 @@
+"""Checks that all ways of reading a quiet cluster agree on which keys exist.
+
+A get of every stored key is the reference. It is compared with the pages that a backup reads, for
+all buckets. Scans, counts, index queries and a new change feed take requests for each bucket, so
+they are compared only for two randomly chosen buckets, of which one has an index. Finally, an empty
+change of a counter or set with several versions must leave the value that the get returned.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+
+from dynamo_py.causality import EMPTY, Record, decode_record
+from dynamo_py.client.bucket import Bucket, Store
+from dynamo_py.client.results import Fetched
+from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
+from dynamo_py.client.scans.whole_buckets import RecordPages
+from dynamo_py.config import LAST_WRITE_WINS
+from dynamo_py.errors import DynamoError
+from dynamo_py.testing.final_state import replicas_of
+from dynamo_py.testing.simulation import Simulation
+from dynamo_py.wire.keys import split_routing_key, text_or_bytes
+
+TIMEOUT_S = 20.0
+CLOCK_ERROR_MS = 1000
+"""Keys that expire during the check, or within this time before or after it, are not compared."""
+CHANGED_KEYS_MAX = 16
+"""Maximum number of counters and sets to change."""
+
+Key = str | bytes
+
+
+class ReadPaths:
+    """One comparison of the ways of reading, through ``store``. No other client may write."""
+
+    def __init__(self, sim: Simulation, store: Store, generator: random.Random) -> None:
+        self._store = store
+        self._random = generator
+        self._wall_ms = next(iter(sim.nodes.values())).environment.clock.wall_ms
+        self._began_ms = self._wall_ms()
+        self._records: defaultdict[str, dict[Key, Record]] = defaultdict(dict)
+        """The merge of all replicas of each key, by bucket."""
+        rows = (held.items() for each in replicas_of(sim) for held in each.held.values())
+        for routed, encoded in dict.fromkeys(row for items in rows for row in items):
+            name, key = _name_and_key(routed)
+            merged = self._records[name].get(key, EMPTY)
+            self._records[name][key] = merged.merge(decode_record(encoded))
+        self._violations: list[str] = []
+
+    async def violations(self) -> list[str]:
+        """Read the cluster in every way, and return the disagreements."""
+        try:
+            await self._check()
+        except DynamoError as error:
+            self._violations.append(f"no comparison of all reads in the end: {error.message}")
+        return self._violations
+
+    async def _check(self) -> None:
+        names = sorted(self._records)
+        got = {name: await self._get_all(self._store.bucket(name, codec="raw")) for name in names}
+        saved = await self._backed_up()
+        for name in names:
+            self._compare(name, "a backup", saved[name], _existing(got[name]))
+        indexed = [name for name in names if self._index_of(name)]
+        chosen = {self._random.choice(among) for among in (names, indexed) if among}
+        for name in sorted(chosen):
+            await self._check_bucket(name, got[name])
+        versioned = [
+            (name, key)
+            for name in names
+            for key, record in self._records[name].items()
+            if len(record.siblings) > 1 and _data_type_in(got[name][key]) in ("counter", "set")
+        ]
+        for name, key in self._random.sample(versioned, min(len(versioned), CHANGED_KEYS_MAX)):
+            await self._check_empty_change(name, got[name][key])
+
+    async def _check_bucket(self, name: str, got: Mapping[Key, Fetched]) -> None:
+        """Compare a bucket's listings, either with or without a resolver in the client."""
+        readers = [(self._store.bucket(name, codec="raw"), got)]
+        if any(len(record.siblings) > 1 for record in self._records[name].values()):
+            resolving = self._store.bucket(name, codec="raw", resolver=LAST_WRITE_WINS)
+            readers.append((resolving, await self._get_all(resolving)))
+        if field := self._index_of(name):
+            for bucket, results in readers:
+                await self._check_find(bucket, field, results)
+        bucket, results = self._random.choice(readers)
+        existing = _existing(results)
+        self._compare(name, "a scan", [k async for k in bucket.scan(timeout=TIMEOUT_S)], existing)
+        changes = bucket.changes(follow=False, timeout=TIMEOUT_S)
+        self._compare(name, "a new feed", [each.key async for each in changes if each], existing)
+        count = await bucket.count(timeout=TIMEOUT_S)
+        if abs(count - len(existing)) > len(self._expiring(name)):
+            self._violations.append(f"{name}: a count is {count}, but gets find {len(existing)}")
+
+    async def _check_find(self, bucket: Bucket, field: str, got: Mapping[Key, Fetched]) -> None:
+        terms = {key: _terms_of(found, field) for key, found in got.items()}
+        if known := sorted(set().union(*terms.values())):
+            term = self._random.choice(known)
+            listed = [each.key async for each in bucket.find(field, term, timeout=TIMEOUT_S)]
+            matching = {key for key, held in terms.items() if term in held}
+            self._compare(bucket.name, f"a find of {term}", listed, matching)
+
+    async def _check_empty_change(self, name: str, before: Fetched) -> None:
+        bucket, key = self._store.bucket(name, codec="raw"), before.key
+        if _data_type_in(before) == "counter":
+            await bucket.counter(key).add(0, timeout=TIMEOUT_S)
+        else:
+            await bucket.set_of(key).add(timeout=TIMEOUT_S)
+        after = await bucket.get(key, timeout=TIMEOUT_S)
+        if after.values != before.values and key not in self._expiring(name):
+            self._violations.append(f"{name}: an empty change of {key!r} has changed its value")
+
+    async def _get_all(self, bucket: Bucket) -> dict[Key, Fetched]:
+        results = await bucket.get_many(self._records[bucket.name], timeout=TIMEOUT_S)
+        got = {}
+        for key, result in results.items():
+            if isinstance(result, DynamoError):
+                raise result
+            got[key] = result
+        return got
+
+    async def _backed_up(self) -> defaultdict[str, list[Key]]:
+        """Return the keys in the pages that a full backup reads, by bucket."""
+        requests, saved = self._store.low_level.requests, defaultdict[str, list[Key]](list)
+        pages = RecordPages(requests, wait_s=TIMEOUT_S, is_background=False)
+
+        async def read(part: WalkedRange, start: bytes) -> bytes | None:
+            page = await pages.read(part.partition, part.prefix, start)
+            for name, key in map(_name_and_key, page.keys):
+                saved[name].append(key)
+            return page.next_start
+
+        await PartitionWalk(requests, [b""]).run(read)
+        return saved
+
+    def _compare(self, name: str, path: str, listed: Collection[Key], wanted: set[Key]) -> None:
+        for key in sorted((wanted ^ set(listed)) - self._expiring(name), key=str):
+            wrong = "omits" if key in wanted else "lists"
+            self._violations.append(f"{name}: {path} {wrong} {key!r}, and a get disagrees")
+
+    def _expiring(self, name: str) -> set[Key]:
+        """Return the keys of which a value may have expired between two reads of this check."""
+        low_ms, high_ms = self._began_ms - CLOCK_ERROR_MS, self._wall_ms() + CLOCK_ERROR_MS
+        return {
+            key
+            for key, record in self._records[name].items()
+            if any(low_ms <= each.expires_ms <= high_ms for each in record.siblings)
+        }
+
+    def _index_of(self, name: str) -> str:
+        """Return the first indexed field of a bucket, or "" if it has no index."""
+        return self._store.low_level.requests.properties_of(name).indexed.partition(",")[0]
+
+
+def _name_and_key(routed: bytes) -> tuple[str, Key]:
+    name, key = split_routing_key(routed)
+    return name, text_or_bytes(key)
+
+
+def _existing(got: Mapping[Key, Fetched]) -> set[Key]:
+    return {key for key, found in got.items() if found.exists}
+
+
+def _data_type_in(found: Fetched) -> str:
+    return found.siblings[0].type if len(found.siblings) == 1 else ""
+
+
+def _terms_of(found: Fetched, field: str) -> set[int]:
+    """Return the numbers in the indexed ``field`` of the plain values that a get returned."""
+    return {json.loads(value)[field] for value in found.values if isinstance(value, bytes)}
