@@ -16,9 +16,11 @@ from collections.abc import Sequence
 import trio
 
 from dynamo_py.causality import EMPTY, decode_record
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.changes.cursors import NOW, CursorCodec
 from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLimits
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import CursorExpired, DynamoError, WrongState
 from dynamo_py.testing.checkers.feeds import FeedView, values_at
@@ -110,8 +112,14 @@ class CheckedReader:
             for replicas in replicas_of(self._sim)
             for key, record in next(iter(replicas.held.values())).items()
         }
-        now_ms = next(iter(self._sim.nodes.values())).clock.wall_ms()
-        self._report(*self._view.differences(final, now_ms))
+        node = next(iter(self._sim.nodes.values()))
+        now_ms, properties_of = node.clock.wall_ms(), node.view.buckets.properties_of_key
+        hidden = {
+            key
+            for key, record in final.items()
+            if is_last_write_wins(properties_of(key)) and not visible_values(record, now_ms, True)
+        }
+        self._report(*self._view.differences(final, now_ms, hidden))
 
     def _open(self, store: Store, limits: ReaderLimits, *, follow: bool) -> FeedReader:
         requests = store.low_level.requests

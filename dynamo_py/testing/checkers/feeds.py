@@ -7,7 +7,7 @@ has been collected, so it is detected only when the value returns, or at the end
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from dynamo_py.causality import EMPTY, Dot, Record
 
@@ -32,12 +32,17 @@ class FeedView:
             and (before.vector.covers(dot) or (key, dot, write_id) in self._replaced)
         ]
 
-    def differences(self, final: Mapping[bytes, Record], now_ms: int) -> list[str]:
-        """Return a violation for each key whose values differ from its ``final`` values."""
+    def differences(
+        self, final: Mapping[bytes, Record], now_ms: int, hidden: Collection[bytes] = ()
+    ) -> list[str]:
+        """Return a violation for each key whose values differ from its ``final`` values.
+
+        Last-write-wins hides the values of the keys in ``hidden``, so the feed may omit these keys.
+        """
         found = []
         for key in sorted(self.records.keys() | final.keys()):
             shown, stored = (values_at(at.get(key, EMPTY), now_ms) for at in (self.records, final))
-            if shown != stored:
+            if shown != stored and (shown or key not in hidden):
                 found.append(f"{key!r} ends as {stored!r:.60}, but was last shown as {shown!r:.60}")
         return found
 
