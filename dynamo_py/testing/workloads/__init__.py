@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dynamo_py.testing.workloads.blind import Blind
 from dynamo_py.testing.workloads.bulk import BackedUp, NewKeys, ReplacedKeys
 from dynamo_py.testing.workloads.carts import Carts
-from dynamo_py.testing.workloads.conflicts import Conflicts
+from dynamo_py.testing.workloads.conflicts import BlindConflicts
 from dynamo_py.testing.workloads.counters import MergedCounters
 from dynamo_py.testing.workloads.data_types import DataTypes
 from dynamo_py.testing.workloads.listed import IndexedRegisters, SortedRegisters
@@ -110,8 +110,8 @@ def sessions_mix() -> list[Weighted]:
 
 def conflicts_mix() -> list[Weighted]:
     """Return a mix that leaves conflicts, on which the ways of reading could disagree."""
-    last_wins = Conflicts("newest conflicts", last_wins_from_step=100)
-    return [Weighted(1, Conflicts()), Weighted(1, last_wins)]
+    last_wins = BlindConflicts("newest conflicts", last_wins_from_step=100)
+    return [Weighted(1, BlindConflicts()), Weighted(1, last_wins)]
 
 
 MIXES = {

@@ -23,7 +23,7 @@ DELETES_SHARE = 0.2
 KINDS = 3
 
 
-class Conflicts(Workload):
+class BlindConflicts(Workload):
     """Writes values, counters and sets without a context, and deletes them in the same way."""
 
     def __init__(self, name: str = "conflicts", *, last_wins_from_step: int | None = None) -> None:
