@@ -15,7 +15,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.regions.delivery import why_undelivered
 from dynamo_py.server.admin.all_members import ask_members
-from dynamo_py.wire.client.regions import GetRegions, OtherRegion, OtherRegions, Region, Regions
+from dynamo_py.wire.client.regions import GetRegions, OtherRegion, Region, RegionLags, Regions
 from dynamo_py.wire.peer.membership import Join
 from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
 from dynamo_py.wire.region_entries import RegionEntry
@@ -46,11 +46,11 @@ async def list_regions(peers: PeerAsking, view: ClusterView, asked: GetRegions) 
     return Regions(present + waiting)
 
 
-async def list_other_regions(peers: PeerAsking, view: ClusterView) -> OtherRegions:
+async def list_other_regions(peers: PeerAsking, view: ClusterView) -> RegionLags:
     """Return how far this node's region is behind each other region."""
     reports = await ask_members(peers, view, view.up, GetRegionReport())
     others = (each for each in view.regions.present if each.id != view.region)
-    return OtherRegions([_other_region(view, each, reports) for each in others])
+    return RegionLags([_other_region(view, each, reports) for each in others])
 
 
 def _other_region(

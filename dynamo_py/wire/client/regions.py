@@ -70,20 +70,20 @@ class OtherRegion(NamedTuple):
 
 
 @message(199, since=4)
-class OtherRegions(Message, frozen=True):
+class RegionLags(Message, frozen=True):
     """The reply to `GetOtherRegions`."""
 
     regions: list[OtherRegion]
     """All regions except the replying node's, oldest first."""
 
 
-def _unfiltered(user: str, rights: Rights, asked: Message, answer: OtherRegions) -> OtherRegions:
+def _unfiltered(user: str, rights: Rights, asked: Message, answer: RegionLags) -> RegionLags:
     # A backup of a single bucket needs the lag too, and it reveals nothing about any key.
     return answer
 
 
 @request(198, changes_state=False, needs=ANY_USER, shows=_unfiltered, since=4)
-class GetOtherRegions(Request[OtherRegions], frozen=True):
+class GetOtherRegions(Request[RegionLags], frozen=True):
     """Request how far the replying node's region is behind each other region."""
 
 
