@@ -68,6 +68,8 @@ LEVEL_WITH_CUTS = 3
 """The first level at which members take snapshots for consistent cuts."""
 LEVEL_WITH_REGIONS = 3
 """The first level at which members support regions, and a changing number of replicas."""
+LEVEL_WITH_QUOTED_STEPS = 4
+"""The first level at which members index a nested field whose name is in quotes."""
 UNKNOWN_LEVEL = -1
 """The placeholder level for a member that has not been up since this node started."""
 

@@ -17,10 +17,12 @@ and returns a value whose term sorts by time or by number.
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import struct
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import ROUND_FLOOR, Decimal
 from functools import lru_cache
@@ -57,6 +59,10 @@ _DECIMAL = re.compile(r"-?(?:(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]{1,9
 _TIME = re.compile(
     r"\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?(?:[Zz]|[+-]\d\d[\d:.]*)?)?", re.ASCII
 )
+_STEP = re.compile(r'("(?:[^"\\]|\\.)*"|[^.]*)(?:\.|\Z)')
+"""A step of a path, which may be a JSON string, and the dot after it."""
+_SEPARATORS = frozenset(".+,")
+"""The characters that a step of a path can contain only if it is quoted."""
 
 
 class TimeText(str):
@@ -125,9 +131,37 @@ def fields_of(index: str) -> tuple[str, ...]:
     return tuple(parts) if is_compound else (index,)
 
 
+@lru_cache(maxsize=1024)
+def paths_of(field: str) -> tuple[tuple[str, ...], ...]:
+    """Return the steps of a field's path, in each way in which it can be read.
+
+    The first path splits the field at every dot. A second path exists only if a step is a JSON
+    string with a separator in it, as in ``labels."app.name"``.
+    """
+    literal = tuple(field.split("."))
+    texts = [each[1] for each in _STEP.finditer(f"{field}.") if each[0]]
+    steps = tuple(step for text in texts for step in _unquoted(text))
+    return (literal,) if steps == literal else (literal, steps)
+
+
+def _unquoted(text: str) -> list[str]:
+    if text.startswith('"'):
+        with suppress(ValueError):
+            if not _SEPARATORS.isdisjoint(name := json.loads(text)):
+                return [name]
+    return text.split(".")
+
+
+def has_quoted_step(index: str) -> bool:
+    """Return whether the name of an index has a quoted step, which release 0.4 takes literally."""
+    return not index.startswith(HEADER_INDEX) and any(paths_of(f)[1:] for f in fields_of(index))
+
+
 def is_top_level(index: str) -> bool:
     """Return whether the name of an index can only mean a top-level field or an HTTP header."""
-    return index.startswith(HEADER_INDEX) or ("." not in index and len(fields_of(index)) == 1)
+    return index.startswith(HEADER_INDEX) or (
+        len(fields_of(index)) == 1 and paths_of(index) == ((index,),)
+    )
 
 
 def elements_of(value: object) -> Collection[object]:

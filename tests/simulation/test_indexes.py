@@ -9,6 +9,7 @@ import pytest
 from dynamo_py.client.bucket import Store
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ProtocolError, WrongState
+from dynamo_py.replica.index import fields, index_parts
 from dynamo_py.testing import Simulation
 
 NOON = datetime(2027, 1, 5, 12, tzinfo=UTC)
@@ -66,6 +67,44 @@ def test_one_upgraded_node_answers_every_query(older) -> None:
         with pytest.raises(WrongState, match=r"compound indexes need release 0\.4"):
             await sim.store.admin.set_bucket("b", index="n,other.n")
         await sim.store.admin.set_bucket("b", index="in.n,other")
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+QUOTED = 'labels."app.name"'
+LABELLED = {"a": {"labels": {"app.name": "web"}}, "b": {"labels": {'"app': {'name"': "web"}}}}
+
+
+def test_a_quoted_name_needs_release_0_5_on_every_node() -> None:
+    async def main(sim: Simulation) -> None:
+        await sim.store.admin.set_bucket("b", codec="json", index=QUOTED)
+        sim.crash(1)
+        sim.host(1).level = 3
+        sim.restart(1)
+        await sim.wait_converged()
+        admin = Store(EmbeddedRequests(sim.nodes[2])).admin
+        with pytest.raises(WrongState, match=r"quoted names in indexes need release 0\.5"):
+            await admin.set_bucket("other", codec="json", index=QUOTED)
+        await admin.set_bucket("b", index=f'{QUOTED},labels.app.name,labels."app"')
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_a_quoted_index_that_release_0_4_has_built_is_rebuilt(monkeypatch) -> None:
+    async def main(sim: Simulation) -> None:
+        bucket = sim.store.bucket("b", codec="json")
+        with monkeypatch.context() as release_0_4:
+            release_0_4.setattr(index_parts, "has_quoted_step", lambda index: False)
+            release_0_4.setattr(fields, "paths_of", lambda field: (tuple(field.split(".")),))
+            await sim.store.admin.set_bucket("b", codec="json", index=QUOTED)
+            await bucket.overwrite_many(LABELLED)
+            await sim.wait_converged()
+            assert await keys(bucket, QUOTED, "web") == "b"
+        for number in (1, 2, 3):
+            sim.crash(number)
+            sim.restart(number)
+            await sim.wait_converged()
+        assert await keys(bucket, QUOTED, "web") == "ab"
 
     Simulation(nodes=3, partitions=4).run(main)
 

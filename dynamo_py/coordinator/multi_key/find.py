@@ -51,10 +51,10 @@ from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.values import Fetched, Get, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR, split_routing_key
-from dynamo_py.wire.levels import LEVEL_WITH_CONDITIONS, LEVEL_WITH_INDEX
+from dynamo_py.wire.levels import LEVEL_WITH_CONDITIONS, LEVEL_WITH_INDEX, LEVEL_WITH_QUOTED_STEPS
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.index import Entries, GetEntries
-from dynamo_py.wire.terms import HEADER_INDEX, is_top_level
+from dynamo_py.wire.terms import HEADER_INDEX, has_quoted_step, is_top_level
 
 LIMIT_MAX = 128
 """Maximum number of records in one page."""
@@ -425,6 +425,8 @@ class _Match:
         )
         self.level = LEVEL_WITH_INDEX if is_complete_in_0_3 else LEVEL_WITH_CONDITIONS
         """The lowest protocol level of a node whose index has all entries for this query."""
+        if has_quoted_step(asked.field):
+            self.level = LEVEL_WITH_QUOTED_STEPS
         self._has_one_winner = is_last_write_wins(properties)
         self.quorum = apply_read_defaults(properties, asked.quorum)
 

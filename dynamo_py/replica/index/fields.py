@@ -2,7 +2,9 @@
 
 The name of an index is a field (``city``), a path to a nested field (``address.city``), or a
 *compound* of several fields or paths (``state+created``). If a value has a top-level field with
-exactly that name, that field is used instead, so field names may contain ``.`` and ``+``.
+exactly that name, that field is used instead, so field names may contain ``.`` and ``+``. A nested
+name with such a character is written as a JSON string (``labels."app.name"``). Here too, a value
+whose fields are literally called ``"app`` and ``name"`` is indexed by those.
 
 A field can have several *elements*, because it may be a list or lie inside a list. The elements of
 one field form a *column*. A compound index has an entry for each combination of its columns.
@@ -27,7 +29,7 @@ from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.costly_cbor import without_costly_tags
-from dynamo_py.wire.terms import HEADER_INDEX, elements_of, fields_of, is_top_level
+from dynamo_py.wire.terms import HEADER_INDEX, elements_of, fields_of, is_top_level, paths_of
 
 Columns: TypeAlias = Sequence[Collection[object]]
 """The elements of each field of an index."""
@@ -63,7 +65,8 @@ def _fields(codec: str, names: tuple[str, ...]) -> IndexedFields:
     if codec == "cbor":
         return IndexedFields(codec, names, partial(_as_object, _load_cbor))
     parts = [part for name in names for part in fields_of(name)]
-    top_level = dict.fromkeys((*names, *parts, *(part.partition(".")[0] for part in parts)))
+    firsts = [path[0] for part in parts for path in paths_of(part)]
+    top_level = dict.fromkeys((*names, *parts, *firsts))
     return IndexedFields(codec, names, _json_reader(tuple(top_level)))
 
 
@@ -117,13 +120,21 @@ def indexed_columns(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[s
         if name in document:
             yield name, (elements_of(document[name]),)
         elif not is_top_level(name):
-            paths = ((f,) if f in document else tuple(f.split(".")) for f in fields_of(name))
-            for columns in _columns(document, tuple(paths)):
+            paths = tuple(_path_in(document, field) for field in fields_of(name))
+            for columns in _columns(document, paths):
                 yield name, columns
     if type(sibling) is SiblingWithFields:
         for name, content in sibling.fields:
             if name.startswith(HEADER_INDEX):
                 yield name, (header_values(name, content),)
+
+
+def _path_in(document: Document, field: str) -> tuple[str, ...]:
+    """Return the path that ``field`` means in one value. The more literal meaning wins."""
+    if field in document:
+        return (field,)
+    literal, *quoted = paths_of(field)
+    return quoted[0] if quoted and not _at(document, literal) else literal
 
 
 def _columns(start: object, paths: tuple[tuple[str, ...], ...]) -> Iterator[Columns]:

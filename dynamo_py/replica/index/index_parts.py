@@ -24,9 +24,13 @@ import msgspec
 from dynamo_py.errors import Damaged, DynamoError
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.wire.terms import has_quoted_step
 
 _ROW = b"index"
 _BATCH = b"index-batch-3"
+_QUOTED = " quoted"
+"""The suffix of the codec of a part whose name has a quoted step. Release 0.4 gives such a part
+fewer entries. Both releases rebuild a part whose codec differs, so neither trusts the other."""
 
 PartId: TypeAlias = tuple[str, str]
 """A bucket name and a field name, which together identify one part of the index."""
@@ -42,7 +46,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     """The build state of the index for one field of one bucket."""
 
     codec: str = ""
-    """The codec with which the bucket's values are decoded."""
+    """The codec with which the bucket's values are decoded, and `_QUOTED` if that applies."""
     built: int = 0
     """The next partition to index. All records in lower partitions already have their entries."""
 
@@ -164,7 +168,11 @@ class IndexParts:
         ``codecs`` maps each bucket and field to the codec of the bucket's values. Parts for all
         other fields are dropped.
         """
-        self._wanted = wanted = {HEADER_PART: "", **codecs}
+        self._wanted = {HEADER_PART: "", **codecs}
+        wanted = {
+            part_id: codec + _QUOTED * has_quoted_step(part_id[1])
+            for part_id, codec in self._wanted.items()
+        }
         parts = {
             part_id: part
             for part_id, part in self.parts.items()

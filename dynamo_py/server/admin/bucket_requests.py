@@ -12,9 +12,14 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.buckets import Buckets, GetBuckets, SetBucket
 from dynamo_py.wire.client.values import EVERYWHERE
-from dynamo_py.wire.levels import LEVEL_WITH_CONDITIONS, LEVEL_WITH_FIELDS, LEVEL_WITH_INDEX
+from dynamo_py.wire.levels import (
+    LEVEL_WITH_CONDITIONS,
+    LEVEL_WITH_FIELDS,
+    LEVEL_WITH_INDEX,
+    LEVEL_WITH_QUOTED_STEPS,
+)
 from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
-from dynamo_py.wire.terms import is_top_level
+from dynamo_py.wire.terms import has_quoted_step, is_top_level
 
 log = get_logger(__name__)
 
@@ -50,7 +55,10 @@ class BucketRequests:
         if change.w == EVERYWHERE:
             check_releases(self._membership.view, 'buckets with w="everywhere"')
         existing = self._state.buckets.properties_of(change.bucket).indexed.split(",")
-        if not all(map(is_top_level, set((change.indexed or "").split(",")) - set(existing))):
+        added = set((change.indexed or "").split(",")) - set(existing)
+        if any(map(has_quoted_step, added)):
+            self._membership.view.check_level(LEVEL_WITH_QUOTED_STEPS, "quoted names in indexes")
+        if not all(map(is_top_level, added)):
             # Release 0.3 would answer queries on such an index with an empty result.
             self._membership.view.check_level(LEVEL_WITH_CONDITIONS, "nested and compound indexes")
         await self._membership.purge_deleted()  # Purging old entries may free space for this one.
