@@ -10,6 +10,7 @@ Parquet file.
 from __future__ import annotations
 
 import struct
+from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from math import isfinite, isnan
@@ -79,6 +80,7 @@ class Schema:
         self._is_text = is_text
         self._leaves = [file.schema.column(index) for index in range(len(file.schema))]
         self._leaf_count = 0
+        self._durations = _categorical_durations(file.metadata.metadata or {}, len(self._leaves))
         self._has_negative_int96 = _has_negative_int96(file.metadata.created_by or "")
         self.has_int96 = any(leaf.physical_type == "INT96" for leaf in self._leaves)
         self.dictionary_leaves: set[int] = set()
@@ -162,6 +164,8 @@ class Schema:
             inner = self._field(kind.value_field, f"{path}[]")
             return lambda array, coarse: _lists(inner, array, coarse)
         leaf = self._leaves[self._leaf_count]
+        if types.is_int64(kind):
+            kind = self._durations.get(self._leaf_count, kind)
         self._leaf_count += 1
         if types.is_timestamp(kind):
             self.timestamps.append(path)
@@ -254,6 +258,29 @@ def _extension_of(field: Any) -> tuple[str, bytes]:
         return kind.extension_name, b""
     name = metadata.get(b"ARROW:extension:name", b"").decode(errors="replace")
     return name, metadata.get(b"ARROW:extension:metadata", b"")
+
+
+def _categorical_durations(metadata: dict[bytes, bytes], leaf_count: int) -> dict[int, Any]:
+    """Return the type of each physical column that was written as a dictionary of durations.
+
+    pyarrow reads such a column as integers. Only the writer's schema has its type and unit.
+    """
+    try:
+        written = pyarrow.ipc.read_schema(pyarrow.py_buffer(b64decode(metadata[b"ARROW:schema"])))
+    except (KeyError, ValueError, OSError, pyarrow.ArrowException):
+        return {}
+    leaves = [leaf for field in written for leaf in _leaf_types(field.type)]
+    return {
+        at: kind.value_type
+        for at, kind in enumerate(leaves if len(leaves) == leaf_count else ())
+        if types.is_dictionary(kind) and types.is_duration(kind.value_type)
+    }
+
+
+def _leaf_types(kind: Any) -> list[Any]:
+    kind = getattr(kind, "storage_type", kind)
+    fields = (kind.field(at) for at in range(kind.num_fields))
+    return [leaf for field in fields for leaf in _leaf_types(field.type)] or [kind]
 
 
 def _has_negative_int96(created_by: str) -> bool:

@@ -150,6 +150,14 @@ def test_an_unknown_extension_type_is_reported(path, field, cell):
     assert "unknown types p (" in notes
 
 
+def test_a_categorical_column_of_durations_keeps_its_unit(path):
+    durations = pa.array([1500, None], pa.duration("ms")).dictionary_encode()
+    nested = pa.StructArray.from_arrays([[1, 2], durations], ["n", "d"])
+    pq.write_table(pa.table({"in": nested, "d": durations}), path)
+    rows = [{"in": {"n": 1, "d": "PT1.5S"}, "d": "PT1.5S"}, {"in": {"n": 2, "d": None}, "d": None}]
+    assert read(path) == (rows, "")
+
+
 def test_an_8_bit_boolean_is_a_boolean(path):
     field = pa.field("p", pa.bool8())
     write_column(path, field, pa.array([0, 2], pa.int8()).cast(field.type))
