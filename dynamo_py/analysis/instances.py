@@ -10,14 +10,15 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from types import UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from typing import Any
 
 import msgspec
 
-from dynamo_py.client.parts.columns import plain_column, root_field
-from dynamo_py.client.parts.tables import declared_columns, pydantic_fields
+from dynamo_py.client.parts.columns import ComputedName, plain_column
+from dynamo_py.client.parts.tables import column_names
 from dynamo_py.client.values.codecs import Codec
+from dynamo_py.client.values.plain_classes import MARKER
+from dynamo_py.client.values.shapes import root_field, shape_of
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
 
 
@@ -27,11 +28,11 @@ class KeyedRows:
     def __init__(self, typed: Codec, column: str) -> None:
         self._typed = typed
         self._column = column
-        classes = list(_classes_of(typed.model, []))
-        keyed = [each for each in classes if column in declared_columns(each)]
-        self._are_all_keyed = keyed == classes
+        members = shape_of(typed.model).members()
+        keyed = [each for each in members if column in column_names(each)]
+        self._are_all_keyed = keyed == members
         # The instances of a TypedDict are plain dicts.
-        self._keyed = {dict if issubclass(each, dict) else each for each in keyed}
+        self._keyed = {dict if each.is_a(dict) else each.kind for each in keyed}
 
     def instance_of(self, key: str | bytes, row: dict[str, Any]) -> Any:
         """See the function `instance_of`."""
@@ -54,27 +55,6 @@ class KeyedRows:
         # This member accepts any field, so it has taken the key as an additional field.
         without_key = instance_of(self._typed, key, others)
         return without_key if _class_of(without_key) is _class_of(instance) else instance
-
-
-def _classes_of(model: Any, seen: list[object]) -> Iterator[Any]:
-    """Yield the classes for which a model stands, looking through unions, aliases and roots."""
-    if model in seen:
-        return
-    seen.append(model)
-    origin, inner = get_origin(model), get_args(model)
-    if origin is Annotated:
-        inner = inner[:1]
-    elif root := root_field(model):
-        inner = (pydantic_fields(model)[root].annotation,)
-    elif hasattr(model, "__supertype__"):  # A `NewType`.
-        inner = (model.__supertype__,)
-    elif hasattr(model, "__value__"):  # A `type` statement, whose arguments may be members too.
-        inner = (model.__value__, *inner)
-    elif origin not in (Union, UnionType):
-        yield origin or model
-        return
-    for each in inner:
-        yield from _classes_of(each, seen)
 
 
 def _class_of(instance: object) -> type:
@@ -108,11 +88,11 @@ def _has_cells(read: Any, row: Any) -> bool:
         return len(read) == len(row) and all(map(_has_cells, read, row))
     if not (isinstance(read, dict) and isinstance(row, dict)):
         return bool(read == row)
-    if row.keys() - read.keys() and any(
-        read[name] is not None for name in read.keys() - row.keys()
-    ):
+    added = [name for name in read if name not in row and type(name) is not ComputedName]
+    if row.keys() - read.keys() and any(read[name] is not None for name in added):
         return False  # A default may have replaced a null whose column is named after an alias.
-    return all(_has_cells(read.get(name), cell) for name, cell in row.items())
+    cells = row.keys() - {name for name in read if type(name) is ComputedName}
+    return all(_has_cells(read.get(name), row[name]) for name in cells)
 
 
 def _validated(typed: Codec, key: str | bytes, row: Any, document: bytes) -> Any:
@@ -160,6 +140,14 @@ def _documents(row: Any) -> Iterator[bytes]:
         with suppress(UnicodeDecodeError):
             yield _json(_with_bytes_as(bytes.decode, row))
         yield _json(_with_bytes_as(bytes.hex, row))
+        yield _json(_with_marker(row))
+
+
+def _with_marker(cell: Any) -> Any:
+    """Declare the bytes as base64 for a plain class that has a field with a pydantic type."""
+    if isinstance(cell, dict):
+        return cell | MARKER
+    return list(map(_with_marker, cell)) if isinstance(cell, list) else cell
 
 
 def _with_bytes_as(text: Callable[[bytes], str], cell: Any) -> Any:
@@ -173,7 +161,7 @@ def _with_bytes_as(text: Callable[[bytes], str], cell: Any) -> Any:
 
 
 def _iso_time(cell: Any) -> Any:
-    """Format the timestamps and durations of pandas, which msgspec does not recognize."""
+    """Format the subclasses of `datetime`, which msgspec does not recognize."""
     if not hasattr(cell, "isoformat"):
         raise InvalidRequest(f"cannot store a {type(cell).__name__}: convert that column")
     return cell.isoformat()

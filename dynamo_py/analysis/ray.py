@@ -109,6 +109,6 @@ class _BucketSink(ray.data.Datasink):
 
 
 def _table(block: Any) -> Any:
-    """Return a block as an Arrow table, unless it has pandas columns that Arrow could coerce."""
-    has_objects = any(each.name == "object" for each in getattr(block, "dtypes", ()))
-    return block if has_objects else BlockAccessor.for_block(block).to_arrow()
+    """Return a block as it is, because a conversion from pandas to Arrow could change its cells."""
+    accessor = BlockAccessor.for_block(block)
+    return accessor.to_pandas() if hasattr(block, "dtypes") else accessor.to_arrow()

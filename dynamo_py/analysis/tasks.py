@@ -7,9 +7,10 @@ from contextlib import closing
 from typing import Any
 
 from dynamo_py import sync
+from dynamo_py.analysis.cells import cells_of
 from dynamo_py.analysis.instances import KeyedRows, instance_of
 from dynamo_py.client.bucket import Bucket
-from dynamo_py.client.parts.columns import plain_column, pyarrow
+from dynamo_py.client.parts.columns import pyarrow
 from dynamo_py.client.parts.part import BucketPart, bucket_of
 from dynamo_py.client.parts.sources import open_source
 from dynamo_py.client.properties import TtlLike, ttl_ms
@@ -72,7 +73,7 @@ class TableWriter:
 
     def _keys(self, table: Any) -> list[str | bytes]:
         keys: dict[str | bytes, None] = {}
-        for cell in _cells(table[self._key]):
+        for cell in cells_of(table, self._key):
             key = str(cell) if type(cell) is int else cell
             if not isinstance(key, str | bytes):
                 raise InvalidRequest(
@@ -86,10 +87,10 @@ class TableWriter:
     def _values(self, keys: list[str | bytes], table: Any) -> dict[str | bytes, Any]:
         typed = self._bucket.typed
         if self._value is not None:
-            cells = zip(keys, _cells(table[self._value]), strict=True)
+            cells = zip(keys, cells_of(table, self._value), strict=True)
             return {key: instance_of(typed, key, cell) if typed else cell for key, cell in cells}
         names = _names(table)
-        columns = [_cells(table[name]) for name in names]
+        columns = [cells_of(table, name) for name in names]
         rows = {
             key: dict(zip(names, row, strict=True))
             for key, *row in zip(keys, *columns, strict=True)
@@ -104,27 +105,3 @@ class TableWriter:
 
 def _names(table: Any) -> list[Any]:
     return list(table.column_names if isinstance(table, pyarrow.Table) else table.columns)
-
-
-def _cells(column: Any) -> list[Any]:
-    """Return an Arrow column or a pandas Series as Python values."""
-    if not isinstance(column, pyarrow.ChunkedArray):
-        if column.dtype == object:
-            # Arrow would coerce the objects to one type, for example datetimes to dates.
-            pairs = zip(column, column.isna(), strict=True)
-            return [None if is_missing else _python_value(cell) for cell, is_missing in pairs]
-        column = pyarrow.array(column)
-    return list(column.to_pylist(maps_as_pydicts="strict"))
-
-
-def _python_value(cell: Any) -> Any:
-    """Replace the arrays and scalars of NumPy and pandas in an object, and turn sets into lists."""
-    if isinstance(cell, dict):
-        return {_python_value(name): _python_value(each) for name, each in cell.items()}
-    if isinstance(cell, set | frozenset | bytearray | memoryview):
-        cell = plain_column([cell])[0]
-    if isinstance(cell, list | tuple) or getattr(cell, "ndim", 0) > 0:
-        return list(map(_python_value, cell))
-    if type(cell).__module__.partition(".")[0] in ("numpy", "pandas"):
-        return pyarrow.scalar(cell, from_pandas=True).as_py()
-    return cell

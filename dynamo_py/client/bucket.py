@@ -80,7 +80,7 @@ from dynamo_py.client.values.codecs import (
     codec_from,
     codec_named,
 )
-from dynamo_py.client.values.field_types import declared_types, unknown_field
+from dynamo_py.client.values.field_types import declared_types, why_not_stored
 from dynamo_py.config import LAST_WRITE_WINS, STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,
@@ -887,7 +887,7 @@ class Bucket(Generic[V]):
             self._requests,
             asked,
             codec=codec,
-            unknown_field=unknown_field(model, field),
+            not_stored=why_not_stored(model, field),
             show=self._scanned,
             resolved=None if self._resolver is None else resolved,
             limit=limit,

@@ -6,6 +6,7 @@ import json
 import os
 import pickle
 import signal
+import sys
 from collections import Counter
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
@@ -147,6 +148,143 @@ def test_values_survive_a_round_trip_with_empty_parts(engine, store):
     source.overwrite_many(values)
     assert engine.write_bucket(engine.read_bucket(source, 10), target) == 2
     assert stored(target) == values
+
+
+SCRIPT = """
+from __future__ import annotations
+import dataclasses, enum, typing, attrs, msgspec, pydantic
+from decimal import Decimal
+
+class Size(enum.Enum):
+    SMALL = "small"
+
+@dataclasses.dataclass
+class Plain:
+    price: Decimal
+    size: Size
+
+class Dict(typing.TypedDict):
+    price: Decimal
+    size: Size
+
+@attrs.define
+class Attrs:
+    price: Decimal
+    size: Size
+
+class Struct(msgspec.Struct):
+    price: Decimal
+    size: Size
+
+class Model(pydantic.BaseModel):
+    price: Decimal
+    size: Size
+"""
+
+
+@pytest.mark.parametrize("name", ["Plain", "Dict", "Attrs", "Struct", "Model"])
+def test_a_model_of_the_script_reaches_the_workers(engine, store, name):
+    script = vars(sys.modules["__main__"])
+    exec(SCRIPT, script)
+    source, target = (store.bucket(each, model=script[name]) for each in ("models", "copied"))
+    value = script[name](price=Decimal("9.5"), size=script["Size"].SMALL)
+    source.overwrite("k", value)
+    target.delete("k")
+    data = engine.read_bucket(source, 1)
+    assert rows_of(data) == [{"key": "k", "price": Decimal("9.5"), "size": "small"}]
+    engine.write_bucket(data, target)
+    assert stored(target) == {"k": value}
+
+
+def data_of(engine, table):
+    """Return a pandas frame or an Arrow table as the engine's lazy collection."""
+    import pandas
+
+    if engine.__name__.endswith("ray"):
+        import ray.data
+
+        is_frame = isinstance(table, pandas.DataFrame)
+        return ray.data.from_pandas(table) if is_frame else ray.data.from_arrow(table)
+    import dask.dataframe
+
+    if not isinstance(table, pandas.DataFrame):
+        table = table.to_pandas(types_mapper=pandas.ArrowDtype)
+    with dask.config.set({"dataframe.convert-string": False}):
+        return dask.dataframe.from_pandas(table, 1).optimize()
+
+
+def is_sent_by_ray(column):
+    """Return whether Ray passes a column on unchanged. It turns NumPy's arrays into its tensors."""
+    if hasattr(column, "type"):
+        return not str(column.type).endswith("_view")
+    return not str(column.dtype).startswith("Sparse") and not hasattr(
+        column[0], "__array_finalize__"
+    )
+
+
+def test_every_type_keeps_its_meaning_on_the_way_through_the_workers(engine, store):
+    import pandas
+    import pyarrow
+
+    from column_types import Refused, arrow_columns, pandas_columns, why_not_encodable
+
+    bucket, is_ray = store.bucket("types", codec="cbor"), engine.__name__.endswith("ray")
+    for create, columns in ((pyarrow.table, arrow_columns()), (pandas.DataFrame, pandas_columns())):
+        storable = {
+            f"c{number}": (column, meaning)
+            for number, (column, meaning) in enumerate(columns)
+            if type(meaning) is not Refused
+            and not why_not_encodable("cbor", meaning)
+            and (not is_ray or is_sent_by_ray(column))
+        }
+        table = create({"key": ["a", "b"]} | {name: each[0] for name, each in storable.items()})
+        engine.write_bucket(data_of(engine, table), bucket)
+        assert bucket.get("a").one() == {name: each[1] for name, each in storable.items()}
+    frame = pandas.DataFrame({"key": ["a"], "at": [pandas.Timestamp(1, tz="UTC")]})
+    with pytest.raises(InvalidRequest, match=r"column 'at'.*nanoseconds"):
+        engine.write_bucket(data_of(engine, frame), bucket)
+
+
+def test_decimals_can_be_multiplied_and_summed(engine, store):
+    lines, totals = (store.bucket(name, codec="cbor") for name in ("lines", "revenue"))
+    lines.overwrite_many(
+        {str(n): {"city": "Oslo", "price": Decimal("9.50"), "n": n} for n in (1, 2)}
+    )
+    data = engine.read_bucket(lines, 2)
+    if hasattr(data, "with_column"):
+        from ray.data.expressions import col
+
+        data = data.with_column("total", col("price") * col("n"))
+        sums, name = data.groupby("city", num_partitions=1).sum("total"), "sum(total)"
+    else:
+        sums, name = data.assign(total=data.price * data.n).groupby("city").total.sum(), "total"
+    engine.write_bucket(sums, totals, key="city", value=name)
+    assert stored(totals) == {"Oslo": Decimal("28.50")}
+
+
+def test_the_tensors_of_ray_keep_their_shape_on_ray(on_ray, store):
+    import numpy
+    import ray.data
+
+    rows = [{"key": "a", "v": numpy.eye(2)}, {"key": "b", "v": numpy.zeros((2, 2))}]
+    ragged = [{"key": "a", "v": numpy.eye(2)}, {"key": "b", "v": numpy.zeros((1, 3))}]
+    for items in (rows, ragged):
+        data = ray.data.from_items(items, override_num_blocks=1)
+        for each in (data, data.map_batches(lambda frame: frame, batch_format="pandas")):
+            on_ray.write_bucket(each, store.bucket("tensors"), value="v")
+            assert stored(store.bucket("tensors")) == {r["key"]: r["v"].tolist() for r in items}
+
+
+def test_periods_and_intervals_in_an_index_are_stored_on_dask(on_dask, store):
+    import pandas
+
+    days = pandas.to_datetime(["2026-01-05", "2026-01-06"])
+    frame = pandas.DataFrame({"month": days.to_period("M"), "n": [1, 2]})
+    frame["band"] = pandas.cut(frame.n, [0, 5])
+    sums = data_of(on_dask, frame).groupby(["month", "band"], observed=True).n.sum()
+    on_dask.write_bucket(sums, store.bucket("months"), key="month")
+    band = {"left": 0, "right": 5, "closed": "right"}
+    assert stored(store.bucket("months")) == {"2026-01": {"band": band, "n": 3}}
 
 
 def test_an_empty_bucket_has_no_rows(engine, store):

@@ -145,6 +145,21 @@ class Buffer(msgspec.Struct):
     data: bytearray
 
 
+class Line(pydantic.BaseModel):
+    unit_price: int = pydantic.Field(alias="unitPrice")
+    parts: list[Line] = pydantic.Field([])
+
+    @pydantic.computed_field(alias="Total")
+    def total(self) -> int:
+        return 2 * self.unit_price
+
+
+@dataclass
+class Login:
+    salt: bytes
+    site: pydantic.HttpUrl | None = None
+
+
 def local_model_and_value():
     class Inner(pydantic.BaseModel):
         size: int
@@ -178,6 +193,9 @@ Document = pydantic.RootModel[dict[str, Any]]
         (Buffer, Buffer(bytearray(b"hi"))),
         (Tally, Tally(counts={b"hi": 1})),
         (Document, Document({"x": 1})),
+        (Line, Line(unitPrice=2, parts=[Line(unitPrice=1)])),
+        (Login, Login(b"abcd")),
+        (Login, Login(b"\xff", pydantic.HttpUrl("http://localhost/"))),
     ],
 )
 def test_key_fields_binary_names_and_root_models_survive_a_round_trip(store, model, value):

@@ -29,6 +29,7 @@ PACKAGES = ("dynamo_py", "ring", "gossip", "dyn_cli", "shopping_cart")
 OPTIONAL_DEPENDENCIES = {
     "dynamo_py.opentelemetry": "opentelemetry-distro",
     "dyn_cli.files.parquet.cells": "pyarrow",
+    "dynamo_py.analysis.cells": "pyarrow",
     "dynamo_py.analysis.dask": "dask",
     "dynamo_py.analysis.instances": "pyarrow",
     "dynamo_py.analysis.ray": "ray",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
@@ -294,6 +294,86 @@ class AliasedItem:
 )
 def test_declared_types_are_found_in_generic_aliased_and_root_models(model):
     assert declared_types(model, "price") == (Decimal,)
+
+
+@pytest.mark.parametrize("codec", ["json", "cbor"])
+async def test_a_quoted_step_finds_a_name_with_a_separator(node, codec):
+    values = {
+        'tags."http.method"': {"tags": {"http.method": 1}},
+        "tags.http.method": {"tags": {"http": {"method": 1}}},
+        '"a.b".c."d.e"': {"a.b": [{"c": {"d.e": [2, 1]}}]},
+        r'tags."c\u002b\u002b"': {"tags": {"c++": 1}},
+        r'"x\u002cy"': {"x,y": 1},
+        r'tags."say \"no.\""': {"tags": {'say "no."': 1}},
+        'n+tags."k.v"': {"n": 1, "tags": {"k.v": 2}},
+        'tags."plain"': {"tags": {'"plain"': 1}},
+        'tags."open.end': {"tags": {'"open': {"end": 1}}},
+    }
+    bucket = await indexed(node, ",".join(values), codec=codec)
+    await bucket.overwrite_many(values | {"unquoted": {"tags": {"plain": 1}}})
+    for name in values:
+        assert [each.key async for each in bucket.find(name, 1)] == [name]
+    assert [each.key async for each in bucket.find('n+tags."k.v"', (1, 2))] == ['n+tags."k.v"']
+
+
+async def test_a_name_with_quotes_keeps_its_literal_meaning(node):
+    name = 'a."b.c"'
+    bucket = await indexed(node, name)
+    await bucket.put("top", {name: 1, "a": {"b.c": 2}})
+    await bucket.put("nested", {"a": {'"b': {'c"': 1}, "b.c": 2}})
+    assert [each.key async for each in bucket.find(name, 1)] == ["nested", "top"]
+    assert [each.key async for each in bucket.find(name, 2)] == []
+
+
+class Priced(pydantic.BaseModel):
+    unit_price: Decimal = pydantic.Field(alias="unitPrice")
+
+    @pydantic.computed_field(alias="Total")
+    def total(self) -> Decimal:
+        return self.unit_price * 10
+
+
+@pydantic.dataclasses.dataclass
+class PricedDataclass:
+    unit_price: Decimal = pydantic.Field(alias="unitPrice")
+
+    @pydantic.computed_field(alias="Total")
+    def total(self) -> Decimal:
+        return self.unit_price * 10
+
+
+@dataclass
+class PricedPlain:
+    unit_price: Annotated[Decimal, pydantic.Field(alias="unitPrice")]
+
+    @pydantic.computed_field(alias="Total")
+    def total(self) -> Decimal:
+        return self.unit_price * 10
+
+
+@pytest.mark.parametrize("model", [Priced, PricedDataclass, PricedPlain])
+async def test_computed_and_aliased_fields_are_indexed_like_other_fields(node, model, caplog):
+    order = make_dataclass("Order", [("line", model)])
+    bucket = await indexed(node, "line.unitPrice,line.Total,line.total", model=order)
+    for price in ("10", "9.5"):
+        line = pydantic.TypeAdapter(model).validate_python({"unitPrice": price})
+        await bucket.put(price, order(line))
+    for name in ("line.unitPrice", "line.Total"):
+        assert [each.key async for each in bucket.find(name)] == ["9.5", "10"]
+    assert [each.key async for each in bucket.find("line.Total", 95)] == ["9.5"]
+    assert not caplog.text
+    assert [each async for each in bucket.find("line.total", 95)] == []
+    assert "the model stores the field 'total' as 'Total'" in caplog.text
+
+
+async def test_a_query_by_a_computed_field_that_is_not_stored_logs_the_reason(node, caplog):
+    class Closed(Priced, extra="forbid"):
+        pass
+
+    bucket = await indexed(node, "total", model=Closed)
+    await bucket.put("k", Closed(unitPrice=1))
+    assert [each async for each in bucket.find("total", 10)] == []
+    assert "the model does not store the field 'total'" in caplog.text
 
 
 async def test_fields_are_paired_within_a_nested_list_and_within_a_second_list(node):

@@ -7,11 +7,11 @@ check a whole column at a time, because that is much faster than checking each v
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from itertools import chain
 from types import NoneType
 from typing import Any
@@ -19,13 +19,30 @@ from uuid import UUID
 
 import msgspec
 
-from dynamo_py.client.values.converters import STORED_AS_TEXT, is_pydantic_1
+from dynamo_py.client.values.converters import STORED_AS_TEXT
+from dynamo_py.client.values.shapes import (
+    CLASSES_CACHED_MAX,
+    Field,
+    fields_of_class,
+    is_pydantic_1,
+    root_field,
+)
 
 try:
     import pyarrow as pyarrow
     from pyarrow import types
 except ModuleNotFoundError as error:
     raise ImportError("Arrow batches need pyarrow: pip install pyarrow") from error
+
+DECIMAL_WHOLE_DIGITS = 18
+DECIMAL_PLACES = 9
+"""Minimum number of digits before and after the point in an inferred column of decimals.
+
+Arrow gives a product as many digits as both factors have together, and fails if the type has no
+room for them. With 27 of 76 digits, a price can be multiplied by an integer and by another decimal.
+"""
+DECIMAL_DIGITS_MAX = 76
+"""Maximum precision of Arrow's ``decimal256``."""
 
 NULL = pyarrow.null()
 SCALARS = {
@@ -38,7 +55,7 @@ SCALARS = {
     datetime: pyarrow.timestamp("us"),
     time: pyarrow.time64("us"),
     timedelta: pyarrow.duration("us"),
-    Decimal: pyarrow.decimal128(38, 9),
+    Decimal: pyarrow.decimal256(DECIMAL_WHOLE_DIGITS + DECIMAL_PLACES, DECIMAL_PLACES),
 }
 """The Arrow type that is inferred for each Python type."""
 MISFITS = (ValueError, TypeError, ArithmeticError, RecursionError, pyarrow.ArrowException)
@@ -49,39 +66,44 @@ _EXACT = {SCALARS[kind]: {kind} for kind in (bool, int, float, str, bytes)}
 """The conversions in which pyarrow never changes a value."""
 
 
-def root_field(model: object) -> str:
-    """Return the only field of a pydantic root model, or "" for any other class.
+class ComputedName(str):
+    """The name of a computed field. A schema may leave it out, because that loses no data."""
 
-    The stored JSON has the content of that field, but not its name.
-    """
-    if getattr(model, "__pydantic_root_model__", False):
-        return "root"
-    return "__root__" if getattr(model, "__custom_root_type__", False) else ""
+    __slots__ = ()
+
+
+def column_name(kind: type, field: Field) -> str:
+    """Return the name of a field's column, or "" if the field has no column by default."""
+    if field.is_computed:
+        return ComputedName(field.attribute) if field.stored else ""
+    return field.stored if issubclass(kind, msgspec.Struct) else field.attribute
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _attributes_by_column(kind: Any) -> dict[str, str] | None:
+    if issubclass(kind, tuple) or (fields := fields_of_class(kind)) is None:
+        return None
+    return {name: each.attribute for each in fields if (name := column_name(kind, each))}
 
 
 def fields_of(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields of a dict or of a model's instance, or None for any other value."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind in _PLAIN:
         return None
     if isinstance(value, Mapping):
         return value
-    if isinstance(value, msgspec.Struct):
-        config = kind.__struct_config__
-        fields = zip(kind.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
-        # Only the tag distinguishes the members of a union that have the same fields.
-        return (
-            dict(fields) if config.tag is None else {config.tag_field: config.tag, **dict(fields)}
-        )
-    if dataclasses.is_dataclass(kind):
-        return {each.name: getattr(value, each.name) for each in dataclasses.fields(kind)}
-    if hasattr(kind, "__attrs_attrs__"):
-        return {each.name: getattr(value, each.name) for each in kind.__attrs_attrs__}
+    if (attributes := _attributes_by_column(kind)) is None:
+        return None
     if root := root_field(kind):
         return fields_of(getattr(value, root))
-    if hasattr(kind, "__pydantic_root_model__") or is_pydantic_1(kind):
+    if is_pydantic_1(kind):
         return dict(iter(value))
-    return None
+    fields = {name: getattr(value, attribute) for name, attribute in attributes.items()}
+    if isinstance(value, msgspec.Struct) and (config := kind.__struct_config__).tag is not None:
+        # Only the tag distinguishes the members of a union that have the same fields.
+        return {config.tag_field: config.tag, **fields}
+    return fields | (getattr(value, "__pydantic_extra__", None) or {})
 
 
 def plain_column(values: list[Any]) -> list[Any]:
@@ -109,9 +131,13 @@ def _plain(value: Any) -> Any:
     if type(value) is not dict and (root := root_field(type(value))):
         return _plain(getattr(value, root))
     if (fields := fields_of(value)) is not None:
-        return {_plain(name): _plain(each) for name, each in fields.items()}
+        return {_plain_name(name): _plain(each) for name, each in fields.items()}
     is_url = hasattr(value, "unicode_string")  # pydantic's URL classes have no public base class.
     return str(value) if is_url or isinstance(value, (UUID, STORED_AS_TEXT)) else value
+
+
+def _plain_name(name: Any) -> Any:
+    return name if type(name) is ComputedName else _plain(name)
 
 
 def widened(known: Any, values: list[Any]) -> Any:
@@ -123,6 +149,8 @@ def widened(known: Any, values: list[Any]) -> Any:
         known = _type_of(next((each for each in values if each is not None), None))
     if known == SCALARS[int] and float in map(type, values):
         return SCALARS[float]
+    if types.is_decimal(known):
+        return _widened_decimal(known, values)
     if types.is_list(known):
         items = [item for each in values if type(each) is list for item in each]
         return pyarrow.list_(widened(known.value_type, items))
@@ -137,9 +165,20 @@ def widened(known: Any, values: list[Any]) -> Any:
         return pyarrow.map_(known.key_type, widened(known.item_type, items))
     fields = {field.name: field.type for field in known}
     for name in names:
-        if type(name) is str:
+        if isinstance(name, str):
             fields[name] = widened(fields.get(name, NULL), [each.get(name) for each in dicts])
     return pyarrow.struct(fields)
+
+
+def _widened_decimal(known: Any, values: list[Any]) -> Any:
+    whole, places = known.precision - known.scale, known.scale
+    for each in values:
+        if type(each) is Decimal and each.is_finite() and each:
+            _, digits, exponent = each.as_tuple()
+            zeros = len(digits) - len(bytes(digits).rstrip(b"\0"))
+            whole, places = max(whole, each.adjusted() + 1), max(places, -int(exponent) - zeros)
+    fits = whole + places <= DECIMAL_DIGITS_MAX
+    return pyarrow.decimal256(whole + places, places) if fits else known
 
 
 def _type_of(value: Any) -> Any:
@@ -168,7 +207,8 @@ def _check(values: list[Any], field: Any) -> None:
     if not kinds or kinds == _EXACT.get(wanted):
         return
     if kinds == {dict} and types.is_struct(wanted):
-        if unknown := set(chain.from_iterable(values)) - {each.name for each in wanted}:
+        names = {name for each in values for name in each if type(name) is not ComputedName}
+        if unknown := names - {each.name for each in wanted}:
             raise ValueError(f"the type has no field {min(map(repr, unknown))}")
         for inner in wanted:
             name = inner.name

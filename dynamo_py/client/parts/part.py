@@ -139,8 +139,11 @@ class BucketPart(Generic[V_co]):
 
         if schema is None:
             schema = self.schema(columns=columns, key=key)
+        typed = self._selection.bucket.typed
         with closing(self._reader()) as reader:
-            yield from record_batches(reader.chunks(None), schema, columns, key)
+            yield from record_batches(
+                reader.chunks(None), typed and typed.model, schema, columns, key
+            )
 
 
 def split(

@@ -8,21 +8,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from itertools import chain
-from types import NoneType, UnionType
-from typing import Any, ClassVar, Union, get_args, get_origin, get_type_hints
+from types import NoneType
+from typing import Any
 
 from dynamo_py.client.parts.columns import (
     MISFITS,
     NULL,
     SCALARS,
+    ComputedName,
+    column_name,
     exact_array,
     fields_of,
     plain_column,
     pyarrow,
-    root_field,
     widened,
 )
+from dynamo_py.client.values.shapes import TypeShape, root_field, shape_of
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
 from dynamo_py.wire.keys import key_bytes
 
@@ -30,6 +33,8 @@ Chunk = dict[str | bytes, Any]
 """The values of one batch, by key."""
 VALUE = "value"
 """The column for values that have no fields."""
+LISTS_NESTED_MAX = 8
+"""Maximum depth to which a declared list is followed. A type alias can contain itself."""
 _ADVICE = (
     "Infer the schema from all keys with sample=None, declare the column in types=, or select"
     " other columns with columns="
@@ -49,11 +54,13 @@ def infer_schema(
         given = {field.name: field.type for field in pyarrow.schema(types or {})}
     except (TypeError, ValueError) as error:
         raise InvalidRequest(f"types: pass a dict of names and Arrow types ({error})") from None
-    declared = declared_columns(model)
+    renaming = _Renaming(model, {*given, *(columns or ())} - {key})
+    renaming.check(given.keys() - {key})
+    declared = renaming.declared_columns()
     declared.pop(key, None)
     found = {key: SCALARS[str], **declared}
     for chunk in chunks:
-        rows = _Rows(chunk, key)
+        rows = _Rows(chunk, key, renaming)
         if bytes in map(type, rows.keys):
             found[key] = SCALARS[bytes]
         for name in rows.names:
@@ -64,49 +71,98 @@ def infer_schema(
     return _selected(pyarrow.schema(found | given), columns)
 
 
-def declared_columns(model: object) -> dict[str, Any]:
-    """Return a model's columns. A type is `NULL` if it has to be inferred from the values."""
-    if root_field(model) or not isinstance(model, type):
-        return {}
-    try:
-        hints = get_type_hints(model)
-    except (NameError, TypeError):  # Only pydantic can resolve a reference to a local class.
-        hints = {name: each.annotation for name, each in pydantic_fields(model).items()}
-    attributes = getattr(model, "__struct_fields__", ())
-    renamed = dict(zip(attributes, getattr(model, "__struct_encode_fields__", ()), strict=True))
-    return {
-        renamed.get(name, name): _declared_type(hint)
-        for name, hint in hints.items()
-        if not name.startswith("_") and get_origin(hint) is not ClassVar
-    }
+def column_names(shape: TypeShape) -> set[str]:
+    """Return the default names of the columns for the fields of a class."""
+    return {column_name(shape.kind, field) for field, _ in shape.fields if shape.kind} - {""}
 
 
-def pydantic_fields(model: object) -> Mapping[str, Any]:
-    """Return pydantic's descriptions of a model's fields, or none for any other class."""
-    names = ("__pydantic_fields__", "model_fields", "__fields__")
-    return next((getattr(model, name) for name in names if hasattr(model, name)), {})
+class _Renaming:
+    """Gives a model's fields the names that the caller has asked for.
+
+    A field has a name in Python and a name in JSON. One of them is the default name of its column.
+    """
+
+    def __init__(self, model: object, asked: set[str]) -> None:
+        self._model = shape_of(object if model is None else model)
+        self._asked = asked
+        self._others: dict[type, dict[str, str]] = {}
+        """For each class, the attribute for each name that was asked for and is no default name."""
+        for member in self._model.members():
+            missing = asked - column_names(member)
+            for field, _ in member.fields:
+                for name in missing & {field.attribute, field.stored} - {""}:
+                    kind = dict if member.is_a(dict) else member.kind or object
+                    self._others.setdefault(kind, {})[name] = field.attribute
+        self._replaced = {
+            column_name(member.kind, field)
+            for member in self._model.members()
+            for field, _ in member.fields
+            if member.kind and {field.attribute, field.stored} & asked
+        } - asked
+        self.is_needed = bool(self._others)
+
+    def check(self, names: set[str]) -> None:
+        """Reject a column that would be null even if the stored values have such a field."""
+        members = [each for each in self._model.members() if each.kind is not NoneType]
+        if all(each.fields and not each.is_open for each in members):
+            for member in members:
+                names = names - {member.tag_field}
+                names -= {name for f, _ in member.fields for name in (f.attribute, f.stored)}
+            if names:
+                raise InvalidRequest(
+                    f"types: the model has no field {min(names)!r}. To read a field that the model"
+                    " does not know, open the bucket without the model"
+                )
+
+    def declared_columns(self) -> dict[str, Any]:
+        """Return the model's columns. A type is `NULL` if it has to be inferred from the values."""
+        model, *others = self._model.members()
+        found = {}
+        for field, shape in () if others else model.fields:
+            default = column_name(model.kind or object, field)
+            for name in (default, field.attribute, field.stored):
+                if name in self._asked or (name and name == default and name not in self._replaced):
+                    found[name] = _declared_type(shape)
+        return found
+
+    def row_of(self, value: Any) -> Mapping[str, Any]:
+        """Return the cells of a value by column."""
+        fields = {} if value is None else fields_of(value)
+        if fields is None or not all(type(name) in (str, ComputedName) for name in fields):
+            return {VALUE: value}
+        if not self._others:
+            return fields
+        while root := root_field(type(value)):
+            value = getattr(value, root)
+        if not (others := self._others.get(type(value))):
+            return fields
+        read = value.get if type(value) is dict else partial(getattr, value)
+        kept = {name: cell for name, cell in fields.items() if name not in self._replaced}
+        return kept | {name: read(attribute) for name, attribute in others.items()}
 
 
-def _declared_type(hint: Any) -> Any:
-    inner = [each for each in get_args(hint) if each is not NoneType]
-    if len(inner) == 1 and get_origin(hint) in (Union, UnionType):
-        return _declared_type(inner[0])
-    if len(inner) == 1 and get_origin(hint) in (list, set, frozenset):
-        return pyarrow.list_(_declared_type(inner[0]))
+def _declared_type(shape: TypeShape, depth: int = 0) -> Any:
+    members = [each for each in shape.members() if each.kind is not NoneType]
+    if len(members) != 1 or depth > LISTS_NESTED_MAX:
+        return NULL
+    kind, items = members[0].kind, members[0].items
+    if kind in (list, set, frozenset) and items:
+        return pyarrow.list_(_declared_type(items[0], depth + 1))
     # Only the values show whether datetimes have a time zone.
-    return NULL if hint is datetime else SCALARS.get(hint, NULL)
+    return NULL if kind is datetime or kind is None else SCALARS.get(kind, NULL)
 
 
 def record_batches(
-    chunks: Iterable[Chunk], schema: Any, columns: Sequence[str] | None, key: str
+    chunks: Iterable[Chunk], model: object, schema: Any, columns: Sequence[str] | None, key: str
 ) -> Iterator[Any]:
     """Yield a batch for each chunk, or one empty batch. See `BucketPart.batches`."""
     _check_names(columns, key)
     if not isinstance(schema, pyarrow.Schema):
         raise InvalidRequest(f"schema: pass a pyarrow.Schema, not a {type(schema).__name__}")
     schema, remaining = _selected(schema, columns), iter(chunks)
+    renaming = _Renaming(model, set(schema.names) - {key})
     for chunk in chain([next(remaining, {})], remaining):
-        rows = _Rows(chunk, key)
+        rows = _Rows(chunk, key, renaming)
         if columns is None:
             rows.require_columns(set(schema.names))
         yield pyarrow.RecordBatch.from_arrays(list(map(rows.array, schema)), schema=schema)
@@ -133,13 +189,14 @@ def _selected(schema: Any, columns: Sequence[str] | None) -> Any:
 class _Rows:
     """The keys and fields of one batch."""
 
-    def __init__(self, chunk: Chunk, key_column: str) -> None:
+    def __init__(self, chunk: Chunk, key_column: str, renaming: _Renaming) -> None:
         self._key_column = key_column
         self.keys = list(chunk)
         values = list(chunk.values())
         self._rows: list[Any] = values
-        if set(map(type, values)) != {dict} or set(map(type, self._names())) - {str}:
-            self._rows = list(map(_row_of, values))
+        are_rows = set(map(type, values)) == {dict} and set(map(type, self._names())) <= {str}
+        if renaming.is_needed or not are_rows:
+            self._rows = list(map(renaming.row_of, values))
         self.names = self._names()
 
     def _names(self) -> list[str]:
@@ -150,7 +207,7 @@ class _Rows:
 
     def require_columns(self, known: set[str]) -> None:
         for name in self.names:
-            if name not in known:
+            if name not in known and type(name) is not ComputedName:
                 at = next(at for at, row in enumerate(self._rows) if name in row)
                 raise self._error(at, name, f"has a field {name!r} without a column. {_ADVICE}")
 
@@ -179,10 +236,3 @@ class _Rows:
 
     def _error(self, at: int, name: str, text: str) -> UnreadableValue:
         return naming_key(UnreadableValue(text, field=name), self.keys[at])
-
-
-def _row_of(value: Any) -> Mapping[str, Any]:
-    fields = {} if value is None else fields_of(value)
-    if fields is None or any(type(name) is not str for name in fields):
-        return {VALUE: value}
-    return fields

@@ -51,7 +51,7 @@ class Finding(Scanned):
         asked: Find,
         *,
         codec: str,
-        unknown_field: str = "",
+        not_stored: str = "",
         show: Callable[[Found], Any] | None,
         resolved: ResolvedMatches | None = None,
         limit: int | None,
@@ -60,13 +60,13 @@ class Finding(Scanned):
     ) -> None:
         """``codec`` is the codec in the bucket's properties. See `Scanned` for most of the rest.
 
-        ``unknown_field`` is a field of the index that the bucket's model does not have, if any.
+        ``not_stored`` says why the bucket's model stores no field for the index, if that is so.
         ``resolved`` corrects the matches if the client has its own resolver.
         """
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
         self._asked = asked
         self._codec = codec
-        self._unknown_field = unknown_field
+        self._not_stored = not_stored
         self._is_building = False
         self.warning = ""
         """The reason why the query cannot match any value, once a node has reported it."""
@@ -151,9 +151,7 @@ class Finding(Scanned):
     def _misspelling(self, page: FoundPage) -> str:
         """Return a warning if nothing matches and the model lacks a field of the index."""
         is_empty = not (self._start or page.keys) and page.next_start is None
-        if is_empty and self._unknown_field:
-            return f"the model has no field {self._unknown_field!r}"
-        return ""
+        return self._not_stored if is_empty else ""
 
     async def _page(self, left: Countdown) -> FoundPage:
         """Fetch the next page. If only release 0.3 answers, ask again in the way that it knows."""

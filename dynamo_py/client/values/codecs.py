@@ -46,12 +46,12 @@ class Codec(msgspec.Struct, frozen=True):
     are_same: Callable[[Any, Any], bool] = operator.eq
     """Tests whether two siblings with different bytes hold the same data. The ``==`` of a user's
     class is unsuitable, because it may compare only an id."""
-    recipe: tuple[Callable[[Any], Codec], tuple[object]] | None = None
-    """The function and the argument that built a custom or typed codec."""
+    recipe: Callable[[], tuple[object, ...]] | None = None
+    """Returns the function and the arguments that build a custom or typed codec."""
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle the codec as the call that builds it, because its functions may be closures."""
-        return self.recipe or (codec_named, (self.name,))
+        return self.recipe() if self.recipe else (codec_named, (self.name,))
 
 
 _BYTES = (bytes, bytearray, memoryview)
@@ -234,7 +234,9 @@ def codec_from(given: str | ValueCodec[Any]) -> Codec:
         except Exception as error:
             raise UnreadableValue(f"cannot be decoded: {type(error).__name__}: {error}") from error
 
-    recipe = codec_from, (given,)
+    def recipe() -> tuple[object, ...]:
+        return codec_from, (given,)
+
     return Codec("custom", encode, decode, are_same=lambda first, second: False, recipe=recipe)
 
 

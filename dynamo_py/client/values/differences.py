@@ -6,9 +6,8 @@ it or may compare only an id, and pydantic includes private attributes, which ar
 
 from __future__ import annotations
 
-import dataclasses
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
@@ -17,10 +16,7 @@ from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
-from dynamo_py.client.values.converters import is_pydantic_1
-
-CLASSES_CACHED_MAX = 1024
-"""Maximum number of classes whose field names are cached."""
+from dynamo_py.client.values.shapes import CLASSES_CACHED_MAX, fields_of_class, is_pydantic_1
 
 _ABSENT = object()
 _PLAIN = frozenset({str, int, float, bool, type(None), bytes, Decimal, datetime, UUID})
@@ -117,13 +113,8 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _field_names(kind: Any) -> tuple[str, ...] | None:
-    if dataclasses.is_dataclass(kind):
-        return tuple(field.name for field in dataclasses.fields(kind))
-    if hasattr(kind, "__attrs_attrs__"):
-        return tuple(field.name for field in kind.__attrs_attrs__)
-    if hasattr(kind, "__pydantic_generic_metadata__"):
-        return tuple(kind.model_fields)
-    return getattr(kind, "__struct_fields__", None)
+    fields = None if issubclass(kind, tuple) or is_pydantic_1(kind) else fields_of_class(kind)
+    return None if fields is None else tuple(f.attribute for f in fields if not f.is_computed)
 
 
 def _kind(value: Any) -> type:
@@ -150,8 +141,21 @@ def _is_equivalent(written: Any, read: Any) -> bool:
     if isinstance(written, float | Decimal):
         return str(written) == str(read)  # Both are NaN.
     # If a class offers no comparison, its serializer has to be trusted.
-    has_comparison = any("__eq__" in vars(kind) for kind in type(written).__mro__[:-1])
-    return not has_comparison and not isinstance(written, Enum)
+    return _is_opaque(written)
+
+
+def _is_opaque(value: Any) -> bool:
+    has_comparison = any("__eq__" in vars(kind) for kind in type(value).__mro__[:-1])
+    return not has_comparison and not isinstance(value, Enum)
+
+
+def opaque_states(value: Any) -> Iterator[object]:
+    """Yield the attributes of each object in ``value`` that `are_alike` cannot compare."""
+    if (parts := _parts(value)) is not None:
+        for each in parts.values():
+            yield from opaque_states(each)
+    elif value is not None and _is_opaque(value):
+        yield value.__getstate__() or id(value)
 
 
 def _reason(written: Any, read: Any) -> str:

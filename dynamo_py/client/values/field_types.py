@@ -1,4 +1,4 @@
-"""Looks up the type that a model declares for an indexed field.
+"""Looks up the fields of an index in a model.
 
 JSON stores both a `Decimal` and a `str` as text. Only the model knows whether ``"10"`` is a price,
 which sorts after ``"9.50"``, or a code, which sorts before it.
@@ -6,92 +6,79 @@ which sorts after ``"9.50"``, or a code, which sorts before it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
-from typing import Annotated, Any, Generic, get_args, get_origin, get_type_hints
 
-import msgspec
-
-from dynamo_py.wire.terms import fields_of
-
-_WRAPPED = ("__supertype__", "__value__")
-"""The attributes that hold the type inside a `NewType` and inside a type alias."""
-_NESTING_MAX = 8
-"""Maximum depth to which an annotation is unwrapped. A type alias can refer to itself."""
+from dynamo_py.client.values.shapes import TypeShape, shape_of
+from dynamo_py.wire.terms import fields_of, paths_of
 
 
 def declared_types(model: object, index: object) -> tuple[type | None, ...]:
     """Return `Decimal`, `str` or None (another or unknown type) for each field of an index."""
     if model is None or not isinstance(index, str):
         return ()
-    try:
-        return _declared_types(model, index)
-    except (TypeError, NameError):  # The model is not hashable, or has an unresolvable annotation.
-        return ()
+    return _declared_types(shape_of(model), index)
 
 
 @lru_cache(maxsize=1024)
-def _declared_types(model: object, index: str) -> tuple[type | None, ...]:
+def _declared_types(model: TypeShape, index: str) -> tuple[type | None, ...]:
     found: list[type | None] = []
     for field in fields_of(index):
-        types = list(_unwrapped(model))
-        for step in field.split("."):
-            types = [each for owner in types for each in _unwrapped(_annotation(owner, step))]
-        found.append(Decimal if Decimal in types else str if str in types else None)
+        shapes = [each for path in ((field,), *paths_of(field)) for each in _at(model, path)]
+        kinds = (kind for kind in (Decimal, str) if any(each.kind is kind for each in shapes))
+        found.append(next(kinds, None))
     return tuple(found)
 
 
-def unknown_field(model: object, index: str) -> str:
-    """Return the first field of an index that the model does not have, or "" if there is none."""
-    try:
-        return "" if model is None else _unknown_field(model, index)
-    except (TypeError, NameError):
-        return ""
+def why_not_stored(model: object, index: str) -> str:
+    """Explain why a model stores no field for an index. Return "" if it may store all of them."""
+    return "" if model is None else _why_not_stored(shape_of(model), index)
 
 
 @lru_cache(maxsize=1024)
-def _unknown_field(model: object, index: str) -> str:
-    owners = list(_unwrapped(model))
-
-    def has(name: str) -> bool:
-        return any(owner is dict or _annotation(owner, name) is not None for owner in owners)
-
-    if has(index):
+def _why_not_stored(model: TypeShape, index: str) -> str:
+    if _at(model, (index,)):
         return ""
-    return next((f for f in fields_of(index) if not (has(f) or has(f.partition(".")[0]))), "")
+    for field in fields_of(index):
+        if not any(_at(model, path) for path in ((field,), *paths_of(field))):
+            return _explained(model, field)
+    return ""
 
 
-def _unwrapped(annotation: Any, depth: int = 0) -> Iterator[Any]:
-    """Yield the types inside unions, lists, aliases and `Annotated`."""
-    origin, inner = get_origin(annotation), get_args(annotation)
-    if origin is Annotated:
-        inner = inner[:1]
-    elif isinstance(origin, type) and Generic in origin.__mro__:  # A generic model.
-        annotation, inner = origin, ()
-    elif getattr(annotation, "__pydantic_root_model__", False):
-        inner = (annotation.model_fields["root"].annotation,)
-    elif origin is None:
-        inner = tuple(filter(None, (getattr(annotation, each, None) for each in _WRAPPED)))
-    if not inner or (isinstance(origin, type) and issubclass(origin, Mapping)):
-        yield annotation
-    elif depth < _NESTING_MAX:
-        for each in inner:
-            yield from _unwrapped(each, depth + 1)
+def _explained(model: TypeShape, missing: str) -> str:
+    path = paths_of(missing)[-1]
+    depth = next(depth for depth in range(len(path)) if not _at(model, path[: depth + 1]))
+    for owner in _at(model, path[:depth]):
+        for field, _ in owner.fields:
+            if field.attribute == path[depth] and field.stored:
+                return f"the model stores the field {field.attribute!r} as {field.stored!r}"
+            if field.attribute == path[depth]:
+                return f"the model does not store the field {field.attribute!r}"
+    return f"the model has no field {missing!r}"
 
 
-def _annotation(owner: Any, name: str) -> Any:
-    """Return the annotation of the field that is stored under ``name``, or None."""
-    if arguments := get_args(owner):  # A mapping.
-        return arguments[-1]
-    if not isinstance(owner, type):
-        return None
-    if issubclass(owner, msgspec.Struct):
-        return next((f.type for f in msgspec.structs.fields(owner) if f.encode_name == name), None)
-    fields = getattr(owner, "__pydantic_fields__", None) or getattr(owner, "model_fields", {})
-    for attribute, field in fields.items():  # The fields of a pydantic model or dataclass.
-        if name in (attribute, field.serialization_alias):
-            return field.annotation
-    if (computed := getattr(owner, "model_computed_fields", None)) is None:
-        return get_type_hints(owner).get(name)
-    return getattr(computed.get(name), "return_type", None)
+def _at(model: TypeShape, path: Sequence[str]) -> list[TypeShape]:
+    """Return the types of the elements that are stored at the end of a path."""
+    shapes = _elements(model)
+    for step in path:
+        shapes = [e for owner in shapes for inner in _named(owner, step) for e in _elements(inner)]
+    return shapes
+
+
+def _elements(shape: TypeShape) -> list[TypeShape]:
+    """Return the members of a type, with each list replaced by its elements."""
+    found = shape.members()
+    for each in found:
+        if not each.is_a(Mapping):
+            found += [
+                inner for item in each.items for inner in item.members() if inner not in found
+            ]
+    return [each for each in found if each.is_a(Mapping) or not each.items]
+
+
+def _named(owner: TypeShape, name: str) -> Iterator[TypeShape]:
+    """Yield the type of the field that is stored under ``name``, if there can be one."""
+    yield from (shape for field, shape in owner.fields if field.stored == name)
+    if owner.is_open or name == owner.tag_field:
+        yield owner.items[-1] if owner.items else shape_of(object)

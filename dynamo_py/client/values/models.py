@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from dynamo_py.client.values.codecs import Codec, refuse_coroutine
 from dynamo_py.client.values.converters import converter_for
-from dynamo_py.client.values.differences import are_alike, first_difference
+from dynamo_py.client.values.differences import are_alike, first_difference, opaque_states
+from dynamo_py.client.values.pickling import model_recipe, prepare_classes
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 
@@ -32,7 +33,7 @@ def model_codec(model: object) -> Codec:
 
 
 def _new_codec(model: object) -> Codec:
-    typed, recipe = _Model(model), (model_codec, (model,))
+    typed, recipe = _Model(model), partial(model_recipe, model_codec, model)
     return Codec(
         "json", typed.encode, typed.decode, typed.keep_unknown, model, typed.are_same, recipe
     )
@@ -48,6 +49,7 @@ class _Model:
         self._name = model.__name__ if isinstance(model, type) else repr(model)
         try:
             converter = converter_for(model)
+            prepare_classes(model)
         except Exception as error:
             # msgspec raises a bare `KeyError` for an ``attr.ib()`` without an annotation.
             reason = f"field {error} has no annotation" if type(error) is KeyError else error
@@ -86,9 +88,15 @@ class _Model:
         return with_unknown_fields(data, replaced, self._round_trip, self._are_read_alike)
 
     def are_same(self, first: Any, second: Any) -> bool:
+        if not are_alike(first, second):
+            return False
         # `are_alike` cannot compare a field whose class has no ``==``, but its JSON shows its data.
-        documents = [json.loads(self._dump(each)) for each in (first, second)]
-        return documents[0] == documents[1] and are_alike(first, second)
+        # Equal sets can have different JSON, and then the attributes of such a field decide.
+        if json.loads(self._dump(first)) == json.loads(self._dump(second)):
+            return True
+        documents = [_unordered(json.loads(self._dump(each))) for each in (first, second)]
+        states = [list(opaque_states(each)) for each in (first, second)]
+        return bool(documents[0] == documents[1]) and are_alike(*states)
 
     def _round_trip(self, data: bytes) -> bytes:
         return self._dump(self._load(data))
@@ -98,6 +106,13 @@ class _Model:
             return are_alike(self.decode(first), self.decode(second))
         except UnreadableValue:
             return False
+
+
+def _unordered(document: Any) -> Any:
+    """Return ``document`` with its lists and fields in an order that depends only on their data."""
+    if isinstance(document, dict):
+        return {name: _unordered(document[name]) for name in sorted(document)}
+    return sorted(map(_unordered, document), key=repr) if isinstance(document, list) else document
 
 
 def _about(field: str, reason: str) -> str:

@@ -34,6 +34,7 @@ class _Unknown(NamedTuple):
     owner: dict[str, Any]
     name: str
     value: Any
+    has_moved: bool
 
 
 class _Order:
@@ -144,12 +145,17 @@ def with_unknown_fields(
     try:
         new = parse_exactly(data)
         unknown: list[_Unknown] = []
+        lost: set[str] = set()
         for old, known in pairs:
-            order = _Order(known, partial(rewrite, old), are_read_alike)
-            unknown += _unknown(parse_exactly(old), order.document, new, order)
+            matching = _Matching(_Order(known, partial(rewrite, old), are_read_alike))
+            matching.match(parse_exactly(old), new)
+            unknown += matching.unknown
+            lost |= matching.lost
     except ValueError:
         log.warning("an update cannot keep unknown fields of a value that is not standard JSON")
         return data
+    if lost:
+        _warn_of_loss(lost)
     if not unknown:
         return data
 
@@ -169,8 +175,9 @@ def with_unknown_fields(
     if not add(unknown):
         # The model reads one of them, such as the old name of a renamed field. Keeping that field
         # would undo the update.
-        for each in unknown:
-            add([each])
+        refused = [each for each in unknown if not add([each])]
+        if lost := {each.name for each in refused if each.has_moved}:
+            _warn_of_loss(lost)
     return _format(new)
 
 
@@ -197,19 +204,127 @@ def _differing_fields(first: Any, second: Any) -> Iterator[tuple[int, str]]:
                 yield id(first), name
 
 
-def _unknown(old: Any, known: Any, new: Any, order: _Order) -> Iterator[_Unknown]:
-    """Yield the fields that are in ``old`` but not in ``known``, with their owners in ``new``."""
-    if isinstance(old, dict) and isinstance(known, dict) and isinstance(new, dict):
-        for name, value in old.items():
-            if name not in known:
-                yield _Unknown(new, name, value)
-            elif name in new:
-                yield from _unknown(value, known[name], new[name], order)
-    elif isinstance(old, list) and isinstance(known, list) and isinstance(new, list):
-        if order.is_kept(old, known):
-            yield from _unknown_in_list(old, known, new, order)
-        elif lost := _names_in(old) - _names_in(known):  # The model reorders it, as a set does.
-            _warn_of_loss(lost)
+class _Matching:
+    """Finds the object in a new document that belongs to each object of one stored value.
+
+    1. An object that has a name, as a field or as an entry of a dict, is matched by that name.
+    2. An element of a list is matched by content within its list, because positions shift.
+    3. An object that has left its place is matched by content with the objects that are new in
+       theirs, anywhere in the document. A changed object cannot be told from a new object, which
+       must not inherit the fields of another.
+
+    In all methods, ``old`` is a part of the stored value, and ``known`` is the same part after
+    conversion to the model and back.
+    """
+
+    def __init__(self, order: _Order) -> None:
+        self._order = order
+        self.unknown: list[_Unknown] = []
+        self.lost: set[str] = set()
+        """The names of the unknown fields whose objects may still exist, but were not found."""
+        self._departed: deque[tuple[Any, Any]] = deque()
+        """The ``old`` and ``known`` form of the parts that have left their places."""
+        self._arrived: list[Any] = []
+        """The parts of the new document that are new in their places."""
+        self._changed: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
+        """The ``old``, ``known`` and new form of the changed objects that were matched by name."""
+
+    def match(self, old: Any, new: Any) -> None:
+        """Fill `unknown` and `lost` for a stored value and the result of its update."""
+        self._pair(old, self._order.document, new, has_moved=False)
+        self._report_replacements()
+        if any(_names_in(before) - _names_in(read) for before, read in self._departed):
+            self._follow_moves()
+
+    def _pair(self, old: Any, known: Any, new: Any, *, has_moved: bool) -> None:
+        if type(old) is type(known) is type(new) is dict:
+            if known != new:
+                self._changed.append((old, known, new))
+            for name, value in old.items():
+                if name not in known:
+                    self.unknown.append(_Unknown(new, name, value, has_moved))
+                elif name in new:
+                    self._pair(value, known[name], new[name], has_moved=has_moved)
+                else:
+                    self._departed.append((value, known[name]))
+            self._arrived += [each for name, each in new.items() if name not in old]
+        elif type(old) is type(known) is type(new) is list:
+            if self._is_in_order(old, known):
+                self._pair_elements(old, known, new, has_moved=has_moved)
+            else:
+                self._arrived.append(new)
+        elif isinstance(known, dict | list) or isinstance(new, dict | list):
+            self._departed.append((old, known))
+            self._arrived.append(new)
+
+    def _is_in_order(self, old: list[Any], known: list[Any]) -> bool:
+        """Return whether the model keeps the order of a list. If not, its fields are lost."""
+        if self._order.is_kept(old, known):
+            return True
+        self.lost |= _names_in(old) - _names_in(known)
+        return False
+
+    def _pair_elements(
+        self, old: list[Any], known: list[Any], new: list[Any], *, has_moved: bool
+    ) -> None:
+        unmatched: defaultdict[bytes, deque[Any]] = defaultdict(deque)
+        for element in new:
+            unmatched[_format(element)].append(element)
+        for before, read in zip(old, known, strict=True):
+            if same := unmatched[_format(read)]:
+                self._pair(before, read, same.popleft(), has_moved=has_moved)
+            else:
+                self._departed.append((before, read))
+        self._arrived += [element for same in unmatched.values() for element in same]
+
+    def _follow_moves(self) -> None:
+        # Comparing each departed object with all others would take quadratic time.
+        groups: defaultdict[bytes, list[Any]] = defaultdict(list)
+        for each in _objects_in(self._arrived):
+            groups[self._order.group_of(each)].append(each)
+        unmatched: list[tuple[Any, Any]] = []
+        while groups and self._departed:
+            old, known = self._departed.popleft()
+            group = groups[self._order.group_of(known)]
+            if (index := self._order.index_of(known, group)) is not None:
+                self._pair(old, known, group.pop(index), has_moved=True)
+            else:
+                unmatched += self._take_apart(old, known)
+        # Without a new object that resembles it, an object has simply been removed.
+        new_names = {name for group in groups.values() for each in group for name in each}
+        for old, known in unmatched:
+            if not new_names.isdisjoint(known):
+                self.lost |= old.keys() - known.keys()
+
+    def _take_apart(self, old: Any, known: Any) -> Iterator[tuple[Any, Any]]:
+        """Yield the objects of a part that was not found. Its list elements may have moved."""
+        if type(old) is type(known) is dict:
+            yield old, known
+            for name in known:
+                yield from self._take_apart(old.get(name), known[name])
+        elif type(old) is type(known) is list and self._is_in_order(old, known):
+            self._departed += zip(old, known, strict=True)
+
+    def _report_replacements(self) -> None:
+        """Report the objects that seem to have replaced another object under its name.
+
+        Two objects may have been swapped, or each may have been changed to equal the other.
+        """
+        sources = [(old, known) for old, known, _ in self._changed]
+        sources += [pair for pair in self._departed if type(pair[0]) is type(pair[1]) is dict]
+        if sources := [(old, known) for old, known in sources if old.keys() - known.keys()]:
+            results = {_format(new) for _, _, new in self._changed}
+            for old, known in sources:
+                if _format(known) in results:
+                    self.lost |= old.keys() - known.keys()
+
+
+def _objects_in(document: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(document, dict):
+        yield document
+    if isinstance(document, dict | list):
+        for each in document.values() if isinstance(document, dict) else document:
+            yield from _objects_in(each)
 
 
 def _agree(old: Any, known: Any) -> bool:
@@ -229,41 +344,6 @@ def _names_in(document: Any) -> set[str]:
         return set()
     inner = {f"{name}.{path}" for name, value in document.items() for path in _names_in(value)}
     return inner | document.keys()
-
-
-def _unknown_in_list(
-    old: list[Any], known: list[Any], new: list[Any], order: _Order
-) -> Iterator[_Unknown]:
-    """Yield the unknown fields of the elements that the update has not changed.
-
-    Elements are matched by content, because positions shift. A changed element cannot be told from
-    a new element, which must not inherit the fields of another.
-    """
-    unmatched: defaultdict[bytes, deque[Any]] = defaultdict(deque)
-    for element in new:
-        unmatched[_format(element)].append(element)
-    missing = []
-    for before, read in zip(old, known, strict=True):
-        if same := unmatched[_format(read)]:
-            yield from _unknown(before, read, same.popleft(), order)
-        elif names := {each.name for each in _unknown(before, read, read, order)}:
-            missing.append((before, read, names))
-    left = [element for same in unmatched.values() for element in same]
-    if not missing or not left:
-        return
-    # Comparing each missing element with all others would take quadratic time.
-    groups: defaultdict[bytes, list[Any]] = defaultdict(list)
-    for element in left:
-        groups[order.group_of(element)].append(element)
-    lost: set[str] = set()
-    for before, read, names in missing:
-        group = groups[order.group_of(read)]
-        if (index := order.index_of(read, group)) is not None:
-            yield from _unknown(before, read, group.pop(index), order)
-        else:
-            lost |= names
-    if lost and any(groups.values()):
-        _warn_of_loss(lost)
 
 
 def _without(names: set[str], document: Any) -> Any:

@@ -7,6 +7,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from uuid import UUID
 
+import msgspec
 import pytest
 
 from dynamo_py import InvalidRequest, SiblingsFound, UnreadableValue, sync
@@ -103,6 +104,77 @@ def test_a_pydantic_model_has_a_column_for_each_field(store, name):
     items = store.bucket(name, model=model)
     items.put("k", model(count=2))
     assert table(items).to_pylist() == [{"key": "k", "count": 2}]
+
+
+@pytest.fixture
+def lines(store, name):
+    pydantic = pytest.importorskip("pydantic")
+
+    class Line(pydantic.BaseModel):
+        unit_price: int = pydantic.Field(alias="unitPrice")
+        parts: list[Line] = pydantic.Field([])
+
+        @pydantic.computed_field(alias="Total")
+        def total(self) -> int:
+            return 2 * self.unit_price
+
+    bucket = store.bucket(name[-60:], model=Line)
+    bucket.put("k", Line(unitPrice=5, parts=[Line(unitPrice=1)]))
+    return bucket
+
+
+def test_a_computed_field_is_a_column_at_every_depth(lines):
+    parts = [{"unit_price": 1, "parts": [], "total": 2}]
+    assert table(lines).to_pylist() == [{"key": "k", "unit_price": 5, "parts": parts, "total": 10}]
+
+
+def test_a_schema_may_leave_out_computed_fields(lines):
+    parts = pa.list_(pa.struct({"unit_price": pa.int8(), "parts": pa.list_(pa.null())}))
+    schema = pa.schema({"unit_price": pa.int8(), "parts": parts})
+    assert table(lines, schema)["parts"].to_pylist() == [[{"unit_price": 1, "parts": []}]]
+
+
+@pytest.mark.parametrize(
+    ("column", "cell"), [("unit_price", 5), ("unitPrice", 5), ("total", 10), ("Total", 10)]
+)
+def test_a_column_can_be_named_as_in_python_or_as_in_json(lines, column, cell):
+    assert table(lines, columns=[column]).to_pylist() == [{column: cell}]
+    whole = table(lines, lines.parts(1)[0].schema(types={column: "int8"}))
+    assert (whole.num_columns, whole[column].to_pylist()) == (4, [cell])
+
+
+def test_a_renamed_field_of_a_struct_can_be_named_as_in_python(store, name):
+    model = msgspec.defstruct("Line", [("unit_price", int)], rename="camel")
+    bucket = store.bucket(name[-60:], model=model)
+    bucket.put("k", model(5))
+    assert table(bucket).to_pylist() == [{"key": "k", "unitPrice": 5}]
+    assert table(bucket, columns=["unit_price"]).to_pylist() == [{"unit_price": 5}]
+
+
+def test_a_column_that_the_model_cannot_fill_is_rejected(lines):
+    with pytest.raises(InvalidRequest, match="the model has no field 'other'"):
+        lines.parts(1)[0].schema(types={"other": "int8"})
+
+
+@pytest.mark.parametrize("price", ["9.50", "1E+24", "-0.000000000001", "999999999999999999.999"])
+def test_a_column_of_decimals_holds_its_sample_and_leaves_room_for_arithmetic(bucket, price):
+    compute = pytest.importorskip("pyarrow.compute")
+    price = Decimal(price)
+    bucket.put("k", {"price": price, "count": 2, "in": [{"price": price}]})
+    found = table(bucket)
+    nested = found["in"].combine_chunks().flatten().field("price")
+    for prices in (found["price"], nested):
+        assert compute.add(prices, prices).to_pylist() == [2 * price]
+        assert compute.multiply(prices, found["count"]).to_pylist() == [2 * price]
+        assert compute.divide(prices, prices).to_pylist() == [1]
+
+
+def test_a_price_can_be_multiplied_by_a_count_and_a_rate(bucket):
+    multiply = pytest.importorskip("pyarrow.compute").multiply
+    bucket.put("k", {"price": Decimal("9.50"), "count": 2, "rate": Decimal("1.19")})
+    found = table(bucket)
+    gross = multiply(multiply(found["price"], found["count"]), found["rate"])
+    assert gross.to_pylist() == [Decimal("22.61")]
 
 
 def test_a_set_under_a_binary_key_becomes_a_sorted_list(bucket):

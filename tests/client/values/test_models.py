@@ -538,6 +538,77 @@ def test_an_element_that_cannot_be_matched_loses_its_unknown_fields_with_a_warni
     assert "fields=z" in caplog.text
 
 
+@dataclass
+class Place:
+    name: str
+    listed: list[Address] = dataclasses.field(default_factory=list)
+    by_id: dict[str, Address] = dataclasses.field(default_factory=dict)
+    only: Address | None = None
+
+
+def places_with(homes: list[tuple[Any, tuple[int, str]]]) -> list[dict[str, Any]]:
+    """Return three places as JSON, with each home in the given field of the given place."""
+    places = [{"name": str(n), "listed": [], "by_id": {}, "only": None} for n in range(3)]
+    for home, (number, field) in homes:
+        if field == "listed":
+            places[number][field].append(home)
+        else:
+            places[number][field] = {home["city"]: home} if field == "by_id" else home
+    return places
+
+
+@pytest.mark.parametrize("field", ["listed", "by_id", "only"])
+@pytest.mark.parametrize("target", [(0, "listed"), (0, "by_id"), (0, "only"), (1, "listed")])
+def test_an_object_keeps_its_unknown_fields_if_it_moves_to_another_field(field, target, caplog):
+    staying = ({"city": "b", "zip": 2}, (2, "listed"))
+    old, new = (
+        {each["name"]: each for each in places_with([({"city": "a", "zip": 1}, at), staying])}
+        for at in ((0, field), target)
+    )
+    assert (
+        after_update(dict[str, Place], lambda _: msgspec.convert(new, dict[str, Place]), old) == new
+    )
+    assert not caplog.text
+
+
+@settings(derandomize=True, max_examples=50, deadline=None)
+@given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 2)), max_size=5))
+def test_elements_keep_their_unknown_fields_if_they_move_between_nested_lists(moves):
+    homes = [{"city": str(number), "zip": number} for number in range(len(moves))]
+    old, new = (
+        places_with([(home, (at[side], "listed")) for home, at in zip(homes, moves, strict=True)])
+        for side in (0, 1)
+    )
+    assert after_update(list[Place], lambda _: msgspec.convert(new, list[Place]), old) == new
+
+
+@pytest.mark.parametrize(
+    ("model", "old", "new", "is_logged"),
+    [
+        (dict[str, list[Address]], {"a": [{"city": "x", "z": 1}]}, {"b": [Address("y")]}, True),
+        (dict[str, list[Address]], {"a": [{"city": "x", "z": 1}]}, {"a": [], "b": []}, False),
+        (tuple[list[Address], Any], [[{"city": "x", "z": 1}], 0], ([], {"city": "x"}), True),
+        (
+            dict[str, Address],
+            {"a": {"city": "x", "z": 1}, "b": {"city": "y"}},
+            {"a": Address("y"), "b": Address("x")},
+            True,
+        ),
+    ],
+)
+def test_a_move_that_cannot_be_followed_is_logged_but_a_removal_is_not(
+    model, old, new, is_logged, caplog
+):
+    after_update(model, lambda _: new, old)
+    assert ("fields=z" in caplog.text) == is_logged
+
+
+def test_a_new_element_does_not_inherit_the_fields_of_an_equal_part_of_a_removed_element():
+    old = [{"age": 1, "address": {"city": "Oslo", "zip": 1}}]
+    new = after_update(list[DataclassUser], lambda _: [DataclassUser(2, Address("Oslo"))], old)
+    assert new == [{"age": 2, "address": {"city": "Oslo"}}]
+
+
 class Article(BaseModel):
     name: str
     id: UUID = Field(default_factory=uuid4)
@@ -629,6 +700,40 @@ def test_the_elements_of_sets_and_deques_are_compared_field_by_field(container):
     model = pydantic.RootModel[container[Labelled]]
     assert stored(model(container([Labelled(1, "a")]))) == [{"id": 1, "label": "a"}]
     assert "label': it has type date" in rejection(model(container([Labelled(1, date.min)])))
+
+
+class Opaque:
+    """A class without ``==``."""
+
+    def __init__(self, text):
+        self.text = text
+
+
+OpaqueField = Annotated[
+    Any, pydantic.PlainValidator(Opaque), pydantic.PlainSerializer(lambda each: each.text)
+]
+
+
+@pytest.mark.parametrize(
+    ("model", "first", "second", "are_same"),
+    [
+        (set[int], [0, 8, 16], [16, 8, 0], True),
+        (dict[str, list[frozenset[int]]], {"a": [[0, 8]]}, {"a": [[8, 0]]}, True),
+        (set[frozenset[int]], [[0, 8], [1]], [[1], [8, 0]], True),
+        (pydantic.RootModel[set[int]], [0, 8], [8, 0], True),
+        (Box[set[int]], {"item": [0, 8]}, {"item": [8, 0]}, True),
+        (tuple[set[int], OpaqueField], [[0, 8], "a"], [[8, 0], "a"], True),
+        (tuple[set[int], OpaqueField], [[0, 8], "a"], [[8, 0], "b"], False),
+        (list[OpaqueField], ["a", "b"], ["b", "a"], False),
+        (list[int], [0, 8], [8, 0], False),
+        (set[int], [0, 8], [0, 16], False),
+        (set[Labelled], [{"id": 1, "label": "a"}], [{"id": 1, "label": "b"}], False),
+    ],
+)
+def test_only_the_order_of_a_set_does_not_tell_siblings_apart(model, first, second, are_same):
+    codec = model_codec(model)
+    values = [codec.decode(json.dumps(each).encode()) for each in (first, second)]
+    assert codec.are_same(*values) == are_same
 
 
 class Role(Enum):

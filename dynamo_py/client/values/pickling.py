@@ -1,0 +1,150 @@
+"""Lets the models of a script or a notebook reach worker processes, which cannot import them.
+
+Dask and Ray send such classes by value, with cloudpickle. A plain copy is not enough:
+
+- msgspec leaves a cache in each class that it has read, and the cache cannot be pickled.
+- An annotation that is a string refers to a name that exists only in the script.
+- A dataclass marks a field without a default with an object whose identity matters.
+- A copy of a msgspec struct has no fields, because they are fixed when the class is created.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import dataclasses
+import inspect
+import io
+import pickle
+import sys
+import types
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum
+from typing import Any, get_type_hints
+
+import msgspec
+
+from dynamo_py.client.values.shapes import (
+    annotations_of,
+    fields_of_class,
+    is_pydantic_1,
+    shape_of,
+)
+
+_PICKLERS = ("cloudpickle", "ray.cloudpickle")
+"""The modules with which the engines pickle classes by value."""
+_STRUCT_OPTIONS = (
+    *("frozen", "eq", "order", "cache_hash", "gc", "weakref", "dict", "repr_omit_defaults"),
+    *("array_like", "omit_defaults", "forbid_unknown_fields", "tag", "tag_field"),
+)
+_STRUCT_INTERNALS = ("__struct_", "__msgspec_", "__annotat", "__slot", "__orig_bases__", "_abc_")
+"""The prefixes of the attributes that a struct gets when its class is created."""
+
+# A string makes pickle store a reference to the module's attribute of that name.
+copyreg.pickle(type(dataclasses.MISSING), lambda _: "MISSING")
+copyreg.pickle(type(dataclasses.KW_ONLY), lambda _: "KW_ONLY")
+
+
+def prepare_classes(model: object) -> None:
+    """Remove msgspec's caches from a model's classes, and resolve the annotations of a script.
+
+    Call this after creating the decoder, which keeps its own references to the caches.
+    """
+    for kind in _classes_in(model):
+        if "__msgspec_cache__" in vars(kind):
+            with suppress(AttributeError):  # Another thread may have been faster.
+                del kind.__msgspec_cache__
+        is_compiled = hasattr(kind, "__pydantic_validator__") or is_pydantic_1(kind)
+        if kind.__module__ == "__main__" and not is_compiled:
+            _resolve_annotations(kind)
+
+
+def _classes_in(model: object) -> list[Any]:
+    kinds = (each.kind for each in shape_of(model).all_shapes() if each.kind is not None)
+    own = (each for each in kinds if fields_of_class(each) is not None or issubclass(each, Enum))
+    return list(dict.fromkeys(base for each in own for base in each.__mro__[:-1]))
+
+
+def _resolve_annotations(kind: Any) -> None:
+    own, resolved = inspect.get_annotations(kind), annotations_of(kind)
+    if not own.keys() <= resolved.keys() or all(own[name] == resolved[name] for name in own):
+        return
+    kind.__annotations__ = {name: resolved[name] for name in own}
+    for name, field in vars(kind).get("__dataclass_fields__", {}).items():
+        field.type = resolved.get(name, field.type)
+
+
+def model_recipe(build: Callable[[Any], Any], model: object) -> tuple[object, ...]:
+    """Return the result of ``__reduce__`` for an object that ``build(model)`` creates."""
+    module = next((sys.modules[name] for name in _PICKLERS if name in sys.modules), None)
+    if module is None or not any(map(_is_script_struct, _classes_in(model))):
+        return build, (model,)
+
+    class Pickler(module.CloudPickler):  # type: ignore[misc, name-defined]
+        def reducer_override(self, value: object) -> object:
+            if _is_script_struct(value):
+                return _struct_recipe(value)
+            return super().reducer_override(value)
+
+    Pickler(by_value := io.BytesIO()).dump(model)
+    try:
+        by_name = pickle.dumps(model)
+    except (pickle.PicklingError, AttributeError):
+        by_name = b""
+    return _build_from_pickles, (build, by_name, by_value.getvalue())
+
+
+def _build_from_pickles(build: Callable[[Any], Any], by_name: bytes, by_value: bytes) -> Any:
+    """Prefer the classes that this process has, because its functions refer to them."""
+    try:
+        model = pickle.loads(by_name)
+    except (EOFError, AttributeError, ImportError):
+        model = pickle.loads(by_value)
+    return build(model)
+
+
+def _is_script_struct(kind: object) -> bool:
+    if not (isinstance(kind, type) and issubclass(kind, msgspec.Struct)):
+        return False
+    module = sys.modules.get(kind.__module__)
+    return kind.__module__ == "__main__" or getattr(module, kind.__name__, None) is not kind
+
+
+def _struct_recipe(kind: Any) -> tuple[object, ...]:
+    """Describe a struct's class. The annotations come last, because they may refer to the class."""
+    hints = get_type_hints(kind, include_extras=True)
+    annotations = {name: hints[name] for name in inspect.get_annotations(kind)}
+    fields = {
+        each.name: {"name": each.encode_name}
+        | {
+            option: getattr(each, option)
+            for option in ("default", "default_factory")
+            if getattr(each, option) is not msgspec.NODEFAULT
+        }
+        for each in msgspec.structs.fields(kind)
+        if each.name in annotations
+    }
+    config = kind.__struct_config__
+    options = {name: getattr(config, name) for name in _STRUCT_OPTIONS}
+    options["kw_only"] = not fields.keys() <= set(kind.__match_args__)
+    attributes = {
+        name: each
+        for name, each in vars(kind).items()
+        if not name.startswith(_STRUCT_INTERNALS)
+        and not isinstance(each, types.MemberDescriptorType | types.GetSetDescriptorType)
+    }
+    bases = vars(kind).get("__orig_bases__", kind.__bases__)
+    arguments = kind.__name__, bases, options, fields, attributes
+    return _new_struct, arguments, (None, {"__annotations__": annotations})
+
+
+def _new_struct(
+    name: str,
+    bases: tuple[type, ...],
+    options: dict[str, Any],
+    fields: dict[str, dict[str, Any]],
+    attributes: dict[str, Any],
+) -> type:
+    body = attributes | {field: msgspec.field(**each) for field, each in fields.items()}
+    body["__annotations__"] = dict.fromkeys(fields, Any)
+    return types.new_class(name, bases, options, lambda namespace: namespace.update(body))

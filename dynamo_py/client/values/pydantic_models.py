@@ -1,0 +1,177 @@
+"""Converts models with pydantic 2, which is imported only when a model needs it.
+
+pydantic's options for output apply to a whole value. This module applies them to single fields, so
+that one field never changes how the others are stored.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from dynamo_py.client.values.exact_numbers import load_exact_decimals, parse_exactly
+from dynamo_py.client.values.plain_classes import PlainForms, dump_with_marker, load_either_form
+from dynamo_py.client.values.shapes import is_readable_alias, shape_of
+
+_Schema = dict[str, Any]
+_OBJECTS = ("model-fields", "dataclass-args", "typed-dict")
+"""The types of the core schemas that list the fields of a class."""
+
+
+def dump_and_load(
+    model: Any, *, had_text: bool
+) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    """Return the functions that convert ``model`` to JSON and back.
+
+    ``had_text`` says whether release 0.4 stored the bytes in the model's plain classes as text.
+    """
+    import pydantic
+    from pydantic_core import SchemaSerializer, SchemaValidator
+
+    adapter = pydantic.TypeAdapter(model)
+    # This comes first, because it completes a model that has forward references.
+    validate = adapter.validator.validate_json
+    schemas = list(_schemas_in(adapter.core_schema))
+    tables = (each.get("cls") for each in schemas if each.get("type") == "model")
+    if any(each is not model and _is_sql_table(each) for each in tables):
+        raise TypeError(
+            "SQLModel does not validate a class with table=True inside another type. Use its base"
+            " class without table=True"
+        )
+    has_aliases = any(_has_alias(field) for each in schemas for _, field in _fields_in(each))
+    can_read_names = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
+    options: dict[str, Any] = {}
+    if has_aliases and can_read_names:
+        options = {"by_alias": True, "by_name": True}
+    load: Callable[[bytes], Any] = partial(validate, **options) if options else validate
+    if _is_sql_table(model):  # Only this method of a table validates its input.
+        load = lambda data: model.model_validate(json.loads(data))  # noqa: E731
+    plain = PlainForms(adapter.core_schema)
+    serializer = SchemaSerializer(plain.schema) if plain.changed else adapter.serializer
+    dump = _dump_of(serializer.to_json, schemas)
+    if "bytes" in plain.changed:
+        as_text, load = load, partial(SchemaValidator(plain.schema).validate_json, **options)
+        if had_text:
+            load = partial(load_either_form, shape_of(model), load, as_text)
+            dump = partial(dump_with_marker, shape_of(model), dump)
+    if any(each.get("type") == "decimal" for each in schemas):
+        load = partial(load_exact_decimals, load, dump)
+    return dump, load
+
+
+def _is_sql_table(model: object) -> bool:
+    return hasattr(model, "__sqlmodel_relationships__") and hasattr(model, "__table__")
+
+
+def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[[Any], bytes]:
+    """Return a function that writes every alias and computed field that can be read back."""
+    # Warnings are off, because the caller checks the result.
+    dump: Callable[..., bytes] = partial(to_json, by_alias=True, warnings=False)
+    unreadable = {
+        (name, alias)
+        for each in schemas
+        for name, field in _fields_in(each)
+        if (alias := field.get("serialization_alias")) and _stored_name(name, field) != alias
+    }
+    if unreadable:
+        dump = partial(_dump_readable_aliases, dump, unreadable)
+    # A class that does not ignore extra fields cannot read its computed fields.
+    closed = [
+        next((inner for inner in _schemas_in(each) if inner.get("type") in _OBJECTS), {})
+        for each in schemas
+        if isinstance(each.get("type"), str)
+        and each.get("config", {}).get("extra_fields_behavior") in ("forbid", "allow")
+    ]
+    # The usual output has a `Json` field in parsed form. Round-trip output has no computed fields.
+    if not closed and all(each.get("type") != "json" for each in schemas):
+        return dump
+    others = (each for each in schemas if all(each is not other for other in closed))
+    if computed := set().union(*map(_computed_names, others)):
+        names = [_stored_names(each) for each in closed if _computed_names(each)]
+        return partial(_dump_readable_computed, dump, computed, names)
+    return partial(dump, round_trip=True)
+
+
+def _dump_readable_aliases(
+    dump: Callable[..., bytes], unreadable: set[tuple[str, str]], value: Any, **options: bool
+) -> bytes:
+    """Dump ``value`` by alias, except for the ``unreadable`` pairs of a name and an alias."""
+
+    def merged(named: Any, aliased: Any) -> Any:
+        if type(named) is type(aliased) is list and len(named) == len(aliased):
+            return list(map(merged, named, aliased))
+        if not (type(named) is type(aliased) is dict and len(named) == len(aliased)):
+            return named
+        return {
+            name if (name, alias) in unreadable else alias: merged(named[name], aliased[alias])
+            for name, alias in zip(named, aliased, strict=True)
+        }
+
+    both = (parse_exactly(dump(value, by_alias=each, **options)) for each in (False, True))
+    return msgspec.json.encode(merged(*both))
+
+
+def _dump_readable_computed(
+    dump: Callable[..., bytes], computed: set[str], closed: list[set[str]], value: Any
+) -> bytes:
+    """Dump ``value`` for a round trip, and add the ``computed`` fields.
+
+    An object that has all the names of one of the ``closed`` classes gets no computed fields.
+    """
+
+    def add(stored: Any, usual: Any) -> None:
+        if type(stored) is type(usual) is list:
+            for pair in zip(stored, usual, strict=False):
+                add(*pair)
+        elif type(stored) is type(usual) is dict:
+            for name, each in usual.items():
+                if name in stored:
+                    add(stored[name], each)
+                elif name in computed and not any(names <= usual.keys() for names in closed):
+                    stored[name] = each
+
+    document = parse_exactly(dump(value, round_trip=True))
+    add(document, parse_exactly(dump(value)))
+    return msgspec.json.encode(document)
+
+
+def _schemas_in(schema: object) -> Iterator[_Schema]:
+    """Yield every dict in a core schema: the schemas of types and fields, and configs."""
+    if isinstance(schema, dict):
+        yield schema
+        schema = list(schema.values())
+    if isinstance(schema, list | tuple):
+        for each in schema:
+            yield from _schemas_in(each)
+
+
+def _fields_in(schema: _Schema) -> list[tuple[str, _Schema]]:
+    """Return the name and the schema of each field, if ``schema`` lists the fields of a class."""
+    if schema.get("type") not in _OBJECTS:
+        return []
+    fields = schema.get("fields", {})
+    return list(fields.items()) if isinstance(fields, dict) else [(f["name"], f) for f in fields]
+
+
+def _has_alias(field: _Schema) -> bool:
+    return bool(field.get("validation_alias") or field.get("serialization_alias"))
+
+
+def _stored_name(name: str, field: _Schema) -> str:
+    alias: str = field.get("serialization_alias") or name
+    return alias if is_readable_alias(alias, field.get("validation_alias")) else name
+
+
+def _computed_names(schema: _Schema) -> set[str]:
+    computed = schema.get("computed_fields", ()) if schema.get("type") in _OBJECTS else ()
+    return {each.get("alias") or each["property_name"] for each in computed}
+
+
+def _stored_names(schema: _Schema) -> set[str]:
+    """Return the names in the usual output of a class."""
+    fields = (pair for pair in _fields_in(schema) if not pair[1].get("serialization_exclude"))
+    return {_stored_name(*pair) for pair in fields} | _computed_names(schema)

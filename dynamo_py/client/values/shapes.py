@@ -1,0 +1,321 @@
+"""Describes the structure of a model in the same way for every library.
+
+Each library has its own way to list a class's fields, and Python has many ways to wrap a type. Code
+that needs a model's names or types reads them from a `TypeShape`, and knows none of these ways.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from types import NoneType, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    Required,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+CLASSES_CACHED_MAX = 1024
+"""Maximum number of classes whose fields are cached, and of models whose shapes are cached."""
+
+_QUALIFIERS = (Final, Required, NotRequired)
+
+
+class Field(NamedTuple):
+    """A field of a class."""
+
+    attribute: str
+    stored: str
+    """The field's name in JSON, or "" if the field is not always stored."""
+    annotation: Any
+    is_computed: bool = False
+
+
+class TypeShape:
+    """A type in a model. The shapes of a recursive model form a cycle."""
+
+    def __init__(self) -> None:
+        self.kind: type | None = None
+        """The class of the values, or None if the type only stands for its `options`."""
+        self.options: list[TypeShape] = []
+        """The members of a union, or the type inside an alias, `Annotated` or a root model."""
+        self.metadata: tuple[object, ...] = ()
+        """The other arguments of `Annotated`, or the values of a `Literal`."""
+        self.items: list[TypeShape] = []
+        """The type arguments of a container, such as a list or a dict."""
+        self.fields: list[tuple[Field, TypeShape]] = []
+
+    def members(self) -> list[TypeShape]:
+        """Return the types that this type stands for, without unions, aliases and root models."""
+        return [each for each in self._reachable(is_deep=False) if not each.options]
+
+    def all_shapes(self) -> list[TypeShape]:
+        """Return this type and all types inside it."""
+        return self._reachable(is_deep=True)
+
+    def _reachable(self, *, is_deep: bool) -> list[TypeShape]:
+        found, seen = [self], {self}
+        for shape in found:
+            inner = [*shape.items, *(each for _, each in shape.fields)] if is_deep else []
+            for each in (*shape.options, *inner):
+                if each not in seen:
+                    seen.add(each)
+                    found.append(each)
+        return found
+
+    def is_a(self, kind: type) -> bool:
+        """Return whether the class of the values is ``kind`` or a subclass of it."""
+        return self.kind is not None and issubclass(self.kind, kind)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a value may have fields that the type does not declare."""
+        if self.kind is None or self.fields:
+            config = getattr(self.kind, "model_config", {})
+            extra = getattr(getattr(self.kind, "__config__", None), "extra", config.get("extra"))
+            return bool(extra == "allow")
+        return self.is_a(Mapping) or (self.kind in (object, list, tuple) and not self.metadata)
+
+    @property
+    def tag_field(self) -> str | None:
+        """The name of the additional field that identifies the class of a tagged msgspec struct."""
+        return getattr(getattr(self.kind, "__struct_config__", None), "tag_field", None)
+
+    def holds(self, value: object) -> bool:
+        """Return whether ``value`` has this type's class. Its content is not checked."""
+        if self.kind is None:
+            return any(each.holds(value) for each in self.options)
+        if self.metadata:
+            return value in self.metadata
+        return (dict if is_typed_dict(self.kind) else self.kind) in type(value).__mro__ or (
+            bool(self.items) and isinstance(value, self.kind)
+        )
+
+    def elements(self, value: Any) -> Iterator[tuple[TypeShape, Any]]:
+        """Yield the elements of a container, or the values of a mapping, with their types."""
+        if self.is_a(Mapping):
+            if isinstance(value, Mapping):
+                yield from ((shape, each) for shape in self.items[1:] for each in value.values())
+        elif isinstance(value, list | tuple | set | frozenset | deque):
+            shapes = self.items * len(value) if len(self.items) == 1 else self.items
+            yield from zip(shapes, value, strict=False)
+
+
+def shape_of(model: object) -> TypeShape:
+    """Return the shape of a model. A type that cannot be resolved has the class `object`."""
+    try:
+        return _cached_shape(model)
+    except TypeError:  # It is not hashable.
+        return _shape(model, [])
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _cached_shape(model: object) -> TypeShape:
+    return _shape(model, [])
+
+
+def _shape(annotation: Any, named: list[tuple[object, TypeShape]]) -> TypeShape:
+    """``named`` has the shapes of the classes and aliases so far, which may refer to themselves."""
+    shape, arguments = TypeShape(), get_args(annotation)
+    origin = get_origin(annotation) or annotation
+    if origin is Annotated:
+        shape.options, shape.metadata = [_shape(arguments[0], named)], arguments[1:]
+    elif origin in (Union, UnionType, *_QUALIFIERS) or _name_of(origin) == "ReadOnly":
+        shape.options = [_shape(each, named) for each in arguments or (Any,)]
+    elif origin is Literal:
+        shape.kind, shape.metadata = object, arguments
+    elif hasattr(origin, "__supertype__"):  # A `NewType`.
+        shape.options = [_shape(origin.__supertype__, named)]
+    elif known := [each for other, each in named if other == annotation]:
+        return known[0]
+    elif not isinstance(origin, type) and hasattr(origin, "__value__"):  # A `type` statement.
+        named.append((annotation, shape))
+        shape.options = [_shape(_bound(origin.__value__, _variables(annotation)), named)]
+    elif origin is Any or not isinstance(origin, type):
+        shape.kind = NoneType if origin is None else object
+    elif (fields := fields_of_class(origin)) is None:
+        shape.kind = origin
+        shape.items = [_shape(each, named) for each in arguments if each is not ...]
+    else:
+        named.append((annotation, shape))
+        variables = _variables(annotation)
+        shapes = [_shape(_bound(each.annotation, variables), named) for each in fields]
+        shape.kind = origin
+        if root_field(origin):
+            shape.options = shapes[:1]
+        elif issubclass(origin, tuple):  # A named tuple is stored as an array.
+            shape.items = shapes
+        else:
+            shape.fields = list(zip(fields, shapes, strict=True))
+    return shape
+
+
+def _name_of(origin: object) -> object:
+    """Identify a special form that `typing` has only in later versions of Python."""
+    return None if isinstance(origin, type) else getattr(origin, "_name", None)
+
+
+def _variables(annotation: Any) -> dict[object, Any]:
+    """Return the value of each type variable of a generic type and of its base classes."""
+    origin = get_origin(annotation) or annotation
+    names = getattr(origin, "__type_params__", ()) or getattr(origin, "__parameters__", ())
+    own = dict(zip(names, get_args(annotation), strict=False))
+    bases = getattr(origin, "__orig_bases__", ())
+    inherited = {name: each for base in bases for name, each in _variables(base).items()}
+    return {name: _bound(each, own) for name, each in inherited.items()} | own
+
+
+def _bound(annotation: Any, variables: dict[object, Any]) -> Any:
+    if isinstance(annotation, TypeVar):
+        return variables.get(annotation, annotation.__bound__ or Any)
+    if variables and get_origin(annotation) and (names := annotation.__parameters__):
+        with suppress(TypeError):
+            return annotation[tuple(variables.get(name, Any) for name in names)]
+    return annotation
+
+
+# --- the classes of each library ------------------------------------------------------------------
+
+
+def is_pydantic_1(model: object) -> bool:
+    """Return whether ``model`` is a model class of pydantic 1 or ``pydantic.v1``."""
+    return isinstance(model, type) and hasattr(model, "__custom_root_type__")
+
+
+def is_from_pydantic(annotation: object) -> bool:
+    """Return whether a class, or an argument of `Annotated`, needs pydantic 2."""
+    if isinstance(annotation, type):
+        names = ("__get_pydantic_core_schema__", "__pydantic_validator__", "__pydantic_config__")
+        return any(hasattr(annotation, name) for name in names)
+    return type(annotation).__module__.startswith("pydantic.")
+
+
+def is_typed_dict(kind: object) -> bool:
+    """Return whether ``kind`` is a TypedDict of `typing` or of ``typing_extensions``."""
+    return hasattr(kind, "__required_keys__")
+
+
+def is_plain_class(kind: object) -> bool:
+    """Return whether ``kind`` is a dataclass or a TypedDict that belongs to no library."""
+    return (dataclasses.is_dataclass(kind) or is_typed_dict(kind)) and not is_from_pydantic(kind)
+
+
+def root_field(model: object) -> str:
+    """Return the only field of a pydantic root model, or "" for any other class.
+
+    The stored JSON has the content of that field, but not its name.
+    """
+    if getattr(model, "__pydantic_root_model__", False):
+        return "root"
+    return "__root__" if getattr(model, "__custom_root_type__", False) else ""
+
+
+def annotations_of(owner: object) -> dict[str, Any]:
+    """Return the annotations of a class or function, or none if they cannot be resolved."""
+    try:
+        return get_type_hints(owner, include_extras=True)
+    except (NameError, TypeError):
+        return {}
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def fields_of_class(kind: Any) -> tuple[Field, ...] | None:
+    """Return the fields of a class, or None if no library stores the class field by field."""
+    if is_pydantic_1(kind):
+        described = kind.__fields__.items()
+        return tuple(Field(name, each.alias, each.outer_type_) for name, each in described)
+    if hasattr(kind, "__pydantic_generic_metadata__"):
+        # Only pydantic can resolve a reference to a local class.
+        described = kind.model_fields.items()
+        own = (Field(name, _stored_name(name, [each]), each.annotation) for name, each in described)
+        return (*own, *_computed_fields(kind))
+    if hasattr(kind, "__struct_fields__"):
+        hints = annotations_of(kind)
+        names = zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True)
+        return tuple(Field(name, stored, hints.get(name, Any)) for name, stored in names)
+    defaults: dict[str, object]
+    if dataclasses.is_dataclass(kind):
+        known = getattr(kind, "__pydantic_fields__", {})
+        defaults = {f.name: known.get(f.name, f.default) for f in dataclasses.fields(kind)}
+    elif hasattr(kind, "__attrs_attrs__"):
+        defaults = {each.name: None for each in kind.__attrs_attrs__}
+    elif is_typed_dict(kind):
+        defaults = dict.fromkeys(kind.__annotations__)
+    elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        defaults = dict.fromkeys(kind._fields)
+    else:
+        return None
+    hints = annotations_of(kind)
+    own = (
+        Field(name, _stored_name(name, [*_metadata(hints.get(name)), each]), hints.get(name, Any))
+        for name, each in defaults.items()
+    )
+    return (*own, *_computed_fields(kind))
+
+
+def _metadata(annotation: Any) -> tuple[object, ...]:
+    if get_origin(annotation) in _QUALIFIERS:
+        return _metadata(get_args(annotation)[0])
+    return get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
+
+
+def _stored_name(name: str, options: list[Any]) -> str:
+    """Return the name in JSON of a field whose ``options`` may include a `pydantic.Field`."""
+    for each in options:
+        if is_from_pydantic(each) and hasattr(each, "serialization_alias"):
+            if each.exclude or getattr(each, "exclude_if", None):
+                return ""
+            read = each.validation_alias
+            read = read.convert_to_aliases() if hasattr(read, "convert_to_aliases") else read
+            if each.serialization_alias and is_readable_alias(each.serialization_alias, read):
+                name = each.serialization_alias
+    return name
+
+
+def is_readable_alias(written: str, read: object) -> bool:
+    """Return whether the validation alias ``read``, or one of its choices, is ``written``."""
+    return written == read or (isinstance(read, list) and [written] in read)
+
+
+def pydantic_decorators(kind: Any) -> dict[str, Any]:
+    """Return pydantic's descriptions of the validators, serializers and computed fields."""
+    attributes = {name: each for base in kind.__mro__[::-1] for name, each in vars(base).items()}
+    found = {
+        name: each.decorator_info
+        for name, each in attributes.items()
+        if type(each).__name__ == "PydanticDescriptorProxy"
+    }
+    if collected := attributes.get("__pydantic_decorators__"):  # pydantic has seen the class.
+        for group in dataclasses.fields(collected):
+            found |= {name: each.info for name, each in getattr(collected, group.name).items()}
+    return found
+
+
+def _computed_fields(kind: Any) -> Iterator[Field]:
+    config = getattr(kind, "__pydantic_config__", None) or getattr(kind, "model_config", {})
+    for name, each in pydantic_decorators(kind).items():
+        if hasattr(each, "wrapped_property"):
+            # Such a class would reject the stored field, or read it as an extra field.
+            is_stored = config.get("extra") not in ("forbid", "allow")
+            stored = (each.alias or name) if is_stored else ""
+            yield Field(name, stored, _result_type(each), is_computed=True)
+
+
+def _result_type(computed: Any) -> Any:
+    if type(computed.return_type).__name__ != "PydanticUndefinedType":
+        return computed.return_type
+    wrapped = computed.wrapped_property
+    function = getattr(wrapped, "func", None) or wrapped.fget
+    return annotations_of(function).get("return", Any)
