@@ -23,7 +23,6 @@ import math
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from functools import partial
 from itertools import islice
 from typing import NamedTuple, TypeAlias
 
@@ -50,7 +49,6 @@ from dynamo_py.replica.tombstones.due_entries import (
 from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.tombstones.inspections import WATCHES_MAX
 from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.storage.engine import KeyRange
 
 KEYS_MAX = 100
@@ -171,10 +169,23 @@ class Sweeps:
         self._due.is_discovered = True
 
     async def _sweep_when_due(self, kind: bytes) -> None:
-        while True:
-            if ready := self._ready(kind):
-                await for_each(ready, partial(self._sweep, kind), at_once=self._concurrency(kind))
-            await trio.sleep(self._poll_s)
+        """Queue each partition that needs a sweep behind the others that use the same watch."""
+        queues = [trio.Lock() for _ in range(WATCHES_MAX)]
+        queued: set[int] = set()
+
+        async def sweep(partition: int, queue: trio.Lock) -> None:
+            async with queue:
+                await self._sweep(kind, partition)
+            queued.remove(partition)
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                if ready := [each for each in self._ready(kind) if each not in queued]:
+                    queued.update(ready)
+                    at_once = self._concurrency(kind)
+                    for partition in ready:
+                        nursery.start_soon(sweep, partition, queues[partition % at_once])
+                await trio.sleep(self._poll_s)
 
     def _concurrency(self, kind: bytes) -> int:
         """Return the number of partitions to sweep at once.

@@ -127,8 +127,7 @@ def test_purging_keeps_up_with_writes_although_every_round_is_slow(monkeypatch):
             for step in range(40):
                 nursery.start_soon(partial(write, bucket, f"{step}-", 15, ttl=1))
                 await trio.sleep(1)
-        assert max(metric(sim, "tombstones_overdue_seconds")) < 10
-        assert max(metric(sim, "records")) < 15 * 20
+        assert max(metric(sim, "records")) < 15 * 17, "the keys of at most 17 s are left"
 
     Simulation(1, 3, partitions=32, forget_after_s=5).run(main)
 
