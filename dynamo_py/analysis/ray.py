@@ -93,6 +93,10 @@ class _BucketSource(ray.data.Datasource):
 
 
 class _BucketSink(ray.data.Datasink):
+    on_write_start = None
+    """To call this method, Ray would convert a pandas row to Arrow. That fails for several dtypes,
+    such as the result of ``pandas.cut``."""
+
     def __init__(self, writer: TableWriter) -> None:
         super().__init__()
         self._writer = writer

@@ -217,9 +217,7 @@ def is_sent_by_ray(column):
     """Return whether Ray passes a column on unchanged. It turns NumPy's arrays into its tensors."""
     if hasattr(column, "type"):
         return not str(column.type).endswith("_view")
-    return not str(column.dtype).startswith("Sparse") and not hasattr(
-        column[0], "__array_finalize__"
-    )
+    return not hasattr(column[0], "__array_finalize__")
 
 
 def test_every_type_keeps_its_meaning_on_the_way_through_the_workers(engine, store):
