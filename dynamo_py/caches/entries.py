@@ -41,6 +41,7 @@ from dynamo_py.resolve import last_write_wins
 from dynamo_py.sync import Bucket, Store, connect
 from dynamo_py.sync.calls import LowLevelClient
 from dynamo_py.wire.client.buckets import STRONG
+from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.keys import bucket_prefix, routing_key
 
 Nodes = str | Iterable[str] | Store
@@ -282,8 +283,10 @@ class CacheEntries:
             self._bucket.delete_many(batch)
         # A scan skips expired values, which a concurrent `touch` may extend. Deleting them needs a
         # majority of replicas, and nodes of release 0.2 or later.
-        with suppress(QuorumNotMet, WrongState):
-            self._low_level.delete_keys(bucket_prefix(self._bucket.name))
+        name = self._bucket.name
+        is_everywhere = self._low_level.requests.properties_of(name).w == EVERYWHERE
+        with suppress(WrongState) if is_everywhere else suppress(QuorumNotMet, WrongState):
+            self._low_level.delete_keys(bucket_prefix(name))
 
     def _value(self, entry: Sibling) -> Any:
         return entry.value if entry.type else self._loads(entry.value)

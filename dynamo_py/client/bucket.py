@@ -48,6 +48,7 @@ from dynamo_py.client.results import (
 )
 from dynamo_py.client.routing.bulk import VALUE_BYTES_MAX as BULK_VALUE_BYTES_MAX
 from dynamo_py.client.routing.bulk import Attempted, NumberedValue, overwrite_in_bulk
+from dynamo_py.client.routing.everywhere import PREFIX_S, confirm_key, confirm_prefix
 from dynamo_py.client.routing.many_gets import KeyReply, ManyGets, WantedKey
 from dynamo_py.client.routing.requests import (
     TIMEOUT_S,
@@ -61,7 +62,7 @@ from dynamo_py.client.scans.conditions import ANY, find_message
 from dynamo_py.client.scans.finding import Finding
 from dynamo_py.client.scans.resolved_matches import Resolution, ResolvedMatches
 from dynamo_py.client.scans.scan_ranges import scan_range
-from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left
+from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left, prefix_within
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.siblings import (
     merged,
@@ -520,8 +521,9 @@ class Bucket(Generic[V]):
         a context is unconditional, and a delete with an outdated context raises `ConditionFailed`.
 
         ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing or expired key
-        returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
-        ``"unknown"``, the key may still be deleted.
+        returns a `Stored` whose ``acked`` is empty. With ``w="everywhere"``, that too waits for
+        every region. If the call fails with the outcome ``"unknown"``, the key may still be
+        deleted.
         """
         quorum, left = self._write_quorum(w, dw, pw), Countdown(self._requests, timeout)
         if context is None and self._is_strong:
@@ -532,6 +534,9 @@ class Bucket(Generic[V]):
             if not found.exists:
                 if has_expired_value(reply):  # A replica that is cut off may have extended it.
                     await self._write(key, None, found.context.data, quorum, left())
+                else:
+                    routing_key = self._key(key)
+                    await confirm_key(self._requests, routing_key, quorum.answers, timeout_s=left())
                 return nothing_deleted(found)
             context = found
         return await self._write(key, None, context_bytes(context), quorum, left())
@@ -684,9 +689,12 @@ class Bucket(Generic[V]):
         requests, left = self._requests, Countdown(self._requests, timeout)
         put = expiry_change(self._key(key), ttl_ms(ttl), wire.Quorum(), requests.ring_digest)
         is_last_write_wins = self._has_own_winner or self._properties().resolver == LAST_WRITE_WINS
-        return await change_expiry(
+        exists = await change_expiry(
             requests.ask, requests.writes, put, left, is_last_write_wins=is_last_write_wins
         )
+        if not exists:  # An earlier call may have made it expire in this region only.
+            await confirm_key(requests, put.key, put.quorum.answers, timeout_s=left())
+        return exists
 
     async def ttl(self, key: Key, *, timeout: float = TIMEOUT_S) -> float | None:
         """Return the seconds until ``key`` expires, or None if it is missing or never expires.
@@ -1143,7 +1151,12 @@ class Bucket(Generic[V]):
         async def delete(key: Key) -> Stored:
             return await self.delete(key, timeout=left())
 
-        return _all_stored(await self._for_each(await _listed(keys, timeout), delete))
+        deleted = _all_stored(await self._for_each(await _listed(keys, timeout), delete))
+        if isinstance(keys, Scanned):  # It omits the keys that an earlier call has deleted.
+            timeout_s = PREFIX_S if timeout is None else left()
+            prefix = prefix_within(keys, self._prefix)
+            await confirm_prefix(self._requests, prefix, timeout_s=timeout_s)
+        return deleted
 
     async def _for_each(
         self, wanted: Sequence[Key], call: Callable[[Key], Awaitable[R]]

@@ -289,7 +289,7 @@ class ClusterView:
         return self.placement if seen is None else self.placement_in(seen.region)
 
     def gateways(self, region: str, partition: int) -> Sequence[bytes]:
-        """Return the partition's live primaries in another region, in this node's preferred order.
+        """Return the partition's live primaries in a region, in this node's preferred order.
 
         Each node prefers the same remote nodes for all partitions, so that its batches are large.
         Different nodes prefer different remote nodes, so that the load is even.
@@ -298,7 +298,8 @@ class ClusterView:
         if found is None:
             nodes = sorted(self.nodes_in(region))
             first = sum(node < self.me for node in self.local_nodes) % (len(nodes) or 1)
-            primaries = self.remote[region].preference_list(partition).primaries if nodes else ()
+            placement = self.placement_in(region) if nodes else None
+            primaries = placement.preference_list(partition).primaries if placement else ()
             found = [n for n in nodes[first:] + nodes[:first] if n in primaries and n in self.up]
             found.sort(key=lambda node: self.nodes[node].state != UP)
             self._gateways[region, partition] = found

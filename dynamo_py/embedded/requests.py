@@ -66,6 +66,11 @@ class EmbeddedRequests:
         """The digest of the node's own ring."""
         return self._node.view.client_digest
 
+    @property
+    def has_other_regions(self) -> bool:
+        """See `Requests.has_other_regions`."""
+        return bool(self._node.view.remote)
+
     def contact(self) -> NoReturn:
         """See `Requests.contact`."""
         raise WrongState(_NO_CONTACT)

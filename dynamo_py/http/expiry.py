@@ -61,7 +61,7 @@ class ExpiryRoutes(Resource):
             lambda: max(0.0, deadline - monotonic()),
             is_last_write_wins=self._is_last_write_wins(key),
         ):
-            raise HttpError(404, "not found")
+            raise await self.not_found(request, key)
         return HttpResponse(204)
 
     def _key(self, request: HttpRequest) -> bytes:

@@ -21,6 +21,7 @@ from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
 from dynamo_py.node.connections import Connections
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.tracing import recorder
+from dynamo_py.regions.confirming import Confirmations
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.access.audit_sharing import AuditSharing
@@ -75,17 +76,8 @@ class ClientService:
             on_drained=self._on_drained,
             access_control=connections.access_control,
         )
-        node = ServingNode(
-            recorder().coordinator(coordinator),
-            monotonic,
-            dependencies.phases,
-            lambda: is_serving() and not self.why_closed,
-            not_serving=self._not_serving,
-            on_unexpected=dependencies.on_unexpected,
-            gate=gate,
-        )
         self.requests = ClientRequests(
-            node,
+            self._serving_node(coordinator, dependencies, is_serving, gate),
             ring_digest=lambda: membership.view.client_digest,
             administration=self.administration.answer,
             requests_max=config.server.client_requests_max,
@@ -95,9 +87,27 @@ class ClientService:
             in_flight=peers.in_flight,
             activity=activity,
             access_control=connections.access_control,
+            confirmations=Confirmations(coordinator, peers, dependencies.regions),
             finder=FindCoordinator(peers, coordinator, dependencies.phases),
             feed=FeedCoordinator(peers, coordinator),
             waiting_readers=WaitingReaders(peers, timers, lambda: membership.view),
+        )
+
+    def _serving_node(
+        self,
+        coordinator: Coordinator,
+        dependencies: CoordinatorDependencies,
+        is_serving: Callable[[], bool],
+        gate: ReplyGate,
+    ) -> ServingNode:
+        return ServingNode(
+            recorder().coordinator(coordinator),
+            dependencies.clock.monotonic,
+            dependencies.phases,
+            lambda: is_serving() and not self.why_closed,
+            not_serving=self._not_serving,
+            on_unexpected=dependencies.on_unexpected,
+            gate=gate,
         )
 
     def _on_view(self, view: ClusterView) -> None:

@@ -3,6 +3,7 @@
     the sending side                                            the receiving side
     streaming.py      sends new writes, or skips them           relay.py   stores and passes them on
     everywhere.py     sends the writes that a client waits for
+    confirming.py     waits for earlier writes, if such a client has nothing left to write
     catch_up.py       finds the records that a region missed    pulls.py   fetches them
     missed_writes.py  lists them from the change log
     backlog.py        tracks which partitions may differ

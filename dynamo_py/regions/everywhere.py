@@ -29,6 +29,8 @@ HEDGE_BYTES_PER_S = 100_000
 second copy would only slow down a record that is still on its way."""
 RETRY_S = 0.1
 """Pause after all gateways that were asked have failed."""
+NO_RECORD = b""
+"""Stands for the record of a key that has none. Its region only has to answer."""
 
 
 class MajorityWrite:
@@ -54,7 +56,7 @@ class MajorityWrite:
         hedge_s = HEDGE_S + sum(len(put.record) for put in self._left) / HEDGE_BYTES_PER_S
         with trio.move_on_after(wait_s):
             for attempt in count():
-                if self._region not in self._view().remote:
+                if not self._view().regions.is_present(self._region):
                     return True  # The region has been removed.
                 if not self._send(attempt, wait_s):
                     break
@@ -70,23 +72,24 @@ class MajorityWrite:
     def _send(self, attempt: int, wait_s: float) -> bool:
         """Ask the next gateway of each record. Return False if a record has none."""
         view = self._view()
-        rows: defaultdict[bytes, list[tuple[int, bytes, bytes]]] = defaultdict(list)
+        puts: defaultdict[bytes, list[ReplicaPut]] = defaultdict(list)
         for put in self._left:
             gateways = view.gateways(self._region, put.partition)
             if not gateways:
                 # The nodes of a region that has just been added are about to come up.
                 return view.regions[self._region].state == FILLING
-            rows[gateways[attempt % len(gateways)]].append((put.partition, put.key, put.record))
-        for gateway in sorted(rows.keys() - self._asked):
+            puts[gateways[attempt % len(gateways)]].append(put)
+        for gateway in sorted(puts.keys() - self._asked):
             self._asked.add(gateway)
-            asked = RegionPuts(view.me, rows[gateway])
-            on_reply = partial(self._on_reply, gateway, asked)
+            rows = [(put.partition, put.key, put.record) for put in puts[gateway] if put.record]
+            asked = RegionPuts(view.me, rows)
+            on_reply = partial(self._on_reply, gateway, {put.partition for put in puts[gateway]})
             self._peers.ask(view, gateway, asked, wait_s=wait_s, on_reply=on_reply)
         return True
 
-    def _on_reply(self, gateway: bytes, asked: RegionPuts, reply: Message | DynamoError) -> None:
+    def _on_reply(self, gateway: bytes, partitions: set[int], reply: Message | DynamoError) -> None:
         self._asked.remove(gateway)
         if isinstance(reply, RegionAcks):
-            stored = {partition for partition, _, _ in asked.rows}.difference(reply.missed)
+            stored = partitions.difference(reply.missed)
             self._left = [put for put in self._left if put.partition not in stored]
         self._changed.set()

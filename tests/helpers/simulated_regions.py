@@ -8,6 +8,7 @@ import inspect
 import trio
 
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.levels import LEVEL
 
 TWO = {"eu": 3, "us": 3}
 
@@ -53,6 +54,17 @@ async def caught_up(sim):
     """Wait until the nodes have converged, and none has a write that another region may lack."""
     await sim.wait_converged()
     await eventually(lambda: not any(map(lag_s, sim.nodes.values())))
+
+
+async def run_at_level(sim, level):
+    """Restart all nodes with the release of this protocol level."""
+    if level != LEVEL:
+        for number in list(sim.nodes):
+            sim.crash(number)
+            sim.host(number).level = level
+            sim.host(number).start()
+        await trio.sleep(5)
+    await caught_up(sim)
 
 
 def lag_s(node):

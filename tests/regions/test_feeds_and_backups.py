@@ -11,7 +11,6 @@ from dynamo_py import CursorExpired, NodeUnavailable
 from dynamo_py.backup import taking
 from dynamo_py.backup.cuts import held_cut
 from dynamo_py.backup.format import BackupError, BucketSettings, RegionLag, SavedSettings, Scope
-from dynamo_py.backup.places import Folder
 from dynamo_py.backup.regions import WAIT_S_MAX, wait_for_regions
 from dynamo_py.backup.restore.settings import Selection, apply_settings
 from dynamo_py.http.changes import feed_response
@@ -19,19 +18,9 @@ from dynamo_py.http.protocol.exchange import HttpRequest
 from dynamo_py.regions.catch_up import CatchUp
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_REGIONS
 from feeds import cursor_now, read_all
-from simulated_regions import caught_up, contents, eventually, in_regions
+from simulated_regions import caught_up, contents, eventually, in_regions, run_at_level
 
 SMALL = {"eu": 1, "us": 1}
-
-
-@pytest.fixture
-def place(tmp_path, monkeypatch):
-    async def without_thread(call, *arguments):  # Virtual time would pass while a thread works.
-        await trio.lowlevel.checkpoint()
-        return call(*arguments)
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", without_thread)
-    return Folder(tmp_path / "chain")
 
 
 @in_regions()
@@ -131,17 +120,6 @@ async def test_a_region_that_is_being_filled_does_not_report_an_empty_store(sim,
                 await call()
         async with held_cut(us.low_level.requests, [b""], wait_s=0) as cut:
             assert "still copying" in cut.problem
-
-
-async def run_at_level(sim, level):
-    """Restart all nodes with the release of this protocol level."""
-    if level != LEVEL:
-        for number in list(sim.nodes):
-            sim.crash(number)
-            sim.host(number).level = level
-            sim.host(number).start()
-        await trio.sleep(5)
-    await caught_up(sim)
 
 
 with_both_releases = pytest.mark.parametrize("level", [LEVEL, LEVEL_WITH_REGIONS])

@@ -158,6 +158,7 @@ class Door:
             activity=build_activity_meter(trio.current_time),
             access_control=None,
             finder=cast(Any, None),
+            confirmations=cast(Any, None),
             feed=cast(Any, None),
             waiting_readers=WaitingReaders(*[cast(Any, None)] * 3),
         )

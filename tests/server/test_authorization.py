@@ -74,6 +74,7 @@ from dynamo_py.wire.client.members import (
 )
 from dynamo_py.wire.client.regions import (
     AddRegion,
+    ConfirmEverywhere,
     GetOtherRegions,
     GetRegions,
     RemoveRegion,
@@ -115,6 +116,7 @@ REQUESTS: dict[str, list[Message]] = {
         Explain(KEY),
         ReadChanges(CARTS),
         AwaitChanges(CARTS, 0, 0),
+        ConfirmEverywhere(KEY, is_key=True),
         TakeCut((CARTS,)),
         Find(CARTS, "city", b"", b""),
     ],

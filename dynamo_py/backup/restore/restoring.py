@@ -48,6 +48,7 @@ from dynamo_py.backup.sending import (
 from dynamo_py.causality import Record
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.routing.bulk import IN_FLIGHT_MAX
+from dynamo_py.client.routing.everywhere import confirm_prefix
 from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.scans.whole_buckets import PAGE_KEYS, delete_each
 from dynamo_py.errors import DynamoError, PermissionDenied
@@ -333,6 +334,11 @@ class Restoration:
         await expire(wait_s=self._wait_s)
         await self._write_keys()
         self.unexpired_buckets = await expire(wait_s=self._wait_s)
+        # The survey omits the keys that an earlier run has written in this region only.
+        scans = self._scans()
+        for prefix in scans[0] if self.is_exact and self.has_seen_all_buckets else scans[-1]:
+            confirm = partial(confirm_prefix, self._requests, prefix)
+            await until_answered(self._requests, confirm, wait_s=self._wait_s)
 
     async def _write_keys(self) -> None:
         assert self._survey is not None, "the survey comes first"

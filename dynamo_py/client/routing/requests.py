@@ -63,6 +63,7 @@ from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import SetReplicas
 from dynamo_py.wire.client.regions import (
     AddRegion,
+    ConfirmEverywhere,
     GetOtherRegions,
     GetRegions,
     RemoveRegion,
@@ -192,6 +193,11 @@ class Requests(RequestSender, Protocol):
     @property
     def is_closed(self) -> bool:
         """Whether the store has been closed, in which case every request fails."""
+        ...
+
+    @property
+    def has_other_regions(self) -> bool:
+        """Whether the cluster has several regions, as far as this client knows."""
         ...
 
     def contact(self) -> ClusterContact:
@@ -431,6 +437,12 @@ class RemoteRequests:
     def ring_digest(self) -> int:
         """The digest of the ring that this client knows, or 0 before it has fetched a ring."""
         return self._router.digest
+
+    @property
+    def has_other_regions(self) -> bool:
+        """See `Requests.has_other_regions`."""
+        routing = self._router.routing
+        return routing is not None and routing.has_other_regions
 
     def contact(self) -> ClusterContact:
         """See `Requests.contact`."""
@@ -927,6 +939,7 @@ def _is_too_old(error: DynamoError, message: Message) -> bool:
     is_new = isinstance(message, Find | GetTokenBound | RaiseTokens | RestoreUsers)
     is_new |= isinstance(message, ReadChanges | AwaitChanges | ExpireCursors | GetOtherRegions)
     is_new |= isinstance(message, GetRegions | AddRegion | RemoveRegion | SetHome | SetReplicas)
+    is_new |= isinstance(message, ConfirmEverywhere)
     return is_new and isinstance(error, ProtocolError)
 
 

@@ -58,6 +58,7 @@ class Routing:
         self.digest = ring.digest
         self.partitions = len(ring.owners)
         self.cluster = ring.cluster
+        self.has_other_regions = ring.has_other_regions
         self._address = {n.node: n.client_address for n in ring.nodes}
         self._down = {n.client_address for n in ring.nodes if n.state in ("down", "drained")}
         unknown = bytes(16)

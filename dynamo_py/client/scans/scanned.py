@@ -11,7 +11,7 @@ from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.value_types import V_co
-from dynamo_py.wire.keys import text_or_bytes
+from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
 
 
 class Found(NamedTuple):
@@ -42,6 +42,9 @@ class Scanned(ABC, Generic[V_co]):
     Each result is a key or a `Fetched`. Pages of results are fetched as you iterate, so any step
     may raise a `DynamoError`. If a value cannot be decoded, iterate again to continue after it.
     """
+
+    _prefix = b""
+    """A prefix of all routing keys that the scan can return."""
 
     def __init__(
         self,
@@ -125,6 +128,11 @@ class Scanned(ABC, Generic[V_co]):
     @abstractmethod
     async def _fetch_next(self) -> None:
         """Fetch the next page into the buffer."""
+
+
+def prefix_within(scan: Scanned, bucket: bytes) -> bytes:
+    """Return the prefix that the keys of ``scan`` have in the bucket with the prefix ``bucket``."""
+    return bucket + scan._prefix.partition(SEPARATOR)[2]
 
 
 async def keys_left(scan: Scanned, timeout_s: float | None) -> list[str | bytes]:

@@ -54,7 +54,7 @@ class BucketScan(Scanned):
         ``is_last_write_wins`` applies that rule even if the bucket's properties do not.
         """
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
-        self._range = asked
+        self._range, self._prefix = asked, asked.prefix
         self._is_last_write_wins = is_last_write_wins
         self._page_keys = min(PAGE_KEYS, PAGE_KEYS_FIRST if limit is None else limit + 1)
         self._partition, self._start = 0, b""

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 import msgspec
 
+from dynamo_py.client.routing.everywhere import PREFIX_S, confirm_prefix
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scans.partition_walk import OnProgress, PartitionWalk, WalkedRange
 from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WrongState
@@ -155,7 +156,7 @@ async def delete_keys(
     Each key is deleted with the context that the scan found, so a concurrent write survives. The
     call waits up to ``timeout_s`` seconds for outdated replicas to catch up. If they do not, it
     deletes the keys that it has found, and raises `QuorumNotMet` to report that other keys may
-    remain.
+    remain. If the bucket has ``w="everywhere"``, it then waits for the other regions.
     """
     walk = PartitionWalk(requests, [prefix], on_progress=on_progress, finishes_steps=True)
     incomplete: set[int] = set()
@@ -199,6 +200,7 @@ async def delete_keys(
             " `dyn-cli cluster wait --for hints,sync`",
             required=2,
         )
+    await confirm_prefix(requests, prefix, timeout_s=max(timeout_s, PREFIX_S))
     return walk.progress.keys
 
 

@@ -28,6 +28,7 @@ from dynamo_py.client.results import (
     nothing_deleted,
     updated,
 )
+from dynamo_py.client.routing.everywhere import confirm_key
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
@@ -156,11 +157,12 @@ class Update:
         # update holds the turn.
         is_nested = outer is not None and outer.changing_since_s != math.inf
         self._queues.join(self._target.routing_key, ticket, is_private=is_nested)
+        unwritten = None
         try:
             while (step := ticket.step) is not NextStep.DONE:
                 if step is NextStep.CHANGE:
                     if (unwritten := await self._take_turn()) is not None:
-                        return unwritten
+                        break
                 elif step is NextStep.WAIT:
                     await self._wait()
                 elif len(ticket.queue.round.members) > 1:
@@ -170,6 +172,9 @@ class Update:
         except BaseException:
             ticket.queue.leave(ticket)
             raise
+        if unwritten is not None:
+            await confirm_key(self._requests, self._target.routing_key, 0, timeout_s=self._left())
+            return unwritten
         done = self._result()
         if not ticket.has_changed or self._deletes_nothing:
             return replace(done, acked=(), hinted=(), siblings_count=0, primaries=0)

@@ -253,7 +253,7 @@ class Objects(Resource):
             if is_delete and not found.values:
                 if has_expired_value(reply):  # A replica that is cut off may have extended it.
                     await write(found.context)
-                raise HttpError(404, "not found")
+                raise await self.not_found(request, key)
             with suppress(ConditionFailed):
                 await write(found.context if is_delete or is_strong(key) else b"")
                 return

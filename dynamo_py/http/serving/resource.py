@@ -26,12 +26,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from dynamo_py.client.routing.requests import expected
 from dynamo_py.errors import ConditionFailed, NodeUnavailable
-from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.parameters import read_quorum, timeout_s_of, write_quorum
 from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.wire.client.regions import ConfirmEverywhere
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
-from dynamo_py.wire.messages import Message, changes_state
+from dynamo_py.wire.messages import Done, Message, changes_state
 
 if TYPE_CHECKING:
     from dynamo_py.http.serving.server import HttpServer
@@ -153,6 +154,13 @@ class Resource:
                     " since: read it to see whether that was this write"
                 ) from None
             raise
+
+    async def not_found(self, request: HttpRequest, key: bytes) -> HttpError:
+        """Return the 404 for a change of a key without a value, once its quorum has that state."""
+        asked = ConfirmEverywhere(key, True, write_quorum(request.query).answers)
+        if self.node.view.remote:
+            await self.ask(request, asked, Done)
+        return HttpError(404, "not found")
 
     def new_key(self) -> str:
         """Generate a unique random key."""

@@ -44,6 +44,7 @@ from dynamo_py.wire.client.backups import Access, RestoreAccess, RestoreUsers
 from dynamo_py.wire.client.buckets import may_read_any
 from dynamo_py.wire.client.changes import AwaitChanges, ReadChanges
 from dynamo_py.wire.client.cuts import RenewCut
+from dynamo_py.wire.client.regions import ConfirmEverywhere
 from dynamo_py.wire.client.settings import SetConfig
 from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
 from dynamo_py.wire.client.values import Scan
@@ -62,7 +63,14 @@ FIRST_ADMIN = "first-admin"
 REMOTE: ContextVar[str] = ContextVar("remote", default="")
 """The client address of the HTTP request that is being handled, for the audit log."""
 
-_NOT_AUDITED: tuple[type, ...] = (*OF_ONE_KEY, *BULK, ReadChanges, AwaitChanges, RenewCut)
+_NOT_AUDITED: tuple[type, ...] = (
+    *OF_ONE_KEY,
+    *BULK,
+    ConfirmEverywhere,
+    ReadChanges,
+    AwaitChanges,
+    RenewCut,
+)
 """Requests that are not recorded in the audit log, and whose replies are never filtered."""
 _CHANGES_USERS = (ChangeUser, ChangeGrant, RestoreAccess, RestoreUsers)
 

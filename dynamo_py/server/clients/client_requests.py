@@ -25,6 +25,7 @@ from dynamo_py.net.admission import OPERATORS_SHARE, Admission, RequestKind
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import OnReply, Refusal
 from dynamo_py.net.links.trio_link import Link
+from dynamo_py.regions.confirming import Confirmations
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.access.access_control import REMOTE, AccessControl
@@ -82,6 +83,7 @@ class ClientRequests:
         access_control: AccessControl | None,
         finder: FindCoordinator,
         feed: FeedCoordinator,
+        confirmations: Confirmations,
         waiting_readers: WaitingReaders,
     ) -> None:
         """``administration`` answers all requests that are not about stored values.
@@ -114,6 +116,7 @@ class ClientRequests:
             self._replies,
             finder=finder,
             feed=feed,
+            confirmations=confirmations,
             administration=administration,
         )
         self._workers = self._tasks.workers

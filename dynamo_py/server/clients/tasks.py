@@ -20,12 +20,14 @@ from dynamo_py.errors import (
 )
 from dynamo_py.feed.coordinator import FeedCoordinator
 from dynamo_py.observability.unexpected_errors import refusal
+from dynamo_py.regions.confirming import Confirmations
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode, SharedTicket
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.workers import Workers
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.changes import ReadChanges
 from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.regions import ConfirmEverywhere
 from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Scan, ScanPage, repeated
 from dynamo_py.wire.key_requests import AGED, COORDINATED
 from dynamo_py.wire.messages import Message
@@ -48,6 +50,7 @@ class ClientTasks:
         *,
         finder: FindCoordinator,
         feed: FeedCoordinator,
+        confirmations: Confirmations,
         administration: Administer,
     ) -> None:
         self._coordinator = node.coordinator
@@ -56,6 +59,7 @@ class ClientTasks:
         self._bulk_writer = BulkWriter(node.coordinator)
         self._finder = finder
         self._feed = feed
+        self._confirmations = confirmations
         self._administration = administration
         self._monotonic = node.monotonic
         self._is_serving = node.is_serving
@@ -143,7 +147,11 @@ class ClientTasks:
             case OverwriteMany():
                 return await self._bulk_writer.overwrite(message, deadline=deadline)
             case RestoreMany():
-                return await Restorer(self._coordinator).restore(message, deadline=deadline)
+                reply = await Restorer(self._coordinator).restore(message, deadline=deadline)
+                await self._confirmations.confirm_skipped(message, reply, deadline)
+                return reply
+            case ConfirmEverywhere():
+                return await self._confirmations.confirm(message, deadline=deadline)
             case Scan() | Find() if message.needs_home:
                 home, read = self._coordinator.home, partial(self._page, message, deadline)
                 return await home.read_page(message, read, deadline, job.is_forwarded)

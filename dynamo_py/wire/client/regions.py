@@ -1,12 +1,22 @@
-"""Listing, adding and removing regions."""
+"""Listing, adding, removing and waiting for regions."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from dynamo_py.wire.client.members import Changed
-from dynamo_py.wire.messages import Counter, Message, Name, Request, Span, message, request
-from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, READ_ALL, Rights
+from dynamo_py.wire.messages import (
+    AboutKeys,
+    Counter,
+    Done,
+    Message,
+    Name,
+    Request,
+    Span,
+    message,
+    request,
+)
+from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, READ_ALL, Rights, read_of
 
 
 class Region(NamedTuple):
@@ -113,3 +123,29 @@ class SetHome(Request[Changed], frozen=True):
 
     name: Name
     """The name of the new home. If it already is the home, the request changes nothing."""
+
+
+@request(
+    196,
+    changes_state=True,
+    needs=read_of("prefix"),
+    about_keys=AboutKeys("range", is_routed=False, is_aged=True),
+    since=4,
+)
+class ConfirmEverywhere(Request[Done], frozen=True):
+    """Wait until a majority in every region has this region's records of some keys.
+
+    Send this if a delete finds nothing to write, because an earlier delete may have reached only
+    this region. The node replies immediately unless the write quorum is -3 (every region).
+    """
+
+    prefix: bytes
+    """A routing key, or a prefix of routing keys."""
+    is_key: bool
+    """Whether ``prefix`` is a whole key. Otherwise the regions compare all their partitions."""
+    w: int = 0
+    """The ``answers`` of the caller's write quorum. 0 selects the bucket's property."""
+    attempt: Counter = 0
+    """0 for the first attempt. Increase it by one after each attempt that has failed."""
+    age_ms: Span = 0
+    """The time since the first attempt was sent. Later records need not be compared."""

@@ -43,6 +43,8 @@ class Spoiled:
     def ring_digest(self) -> int:
         return self._honest.ring_digest
 
+    has_other_regions = False
+
     def properties_of(self, bucket: str) -> BucketProperties:
         return self._honest.properties_of(bucket)
 

@@ -1,0 +1,120 @@
+"""Answers `ConfirmEverywhere`: waits until every region has records that were written earlier.
+
+A write with ``w="everywhere"`` can fail after it has been stored in one region. If the caller
+repeats it, there may seem to be nothing left to write. Writing anyway would be wrong, because a new
+tombstone can hide a concurrent value. So the existing record is sent again, or for a range of keys,
+the regions are compared.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.other_regions import OtherRegions
+from dynamo_py.coordinator.put import REGIONS_SHARE
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.errors import QuorumNotMet
+from dynamo_py.regions.delivery import why_undelivered
+from dynamo_py.regions.everywhere import NO_RECORD, MajorityWrite
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.client.backups import SAME, RestoredMany, RestoreMany
+from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.regions import ConfirmEverywhere
+from dynamo_py.wire.client.values import EVERYWHERE, MAJORITY, Fetched, Get, Quorum
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.messages import Done
+from dynamo_py.wire.peer.replicas import ReplicaPut
+
+POLL_S = 0.1
+"""Pause before the nodes are asked again whether they have delivered their records."""
+
+
+class Confirmations:
+    """Waits for the other regions on behalf of the calls that have written nothing."""
+
+    def __init__(self, coordinator: Coordinator, peers: PeerAsking, regions: OtherRegions) -> None:
+        self._coordinator = coordinator
+        self._peers = peers
+        self._regions = regions
+
+    async def confirm(self, asked: ConfirmEverywhere, *, deadline: float) -> Done:
+        """Return once all regions have the records, if the quorum needs that."""
+        view = self._coordinator.view
+        if view.remote and (asked.w == EVERYWHERE if asked.w else _is_everywhere(view, asked)):
+            if asked.is_key:
+                await self._send(asked.prefix, deadline)
+            else:
+                await self._compare(trio.current_time() - asked.age_ms / 1000, deadline)
+        return Done()
+
+    async def confirm_skipped(
+        self, asked: RestoreMany, reply: RestoredMany, deadline: float
+    ) -> None:
+        """Confirm the keys that a restore or an import has found to be stored already."""
+        if self._coordinator.view.remote and not asked.is_trial:
+            pairs = zip(asked.saved, reply.outcomes, strict=True)
+            skipped = [ConfirmEverywhere(each.key, True) for each, code in pairs if code == SAME]
+
+            async def confirm(each: ConfirmEverywhere) -> None:
+                await self.confirm(each, deadline=deadline)
+
+            await for_each(skipped, confirm, at_once=len(skipped))
+
+    async def _send(self, key: bytes, deadline: float) -> None:
+        """Store the key's current record on a majority in every region, including this one."""
+        coordinator = self._coordinator
+        get = Get(key, Quorum() if is_strong(key) else Quorum(MAJORITY), 0)
+        fetched = await coordinator.carry_out(get, deadline=deadline)
+        assert isinstance(fetched, Fetched)
+        view, wait_s = coordinator.view, REGIONS_SHARE * coordinator.left_s(deadline)
+        puts = [ReplicaPut(view.partition_of(key), key, 0, fetched.record or NO_RECORD)]
+        sender, replies = trio.open_memory_channel[tuple[str, bool]](len(view.remote) + 1)
+        self._regions.send_and_confirm(
+            puts, lambda region, is_stored: sender.send_nowait((region, is_stored)), wait_s=wait_s
+        )
+        local = MajorityWrite(view.region, puts, self._peers, lambda: coordinator.view)
+        sender.send_nowait((view.region, await local.run(wait_s)))
+        for _ in range(len(view.remote) + 1):
+            region, is_stored = await replies.receive()
+            if not is_stored:
+                raise _unconfirmed(view, region)
+
+    async def _compare(self, until_s: float, deadline: float) -> None:
+        """Wait until the regions that serve clients have all records from before ``until_s``."""
+        view = self._coordinator.view
+        left = [region for region in view.regions.filled if region != view.region]
+        with trio.move_on_after(REGIONS_SHARE * self._coordinator.left_s(deadline)):
+            while left and all(map(view.is_reachable, left)):
+                left = [
+                    to
+                    for to in left
+                    if await why_undelivered(self._peers, view, view.region, to, until_s=until_s)
+                ]
+                await trio.sleep(POLL_S if left else 0)
+                view = self._coordinator.view
+                left = [region for region in left if region in view.remote]
+        if left:
+            raise _unconfirmed(view, min(left, key=view.is_reachable))
+
+
+def _is_everywhere(view: ClusterView, asked: ConfirmEverywhere) -> bool:
+    """Return whether any of the keys can be in a bucket with ``w="everywhere"``."""
+    if SEPARATOR in asked.prefix:
+        return view.buckets.properties_of_key(asked.prefix).w == EVERYWHERE
+    return any(
+        entry.properties.w == EVERYWHERE and entry.bucket.encode().startswith(asked.prefix)
+        for entry in view.buckets.entries
+    )
+
+
+def _unconfirmed(view: ClusterView, region: str) -> QuorumNotMet:
+    entry, down = view.regions[region], view.nodes_in(region).keys() - view.up
+    return QuorumNotMet(
+        f'w="everywhere": no majority in region {entry.name} has confirmed the earlier changes, so'
+        " it may still have the old values: repeat this call when it is back",
+        required=majority(entry.current.replicas),
+        down=tuple(sorted(map(view.name_of, down))),
+    )
