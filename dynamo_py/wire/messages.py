@@ -166,7 +166,7 @@ def message(
 def node_request(
     number: int,
     *,
-    changes_state: bool | FieldTest = True,
+    changes_state: bool | FieldTest,
     since: int = 0,
     fields_before: tuple[int, ...] = (),
 ) -> Callable[[M], M]:

@@ -179,6 +179,8 @@ def test_a_request_cannot_be_declared_without_saying_whether_it_changes_state():
 
     with pytest.raises(TypeError, match="changes_state"):
         request(250, needs=ANY_USER)
+    with pytest.raises(TypeError, match="changes_state"):
+        node_request(250)
     with pytest.raises(TypeError, match="Purge has no force"):
         node_request(250, changes_state=only_if("force"))(Purge)
 
