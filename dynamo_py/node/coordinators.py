@@ -94,3 +94,6 @@ class Coordinators:
         """Complete any Paxos proposals in strong buckets that were left undecided, until
         cancelled."""
         await self.strong.settle(self._router.settle)
+
+    def _check(self) -> None:
+        self.strong._check()

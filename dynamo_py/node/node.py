@@ -648,7 +648,7 @@ class Node:
         }
 
     def _check(self) -> None:
-        for each in (self.copies, self.background, self.links, self.requests):
+        for each in (self.copies, self.background, self.links, self.requests, self.coordinators):
             each._check()
         self.regions._check()
         self.home._check()

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
+from dynamo_py.causality.codec import number_of
 from dynamo_py.strong.ballots import Promise, Proposal
 
 CopyNumber = Callable[[bytes], int]
@@ -120,3 +121,10 @@ class Acceptor:
         """Return the number of the key's proposal, or failing that of its regular record, or 0."""
         proposal = self.proposals.get(key)
         return self._copy_number(key) if proposal is None else proposal.number
+
+    def _check(self, copy_number: CopyNumber) -> None:
+        """``copy_number`` must have no side effects, such as reporting a damaged record."""
+        assert self.promise.ballot or not self.promise.node, "ballot 0 is never promised"
+        for key, proposal in self.proposals.items():
+            assert proposal.number == number_of(proposal.record), "the numbers agree"
+            assert proposal.number > copy_number(key), "a proposal is newer than the regular record"

@@ -442,6 +442,13 @@ class StrongCoordinator:
             with suppress(DynamoError):
                 self._proposals.tidy()
 
+    def _check(self) -> None:
+        self.terms._check()
+        self.lock_embargo._check()
+        assert self._view().me not in self._chosen, "this node stores a chosen record immediately"
+        for chosen in self._chosen.values():
+            assert all(address == (each.partition, each.key) for address, each in chosen.items())
+
 
 def _result_of(operation: _Operation, register: StrongRegister) -> _Result:
     write = operation.request.write

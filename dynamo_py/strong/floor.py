@@ -61,3 +61,9 @@ class RetryFloor:
     def admits(self, sequence: int, now_ms: int) -> bool:
         """Return whether a new write may have this sequence number."""
         return self.value < sequence <= max(now_ms * TICKS_PER_MS, self.value) + AHEAD_TICKS
+
+    def _check(self) -> None:
+        assert 0 <= self._stored <= self.value, "the floor in force covers the stored floor"
+        with suppress(Damaged):
+            row = self._store.get(Space.META, 0, _KEY)
+            assert int.from_bytes(row or b"", "big") >= self._stored, "the stored floor is on disk"

@@ -58,3 +58,6 @@ class LockEmbargo:
             f" running: try again in {left_s:.0f} s",
             retry_after=RETRY_S,
         )
+
+    def _check(self) -> None:
+        assert self.age_s >= 0, "a loss is never in the future"

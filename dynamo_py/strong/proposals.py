@@ -331,6 +331,26 @@ class Proposals:
             self._store.submit(rows, _ignore)
             proposals.clear()
 
+    def _check(self) -> None:
+        self.floor._check()
+        obsolete = {(row.partition, row.key) for row in self._obsolete}
+        for partition, acceptor in enumerate(self._acceptors):
+            acceptor._check(partial(self._stored_number, partition))
+            rows = {PROPOSAL + key: each.record for key, each in acceptor.proposals.items()}
+            if acceptor.promise != Promise():
+                rows[_BALLOT] = _encode(acceptor.promise)
+            for key, row in rows.items():
+                assert (partition, key) not in obsolete, "a row in use is about to be deleted"
+                with suppress(Damaged):
+                    assert self._store.get(Space.META, partition, key) == row, "only in memory"
+
+    def _stored_number(self, partition: int, key: bytes) -> int:
+        """Like `_copy_number`, but report no damage, so that a check changes nothing."""
+        try:
+            return number_of(self._store.get(Space.RECORDS, partition, key))
+        except Damaged:
+            return 0
+
 
 def _numbered(records: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, Proposal]]:
     return [(key, Proposal(number_of(record), record)) for key, record in records]

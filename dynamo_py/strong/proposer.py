@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable
 from enum import Enum, auto
 
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.strong.ballots import COUNT_BITS, Promise
+from dynamo_py.strong.ballots import COUNT_BITS, Promise, ballot_of
 
 COUNT_MAX = (1 << COUNT_BITS) - (1 << 20)
 """Highest counter value under one ballot. It leaves a margin for the batch that reaches it."""
@@ -140,6 +140,14 @@ class Proposer:
         """Return a new vote tally for a proposal, in which every primary may vote."""
         return Votes(self.primaries, self.needed)
 
+    def _check(self) -> None:
+        assert 2 * self.needed > len(self.primaries), "any two majorities overlap"
+        assert self.promised_by <= self.primaries, "only primaries promise"
+        assert self.is_established or len(self.promised_by) < self.needed
+        assert self.is_established or self._last == self._first, "no number without a majority"
+        assert self._first <= self._last, "numbers rise"
+        assert ballot_of(self._first) == ballot_of(self._last) == self.ballot, "counter overflow"
+
 
 class Votes:
     """Counts the votes for one read or one proposal."""
@@ -169,3 +177,7 @@ class Votes:
     def is_lost(self) -> bool:
         """Whether too few voters are left for a majority."""
         return len(self.agreed) + len(self.open) < self.needed
+
+    def _check(self) -> None:
+        assert len(set(self.agreed)) == len(self.agreed), "a node votes once"
+        assert self.open.isdisjoint(self.agreed), "a node that has agreed cannot vote again"

@@ -129,6 +129,11 @@ class Receipts:
         sequences = (strong_sequence_of(entry[:_ID_BYTES]) for entry in self._by_lane.values())
         return max((self.floor, *sequences))
 
+    def _check(self) -> None:
+        assert all(lane_of(entry) == lane for lane, entry in self._by_lane.items())
+        parsed = Receipts(self.encoded())
+        assert (parsed.floor, parsed._by_lane) == (self.floor, self._by_lane), "misread entry"
+
 
 def lane_of(write_id: bytes) -> bytes:
     """Return the lane of a write id or a receipt. An id that has no lane acts as its own lane."""

@@ -347,6 +347,17 @@ class StrongRegister:
         self._record = replace(self._record, vector=self._record.vector.with_dot(dot))
         self._is_changed = True
 
+    def _check(self) -> None:
+        self._receipts._check()
+        record, held = self._record, EMPTY if self._held is None else decode_record(self._held)
+        replace(record, retired=())._check()  # The receipts replace that field.
+        if self._is_changed:
+            assert self._proposer.has_issued(record.vector.number), "a change needs a new number"
+            assert record.vector.number > held.vector.number, "numbers rise"
+        else:
+            assert record == held, "an unnumbered change would never be proposed"
+        assert self._receipts.floor >= Receipts(held.retired).floor, "a key's floor never falls"
+
 
 def visible(record: bytes | None, now_ms: int) -> bytes | None:
     """Return an encoded record as clients see it."""

@@ -113,3 +113,7 @@ class AcceptorRequests:
             if each.ballot and not self.proposals.accepts(each.partition, each.ballot):
                 return OtherBallot(self.proposals.promised(each.partition).ballot)
         return None
+
+    def _check(self) -> None:
+        self.proposals._check()
+        assert all(heard_s <= self._monotonic() for heard_s in self._heard_s.values())

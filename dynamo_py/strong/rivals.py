@@ -111,3 +111,9 @@ class Rivals:
         probe.ended_s, probe.is_answered = self._monotonic(), isinstance(reply, Ballots)
         self._changed.set()
         self._changed = trio.Event()
+
+    def _check(self) -> None:
+        self._acceptors._check()
+        assert not self._changed.is_set(), "a waiting request would spin"
+        for probe in self._probes.values():
+            assert probe.ended_s < math.inf or not probe.is_answered, "an answer ends a probe"

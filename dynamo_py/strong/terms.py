@@ -326,6 +326,20 @@ class BallotTerms:
             term.proposer.on_promise(node)
         self._stop_expecting(term, node)
 
+    def _check(self) -> None:
+        self._rivals._check()
+        view = self._view()
+        assert not (self._terms and self._proposals.is_fenced), "only the home coordinates"
+        for partition, term in self._terms.items():
+            proposer = term.proposer
+            proposer._check()
+            assert proposer.placement_digest == view.placement.digest(partition), "an old placement"
+            assert {view.me, *term.asking} <= proposer.primaries
+            assert proposer.ballot <= self._proposals.promised(partition).ballot, "not promised"
+            if not term.is_stored:
+                assert not proposer.promised_by, "a promise counts only after this node's is stored"
+                assert term.asking.keys() <= {view.me}, "this node stores its promise first"
+
 
 def _has_former_primaries(view: ClusterView) -> bool:
     """Return whether the primaries count although they have yet to fetch from former primaries.

@@ -131,6 +131,13 @@ class Node:
         term = self.current_term()
         return term.proposer if term is not None and term.proposer.has_majority else None
 
+    def check(self) -> None:
+        self.acceptor._check(self.copy_number)
+        if self.term:
+            self.term.proposer._check()
+        for each in self.rounds.values():
+            each.votes._check()
+
     def fingerprint(self) -> tuple:
         term = self.term and (
             self.term.is_stored,
@@ -591,6 +598,7 @@ def walk(seed: int, faults: tuple[str, ...]) -> World:
             inject(world, rng.choice(faults), node, rng)
         else:
             recover(world, rng)
+        node.check()
     return world
 
 

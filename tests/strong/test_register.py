@@ -75,6 +75,7 @@ class Key:
         register = self.register()
         result = register.put(write, is_admitted=is_admitted)
         self.held = register.proposal().record
+        register._check()
         return result
 
     def get(self) -> Record:
