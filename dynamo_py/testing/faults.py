@@ -40,6 +40,9 @@ REGION_NODES_MIN, REGION_NODES_MAX = 3, 5
 """The same bounds for each region, if there are several."""
 CUT = "cut"
 """The name of the fault that isolates a region."""
+SKEW = "skew"
+"""The name of the fault that makes the clocks differ by as much as the cluster tolerates."""
+SKEW_S_MAX = 7.0
 COMMAND_RETRY_S = 1.0
 MOVED_PORT = 8000
 """The base of the port numbers for nodes that restart on a new port."""
@@ -578,6 +581,20 @@ def clock_jump(injector: FaultInjector) -> Course:
     host.clock.jump(seconds)
     yield f"clock jump: {host.name} by {seconds:+g} s"
     host.clock.jump(-seconds)
+
+
+@fault(SKEW, ended="corrected", lasts_s_max=2.0)
+def clock_skew(injector: FaultInjector) -> Course:
+    """Set each wall clock wrong by a different amount, which is too small to be corrected."""
+    hosts = [host for host in injector.hosts if not host.clock.has_jumped]
+    if not hosts:
+        return
+    skews = [(host, injector.random.uniform(-SKEW_S_MAX, SKEW_S_MAX)) for host in hosts]
+    for host, skew_s in skews:
+        host.clock.jump(skew_s)
+    yield "clock skew: " + ", ".join(f"{host.name} by {skew_s:+.1f} s" for host, skew_s in skews)
+    for host, skew_s in skews:
+        host.clock.jump(-skew_s)
 
 
 @fault("drift", ended="corrected")

@@ -36,7 +36,7 @@ from dynamo_py.testing.checkers.cluster import (
 from dynamo_py.testing.checkers.purging import check_purging
 from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
-from dynamo_py.testing.faults import CUT, KINDS, FaultInjector
+from dynamo_py.testing.faults import CUT, KINDS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
 from dynamo_py.testing.final_state import (
     FinalState,
@@ -130,7 +130,7 @@ SMALL = "small"
 
 FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS)
 """All names that `StandardRun.faults` may list."""
-NAMED_ONLY = (MACHINE, TLS, SMALL)
+NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL)
 """The kinds that the presets `BOUNDED` and `UNBOUNDED` do not include."""
 
 

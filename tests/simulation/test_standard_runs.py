@@ -7,13 +7,14 @@ import logging
 import pytest
 
 from dynamo_py.net.links.link import LinkCore
+from dynamo_py.testing.faults import SKEW
 from dynamo_py.testing.logs import LOGGERS, silence_logs
 from dynamo_py.testing.report import StandardRun, replay_command
 from dynamo_py.testing.scenarios import SCENARIOS
 from dynamo_py.testing.standard import FAULT_KINDS, SMALL, TLS, run_standard
 from dynamo_py.wire.frames import Frame
 
-ALONE = [kind for kind in FAULT_KINDS if kind not in (TLS, SMALL, *SCENARIOS)]
+ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, *SCENARIOS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
 SEEDS_ALONE = (1, 2, 3)
 OPERATIONS_MIN = 50
@@ -33,6 +34,7 @@ FEW_KINDS = [
     (2, "older,jump"),
     (1, "cut,crash"),
     (26, "jump"),
+    (1, "skew,crash"),
     (23, "founding,wipe,rollback,isolation,rescue"),
 ]
 ALL_KINDS = [(1, "bounded"), (3, "unbounded")]
@@ -73,6 +75,11 @@ def faults_of(run: StandardRun) -> int:
     assert not violations, f"{violations}\nrepeat: {replay_command(run)}"
     assert report.acknowledged > OPERATIONS_MIN
     return len(report.timeline)
+
+
+@pytest.mark.long
+def test_no_expired_hold_comes_back_under_skewed_clocks():
+    assert faults_of(StandardRun(1, duration_s=12.0, faults="skew,crash", workloads="holds"))
 
 
 @pytest.mark.parametrize("seed", [105, pytest.param(126, marks=pytest.mark.long)])

@@ -55,6 +55,11 @@ class SimulatedClock:
         """Whether jumps have moved the wall clock further than nodes tolerate."""
         return abs(self._jumped_s) * 1000 > TOLERATED_MS
 
+    @property
+    def has_jumped(self) -> bool:
+        """Whether jumps have moved the wall clock by a millisecond or more."""
+        return abs(self._jumped_s) >= 0.001
+
     def jump(self, seconds: float) -> None:
         """Move the wall clock forwards by ``seconds``, or backwards if ``seconds`` is negative."""
         self._jumped_s += seconds

@@ -14,6 +14,7 @@ from dynamo_py.testing.workloads.carts import Carts
 from dynamo_py.testing.workloads.conflicts import BlindConflicts
 from dynamo_py.testing.workloads.counters import MergedCounters
 from dynamo_py.testing.workloads.data_types import DataTypes
+from dynamo_py.testing.workloads.holds import Holds
 from dynamo_py.testing.workloads.listed import IndexedRegisters, SortedRegisters
 from dynamo_py.testing.workloads.locks import Locks
 from dynamo_py.testing.workloads.recreate import Recreate
@@ -114,12 +115,18 @@ def conflicts_mix() -> list[Weighted]:
     return [Weighted(1, BlindConflicts()), Weighted(1, last_wins)]
 
 
+def holds_mix() -> list[Weighted]:
+    """Return a mix in which strong values expire while clients read them."""
+    return [Weighted(1, Holds())]
+
+
 MIXES = {
     "strong": strong_mix,
     "listed": listed_mix,
     "bulk": bulk_mix,
     "sessions": sessions_mix,
     "conflicts": conflicts_mix,
+    "holds": holds_mix,
 }
 """The alternatives to the standard mix, by their names on the command line."""
 
