@@ -48,8 +48,8 @@ PARTITIONS_IN_FLIGHT_MAX = 8
 PARTITION_DIGITS_MAX = 9
 LISTINGS_MAX = 16
 LISTING_S = 20.0
-"""How long a page of buckets is cached, so that later requests can complete or reuse it. The cache
-holds up to `LISTINGS_MAX` pages."""
+"""How long a page of buckets is cached after its last progress, so that later requests can complete
+or reuse it. The cache holds up to `LISTINGS_MAX` pages."""
 AFTER_BUCKET = b"\x01"
 """Appending this byte to a bucket's name gives a key that sorts after all of its routing keys."""
 
@@ -59,9 +59,10 @@ class _Listing:
 
     def __init__(self, prefix: bytes, start: bytes, partitions: int, now_s: float) -> None:
         """The page starts after the routing key ``start``."""
-        self.waiting = [(partition, max(start, prefix)) for partition in range(partitions)]
-        """The partitions that still have to be read, each with the key from which to continue."""
-        self.started_s = now_s
+        self.waiting = dict.fromkeys(range(partitions), max(start, prefix))
+        """The key from which to continue each unfinished partition. A partition stays here while
+        it is being read, because concurrent requests share the page."""
+        self.advanced_s = now_s
         self.time_limit_s = ANSWER_S
         self._partitions = partitions
         self._prefix = prefix
@@ -70,9 +71,12 @@ class _Listing:
         self._end: bytes | None = None
         """The routing key at which the page ends, or None while the page is not full."""
 
-    def add(self, partition: int, page: KeyCounts) -> None:
+    def add(self, partition: int, asked_start: bytes, page: KeyCounts) -> None:
         """Merge one partition's buckets into the page, and queue the partition again if it may have
         more buckets for this page."""
+        if self.waiting.get(partition) != asked_start:
+            return  # A concurrent request has already added these buckets.
+        del self.waiting[partition]
         new = {each.bucket.encode() for each in page.counts}
         names = sorted(new.union(self._names))
         self._names = [name for name in names if name.startswith(self._prefix)]
@@ -83,7 +87,7 @@ class _Listing:
         if start is None or not start.startswith(self._prefix):
             return
         if self._end is None or start < self._end:
-            self.waiting.append((partition, start))
+            self.waiting[partition] = start
 
     def document(self) -> dict[str, Any]:
         """Return the names found so far, as a JSON document.
@@ -114,23 +118,20 @@ class Browser(Resource):
         The page is complete when ``looked`` is 1. Until then, the browser must repeat the request.
         """
         listing = self._listing(request)
+        before = dict(listing.waiting)
+        partitions = iter(before)
 
         async def gather() -> None:
-            while listing.waiting:
-                partition, start = waiting = listing.waiting.pop()
-                is_done = False
-                try:
+            for partition in partitions:
+                while (start := listing.waiting.get(partition)) is not None:
                     message = CountKeys(partition, start, names_only=True)
-                    listing.add(partition, await self.ask(request, message, KeyCounts))
-                    is_done = True
-                finally:
-                    if not is_done:
-                        listing.waiting.append(waiting)
+                    listing.add(partition, start, await self.ask(request, message, KeyCounts))
 
-        before = set(listing.waiting)
         with trio.move_on_after(listing.time_limit_s):
             await in_parallel(gather, PARTITIONS_IN_FLIGHT_MAX)
-        if before == set(listing.waiting):  # No progress, so allow the busy node more time.
+        if before != listing.waiting:
+            listing.advanced_s = self._monotonic()
+        elif before:  # No progress, so allow the busy node more time.
             listing.time_limit_s *= 2
         return json_response({"user": request.user, **listing.document()})
 
@@ -138,7 +139,7 @@ class Browser(Resource):
         prefix, cursor = (request.query.get(name, "") for name in ("prefix", "cursor"))
         now_s, key = self._monotonic(), (request.user, prefix, cursor)
         listing = self._listings.pop(key, None)
-        if listing is None or now_s - listing.started_s > LISTING_S:
+        if listing is None or now_s - listing.advanced_s > LISTING_S:
             partitions = self.node.view.ring.partitions
             listing = _Listing(key_of(prefix), _from_hex(cursor), partitions, now_s)
         while len(self._listings) >= LISTINGS_MAX:

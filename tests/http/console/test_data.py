@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
+from threading import Event
 from urllib.parse import quote, unquote_to_bytes
 
 import pytest
 import trio
 
 from dynamo_py.causality import decode_record
+from dynamo_py.http.console import browsing
 from dynamo_py.http.console.objects import ObjectPage, verdict
+from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.cluster import Explanation, Holding
 from dynamo_py.wire.keys import routing_key
 from tests.http.console.conftest import ODD
@@ -72,6 +76,31 @@ def test_each_key_is_on_one_page(console):
     names = [f"{number:03}" for number in range(450)]
     console.store.bucket("many").overwrite_many(dict.fromkeys(names, b"v"))
     assert sorted(console.gather("keys", bucket="many")) == names
+
+
+def test_a_page_of_buckets_is_not_complete_while_another_request_reads_a_partition(
+    console, monkeypatch
+):
+    console.store.bucket("shared").overwrite("key", b"v")
+    ask, is_waiting, may_answer = browsing.Browser.ask, Event(), Event()
+
+    async def ask_slowly(self, request, message, kind):
+        page = await ask(self, request, message, kind)
+        is_wanted = isinstance(message, CountKeys) and "shared" in [at.bucket for at in page.counts]
+        if is_wanted and not is_waiting.is_set():
+            is_waiting.set()
+            await trio.to_thread.run_sync(may_answer.wait)
+        return page
+
+    monkeypatch.setattr(browsing.Browser, "ask", ask_slowly)
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(console.gather, "buckets", prefix="shared")
+        try:
+            assert is_waiting.wait(20)
+            assert console.gather("buckets", prefix="shared") == ["shared"]
+        finally:
+            may_answer.set()
+        assert first.result() == ["shared"]
 
 
 def test_bytes_that_are_no_text_are_shown_and_not_edited(console):

@@ -303,3 +303,28 @@ def test_a_group_follows_the_changes_to_its_values(page, console):
     for value in ("first", "second"):
         console.store.bucket("sorted/live").overwrite("ann/1", value.encode())
         expect(page.locator(".preview")).to_have_text([value])
+
+
+def test_a_bucket_list_that_arrives_in_parts_shows_each_bucket_once(page):
+    names = [f"b{number:03}" for number in range(106)]
+    answers = iter(
+        [
+            (names[4:6], 0.2, None),
+            (names[2:102], 0.6, None),
+            (names[:100], 1, "ff"),
+            (names[103:], 0.2, None),
+            (names[101:], 0.6, None),
+            (names[100:], 1, None),
+        ]
+    )
+
+    def answer(route):
+        route.fulfill(json=dict(zip(("buckets", "looked", "next"), next(answers), strict=True)))
+
+    with page.route("**/console/data/buckets?*", answer):
+        open_view(page, "#/data")
+        expect(page.get_by_role("button", name="Show more")).to_be_visible()
+        expect(page.locator("ul.names li")).to_have_text(names[:100])
+        page.get_by_role("button", name="Show more").click()
+        expect(page.get_by_text("106 in total")).to_be_visible()
+        expect(page.locator("ul.names li")).to_have_text(names)

@@ -38,7 +38,7 @@ function keys(content, bucket, signal) {
       groupIn(key) ? h("a", { href: groupPath(bucket, groupIn(key)) }, name(keyText(key))) : keyLink(bucket, key)),
     load: async (prefix, cursor) => {
       const page = await get("keys", { bucket, prefix, cursor }, signal);
-      return { names: page.keys, isWhole: false, looked: page.looked, next: page.next, isDone: page.next === null };
+      return { names: page.keys, looked: page.looked, next: page.next };
     },
   });
 }

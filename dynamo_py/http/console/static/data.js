@@ -27,8 +27,7 @@ function buckets(main, signal) {
     item: (bucket) => h("li", null, h("a", { href: bucketPath(bucket) }, name(bucket))),
     load: async (prefix, cursor) => {
       const page = await get("buckets", { prefix, cursor }, signal);
-      const isWhole = page.looked === 1;
-      return { names: page.buckets, user: page.user, isWhole, looked: page.looked, next: page.next, isDone: isWhole && page.next === null };
+      return { names: page.buckets, user: page.user, isPartial: page.looked < 1, looked: page.looked, next: page.next };
     },
   });
 }

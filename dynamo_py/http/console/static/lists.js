@@ -4,6 +4,7 @@ import { button, count, expiry, h, keyLink, number, problem, show, span, table, 
 
 const ROWS_PER_PAGE = 50;
 const NAMES_PER_PAGE = 100;
+const NO_NAMES = { names: [], next: "" };
 
 // Replaces the lines of a list, but keeps each unchanged line, so that focus and clicks are not lost.
 function replaceLines(list, lines) {
@@ -24,38 +25,38 @@ export function browse(main, { head, label, hint, load, item, none, onEnter, liv
   let loading = null;
   let filter = "";
   let wanted = NAMES_PER_PAGE;
+  let shown = NO_NAMES;
 
-  async function more(prefix, cursor, mine) {
-    const before = found.children.length;
+  // Reads pages until the list has the wanted length. The node may answer with a partial page, which
+  // is requested again and then replaced, because further names can belong anywhere in it.
+  async function read(from, mine, onPage) {
+    let { names, next } = from;
     for (;;) {
-      const page = await load(prefix, cursor);
-      if (mine !== turn || signal.aborted) return;
-      // An incomplete page is requested again, and then contains more names.
-      page.names.slice(0).forEach((each, i) => {
-        const line = item(each);
-        const shown = found.children[before + i];
-        if (page.isWhole && shown) shown.replaceWith(line);
-        else if (!shown || !page.isWhole) found.append(line);
-      });
-      cursor = page.next ?? cursor;
-      const enough = found.children.length - before >= NAMES_PER_PAGE || page.isDone;
-      drawFoot(page, enough);
-      if (enough) return;
+      const page = await load(filter, next);
+      if (mine !== turn || signal.aborted) return null;
+      const visible = [...names, ...page.names];
+      if (!page.isPartial) [names, next] = [visible, page.next];
+      const state = { names, next, visible, page, isEnough: next === null || names.length >= wanted };
+      onPage?.(state);
+      if (state.isEnough) return state;
     }
   }
 
-  let next = null;
   const showMore = button("Show more", () => {
-    wanted = found.children.length + NAMES_PER_PAGE;
-    loading = more(filter, next, ++turn);
+    wanted = shown.names.length + NAMES_PER_PAGE;
+    const mine = ++turn;
+    loading = read(shown, mine, draw).catch((error) => {
+      if (mine === turn) draw({ ...shown, isEnough: true }); // The error is shown next to this button.
+      throw error;
+    });
     return loading;
   });
-  function drawFoot(page, enough) {
-    next = page.next;
-    const total = found.children.length;
-    const text = !page.isDone ? `Scanned ${Math.round(100 * page.looked)} % of the ring`
-      : total ? `${number(total)} in total` : none(filter, page);
-    const content = enough && !page.isDone ? showMore : h("p", { class: "quiet" }, text);
+  function draw(state) {
+    const { next, visible, page, isEnough } = shown = state;
+    replaceLines(found, visible.map(item));
+    const text = next !== null ? `Scanned ${Math.round(100 * page.looked)} % of the ring`
+      : visible.length ? `${number(visible.length)} in total` : none(filter, page);
+    const content = isEnough && next !== null ? showMore : h("p", { class: "quiet" }, text);
     if (!content.isEqualNode(foot.firstChild)) foot.replaceChildren(content);
   }
 
@@ -63,25 +64,20 @@ export function browse(main, { head, label, hint, load, item, none, onEnter, liv
   async function refresh() {
     const mine = turn;
     await Promise.allSettled([loading]);
-    const names = [];
-    let page = { next: "" };
-    while (mine === turn && !page.isDone && names.length < wanted) {
-      page = await load(filter, page.next);
-      names.push(...page.names);
-    }
-    if (mine !== turn) return refresh();
-    replaceLines(found, names.map(item));
-    drawFoot(page, true);
+    const state = await read(NO_NAMES, mine);
+    if (state) draw(state);
+    else if (!signal.aborted) await refresh();
   }
   const follow = live?.(refresh);
 
   const restart = (prefix) => {
     found.replaceChildren();
+    foot.replaceChildren();
     turn += 1;
     filter = prefix;
     wanted = NAMES_PER_PAGE;
     follow?.(encodeURIComponent(prefix.toWellFormed()));
-    loading = more(prefix, "", turn).catch((error) => {
+    loading = read(NO_NAMES, turn, draw).catch((error) => {
       if (!signal.aborted) foot.replaceChildren(problem(error));
     });
   };
