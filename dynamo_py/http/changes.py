@@ -21,7 +21,14 @@ from dynamo_py.http.riak.found import found_in
 from dynamo_py.http.riak.names import key_of, requested_bucket, text_of, view_of
 from dynamo_py.http.scans import json_value
 from dynamo_py.http.serving.descriptions import EVENTS, EXPIRED
-from dynamo_py.http.serving.event_streams import COMMENT_S, error_event, event_data, event_response
+from dynamo_py.http.serving.event_streams import (
+    COMMENT_S,
+    cursor_event,
+    error_event,
+    event_data,
+    event_response,
+    is_event_source,
+)
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.parameters import TIMEOUT_S, is_true, timeout_s_of
 from dynamo_py.http.serving.resource import Resource, route
@@ -70,7 +77,7 @@ async def feed_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
         await reader.start()  # An error in the first page can still set the HTTP status.
     except _NodeClosed as closed:
         raise closed.error from None
-    return event_response(_Events(node, reader, follow=follow, has_values=has_values))
+    return event_response(_Events(node, request, reader, follow=follow, has_values=has_values))
 
 
 class _NodeClosed(Exception):
@@ -110,9 +117,16 @@ class _Events:
     """The body of a stream. Each piece holds the events of one page, or a comment."""
 
     def __init__(
-        self, node: NodeApi, reader: FeedReader, *, follow: bool, has_values: bool
+        self,
+        node: NodeApi,
+        request: HttpRequest,
+        reader: FeedReader,
+        *,
+        follow: bool,
+        has_values: bool,
     ) -> None:
         self._node = node
+        self._is_event_source = is_event_source(request)
         self._reader = reader
         self._follow = follow
         self._has_values = has_values
@@ -143,8 +157,7 @@ class _Events:
             self._sent_cursor = change.cursor
         self._is_ended = reader.is_caught_up and not self._follow
         if reader.cursor != self._sent_cursor:
-            # An id without data dispatches no event, but keeps the client's cursor from expiring.
-            events.append(f"id: {reader.cursor}\n\n".encode())
+            events.append(cursor_event(reader.cursor, is_dispatched=self._is_event_source))
             self._sent_cursor = reader.cursor
         if trio.current_time() >= self._comment_at_s:
             self._comment_at_s = trio.current_time() + COMMENT_S

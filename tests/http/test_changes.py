@@ -49,7 +49,7 @@ def blocks(response):
             fields = {}
         else:
             name, _, value = line.decode().removesuffix("\n").partition(": ")
-            fields[name] = json.loads(value) if name == "data" else value
+            fields[name] = json.loads(value) if name == "data" and value else value
 
 
 def events(response):
@@ -106,6 +106,20 @@ def test_a_quiet_stream_sends_comments_and_newer_ids(node, monkeypatch):
         first, second = next(blocks(response)), next(blocks(response))
     assert first.keys() == second.keys() == {"", "id"}
     assert first["id"] != second["id"]
+
+
+@pytest.mark.parametrize("path", ["/buckets/b/changes?", "/console/data/changes?bucket=b&"])
+def test_an_event_source_gets_every_id_in_an_event_that_has_data(node, monkeypatch, path):
+    monkeypatch.setattr(changes, "COMMENT_S", 0.1)
+    path, browser = f"{path}cursor=now&values=false", {"Accept": "text/event-stream"}
+    with get(node, path, browser) as response:
+        first, second = next(blocks(response)), next(blocks(response))
+    assert [(each["event"], each["data"]) for each in (first, second)] == [("cursor", "")] * 2
+    assert first["id"] != second["id"]
+    node.store.bucket("b").overwrite("missed", b"1")
+    with get(node, path, browser | {"Last-Event-ID": first["id"]}) as response:
+        message = next(each for each in events(response) if "event" not in each)
+    assert message["data"] == {"key": "missed", "exists": True}
 
 
 def test_wrong_requests_get_a_status_instead_of_a_stream(node, dynamo_store):

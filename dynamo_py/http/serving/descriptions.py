@@ -322,7 +322,8 @@ TTL = answer(
 )
 EVENTS = answer(
     "One server-sent event per change. Its id is a cursor, and its data is a JSON object with"
-    " `key`, `exists` and `values`. An event of the type `error` ends the stream.",
+    " `key`, `exists` and `values`. An event of the type `cursor` has only a newer id. An event of"
+    " the type `error` ends the stream.",
     {"text/event-stream": {"schema": _TEXT}},
 )
 EXPIRED = answer("The cursor has expired. Start again without a cursor.", PLAIN)

@@ -41,6 +41,17 @@ def event_data(document: dict[str, Any]) -> bytes:
     return b"data: %b\n\n" % line
 
 
+def cursor_event(cursor: str, *, is_dispatched: bool) -> bytes:
+    """Return the block that gives a client a newer id although no key has changed.
+
+    Firefox ignores an id without data, and no browser shows such an id to scripts. So an
+    ``EventSource`` gets an event, whose name keeps it away from ``onmessage``. Other clients get
+    only the id, because a script may take every line with data for a change.
+    """
+    event = b"event: cursor\ndata: \n" if is_dispatched else b""
+    return b"id: %b\n%b\n" % (cursor.encode(), event)
+
+
 def error_event(error: DynamoError) -> bytes:
     """Return the event that ends a failed stream."""
     described = {"type": type(error).__name__, "message": error.message}
