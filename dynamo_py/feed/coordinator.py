@@ -3,6 +3,7 @@
     _open      If no sweep is in progress, start one that ends at the latest of the nodes' clocks.
     _list      Ask every primary which keys it has stored during the sweep's period.
     _judge     Defer the partitions without a majority, and find those whose logs are too short.
+    _locate    If logs are too short, find the former primaries that still have longer logs.
     _keys      Merge the lists, as far as all of them reach.
     _decide    Resolve pending proposals of strong keys, whose writes may have been acknowledged.
     read       Read the state of each key from its replicas, and compute the next position.
@@ -12,8 +13,9 @@ A node whose clock is behind advances it to the end of the sweep, so it cannot h
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 
 from msgspec.structs import replace
@@ -39,6 +41,7 @@ from dynamo_py.feed.sweep import (
     Verdict,
     common_end,
     is_before,
+    overlapping_count,
     promised_by,
     rewound,
     started,
@@ -56,8 +59,16 @@ from dynamo_py.wire.client.changes import (
 )
 from dynamo_py.wire.client.values import Get, Quorum
 from dynamo_py.wire.keys import SEPARATOR
-from dynamo_py.wire.levels import LEVEL_WITH_CHANGES
-from dynamo_py.wire.peer.change_log import ChangedKeys, GetLogTime, ListChanges, ListingEnd, LogTime
+from dynamo_py.wire.levels import LEVEL_WITH_CHANGES, LEVEL_WITH_FORMER_LOGS
+from dynamo_py.wire.peer.change_log import (
+    ChangedKeys,
+    GetLogStarts,
+    GetLogTime,
+    ListChanges,
+    ListingEnd,
+    LogStarts,
+    LogTime,
+)
 
 CLOCK_LEAD_MAX = timestamp_at(60_000)
 """The time by which the log of a silent node may plausibly be ahead of all other logs."""
@@ -86,6 +97,11 @@ def _check_region(view: ClusterView, position: FeedPosition) -> None:
     if name == own:
         raise cursor_expired(f"it belongs to an earlier region {own}, which has been removed")
     raise cursor_expired(f"it belongs to region {name:.64}, and this node is in region {own}")
+
+
+def _lacks_logs(logs: dict[bytes, LogState]) -> bool:
+    """Return whether a write can be acknowledged without reaching any of the complete logs."""
+    return sum(log is LogState.COMPLETE for log in logs.values()) < overlapping_count(len(logs))
 
 
 class FeedCoordinator:
@@ -146,6 +162,10 @@ class _PageReader:
         """The logs that are not complete although their node has answered."""
         self._deferred: set[int] = set()
         self._expired: set[int] = set()
+        self._suspects: dict[tuple[int, bytes], LogState] = {}
+        """The states of the logs whose inherited downtime no witness has explained."""
+        self._former_starts: dict[bytes, dict[int, int] | None] = {}
+        """The start of each log by member and partition, or None if the member has not answered."""
 
     async def read(self) -> ChangePage:
         """Run all steps, and return the page."""
@@ -153,7 +173,11 @@ class _PageReader:
         first = max(self._partitions.start, sweep.position.offset.partition)
         self._partitions = range(first, self._partitions.stop)
         self._judge(await self._list(ignores_inherited=False))
-        if (self._deferred or self._expired) and self._may_be_outage():
+        if self._needs_longer_logs():
+            await self._locate()
+            # A former primary may have finished its handover since the primaries have answered.
+            self._judge(await self._list(ignores_inherited=False))
+        if (self._deferred or self._expired) and self._weigh_downtimes():
             self._judge(await self._list(ignores_inherited=True))
         self._check_cursor()
         end = common_end(each.end for each in self._lists.values())
@@ -237,42 +261,97 @@ class _PageReader:
             self._states |= {(partition, node): LogState.LATE for partition in listed.late}
             self._states |= {(partition, node): LogState.TRIMMED for partition in listed.trimmed}
             self._states |= {(partition, node): LogState.UNKNOWN for partition in listed.unfit}
+        for address, state in self._suspects.items():
+            if self._states.get(address) is not LogState.TRIMMED:
+                self._states[address] = state
         for partition in self._partitions if self._states or self._rounds.silent else ():
             logs = self._logs(partition)
-            candidates = (node for node, log in logs.items() if log is not LogState.LATE)
-            verdict = verdict_of(
-                list(logs.values()),
-                is_strict=asked.for_backup,
-                has_witness=sweep.has_witness(partition, candidates),
-            )
+            verdict = self._verdict(partition, logs)
+            if self._may_grow(partition, logs, counts_silent=verdict is Verdict.EXPIRED):
+                logs |= {node: LogState.UNKNOWN for node in logs if logs[node] is LogState.LATE}
+                verdict = self._verdict(partition, logs)
             if verdict is not Verdict.READ:
                 (self._deferred if verdict is Verdict.DEFER else self._expired).add(partition)
 
-    def _may_be_outage(self) -> bool:
-        """Return whether a node that the reader has skipped could explain all signs of a rollback.
+    def _verdict(self, partition: int, logs: dict[bytes, LogState]) -> Verdict:
+        candidates = (
+            node
+            for node, log in logs.items()
+            if log is not LogState.LATE and not self._was_absent(partition, node)
+        )
+        return verdict_of(
+            list(logs.values()),
+            is_strict=self._asked.for_backup,
+            has_witness=self._sweep.has_witness(partition, candidates),
+        )
 
-        If such a node has handed a log over, the new owner only knows that the log was not running
-        at the cursor's time. A rollback affects a majority, and leaves no log that was running.
-        """
-        if not (self._sweep.position.backlog.nodes or self._sweep.last_read):
+    def _needs_longer_logs(self) -> bool:
+        """Return whether a partition would expire, or be read from too few logs, for late logs."""
+        if self._asked.for_backup:  # A backup copies the partition instead.
             return False
-        suspects = {at for (at, _), log in self._states.items() if log is LogState.TRIMMED}
-        for partition in suspects:
+        late = {at for (at, _), log in self._states.items() if log is LogState.LATE}
+        return any(_lacks_logs(self._logs(partition)) for partition in late - self._deferred)
+
+    @cached_property
+    def _older_members(self) -> set[bytes]:
+        members = self._view.local_nodes.items()
+        return {node for node, seen in members if 0 <= seen.level < LEVEL_WITH_FORMER_LOGS}
+
+    async def _locate(self) -> None:
+        members = self._view.local_nodes.keys() - self._older_members
+        replies = await self._rounds.fork().ask(dict.fromkeys(members, GetLogStarts()), LogStarts)
+        self._former_starts = {
+            node: dict(replies[node].starts) if node in replies else None for node in members
+        }
+
+    def _may_grow(
+        self, partition: int, logs: dict[bytes, LogState], *, counts_silent: bool
+    ) -> bool:
+        """Return whether a former primary may extend the late logs of a partition far enough."""
+        if not (self._former_starts and _lacks_logs(logs)):
+            return False
+        late = (node for node, log in logs.items() if log is LogState.LATE)
+        since = max((self._sweep.since(partition, node) for node in late), default=0)
+        return any(
+            counts_silent if starts is None else starts.get(partition, math.inf) <= since
+            for node, starts in self._former_starts.items()
+            if node not in logs
+        )
+
+    def _weigh_downtimes(self) -> bool:
+        """Decide which signs of a rollback count, and return whether any of them may be an outage.
+
+        If a node that the reader has skipped hands a log over, the new owner only knows that the
+        log was not running at the cursor's time. A rollback affects a majority, and leaves no log
+        that was running. So a witness refutes it, and a primary that has not answered still may.
+        """
+        sweep, may_be_outage = self._sweep, False
+        if not (sweep.position.backlog.nodes or sweep.last_read):
+            return False
+        for partition in {at for (at, _), log in self._states.items() if log is LogState.TRIMMED}:
             logs = self._logs(partition)
-            trimmed = sum(log is LogState.TRIMMED for log in logs.values())
-            if trimmed >= majority(len(logs)) or not any(
-                log is LogState.COMPLETE and self._is_witness(partition, node)
-                for node, log in logs.items()
-            ):
+            suspects = [node for node, log in logs.items() if log is LogState.TRIMMED]
+            witnesses = {log for node, log in logs.items() if self._is_witness(partition, node)}
+            if len(suspects) >= majority(len(logs)):
                 return False
-        return bool(suspects)
+            if LogState.COMPLETE in witnesses:
+                may_be_outage = True
+                continue
+            is_open = partition in self._expired and LogState.UNKNOWN in witnesses
+            may_be_outage |= is_open
+            for node in suspects:
+                self._suspects[partition, node] = LogState.UNKNOWN if is_open else LogState.TRIMMED
+        return may_be_outage
 
     def _is_witness(self, partition: int, node: bytes) -> bool:
-        """Return whether a complete log took part in the partition's last read."""
+        """Return whether nothing shows that a node's log missed the partition's last read."""
         sweep = self._sweep
         if partition not in sweep.last_read:
-            return not sweep.was_skipped(node)
-        return partition not in sweep.unwitnessed and partition not in self._lists[node].absent
+            return sweep.has_joined_last_sweep(node)
+        return partition not in sweep.unwitnessed and not self._was_absent(partition, node)
+
+    def _was_absent(self, partition: int, node: bytes) -> bool:
+        return node in self._lists and partition in self._lists[node].absent
 
     def _check_cursor(self) -> None:
         asked = self._asked
@@ -379,10 +458,30 @@ class _PageReader:
             for node, log in logs:
                 if log is LogState.UNKNOWN and sweep.was_skipped(node):
                     sweep.skip_node(node)  # Its older entries for this partition are still unread.
-            sweep.defer(partition, [node for node, log in logs if log is LogState.COMPLETE])
+            answered = [node for node, log in logs if log is LogState.COMPLETE]
+            sweep.defer(partition, answered, self._accounted(partition))
         for partition in sweep.resumed_partitions:
             if partition in visited and partition not in self._deferred:
                 sweep.record_read(partition, silent & set(self._view.route(partition).primaries))
+
+    def _accounted(self, partition: int) -> set[bytes]:
+        """Return the primaries that need no mark in the cursor to tell whether they are witnesses.
+
+        The mark applies to the whole partition, so it would also disqualify the real witnesses.
+        """
+        time, primaries = self._sweep.last_read_of(partition), self._view.route(partition).primaries
+        if not time or self._older_members:
+            return set()  # An older release relies on the mark alone.
+        # A downtime stays with the log, and shows that it has missed the read.
+        down = {
+            node
+            for node in self._lists.keys() & primaries
+            if any(start < time < end for start, end in self._lists[node].downtimes)
+        }
+        missed = {node for node in primaries if 0 < promised_by(node, self._asked.position) < time}
+        if len(missed) < len(primaries) - majority(len(primaries)):
+            return down
+        return down | (set(primaries) - missed)  # The read needed all other primaries.
 
     def _keep_promises(self) -> None:
         """Keep the evidence of a rollback until enough nodes have answered to judge it."""

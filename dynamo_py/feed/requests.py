@@ -24,9 +24,11 @@ from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.change_log import (
     ChangedKeys,
     GetLogEntries,
+    GetLogStarts,
     GetLogTime,
     ListChanges,
     LogEntries,
+    LogStarts,
     LogTime,
     ReadStates,
     StoredStates,
@@ -60,12 +62,17 @@ class LogRequests:
             ReadStates: self._read_states,
             WatchLog: watches.watch,
             GetLogEntries: self._entries,
+            GetLogStarts: self._starts,
             ExpireCursors: self._expire_cursors,
         }
 
     def _time(self, asked: GetLogTime, reply: OnReply) -> None:
         restores = list(self._log.restores.items()) if asked.with_restores else []
         reply(LogTime(self._log.clock.now(), restores))
+
+    def _starts(self, asked: GetLogStarts, reply: OnReply) -> None:
+        log = self._log
+        reply(LogStarts([(at, log.start_of(each)) for at, each in sorted(log.coverage.items())]))
 
     def _expire_cursors(self, asked: ExpireCursors, reply: OnReply) -> None:
         self._log.mark_restored(asked.prefix, lambda error: reply(error or Done()))
@@ -114,8 +121,18 @@ class LogRequests:
         counted = self._counted(asked.cut, snapshots)
         uncut = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
         absent = self._absent_at(last_read, asked.promised)
+        earliest = min((since for _, _, since in asked.partitions), default=asked.until)
         return ChangedKeys(
-            listing.keys, listing.end, undecided, unfit, late, trimmed, restored, uncut, absent
+            listing.keys,
+            listing.end,
+            undecided,
+            unfit,
+            late,
+            trimmed,
+            restored,
+            uncut,
+            absent,
+            log.downtimes_after(earliest),
         )
 
     def _absent_at(self, times: dict[int, int], promised: int) -> list[int]:
@@ -219,7 +236,7 @@ class LogRequests:
         if coverage is None:
             reply(LogEntries([], now, has_more=False, start=now))
             return
-        start = max(coverage.start, log.entries.trimmed)
+        start = log.start_of(coverage)
         page = log.entries.read(asked.partition, max(asked.after, start), now, SORTED_ENTRIES)
         start, downtimes = max(start, page.lost), log.downtimes_of(coverage)
         has_more = page.until < now

@@ -35,6 +35,12 @@ class Rounds:
         self.silent: set[bytes] = set()
         """The nodes that were needed, but are down or have not answered."""
 
+    def fork(self) -> Rounds:
+        """Return rounds that skip the silent nodes, but whose own failures do not count here."""
+        forked = Rounds(self._peers, self.view, self._left_s)
+        forked.silent |= self.silent
+        return forked
+
     async def ask(self, requests: Mapping[bytes, Message], kind: type[M]) -> dict[bytes, M]:
         """Send each node its request, and return the replies. Raises `PlacementChanged`."""
         view, wait_s = self.view, self._left_s() * ROUND_SHARE

@@ -10,7 +10,7 @@ it has read each node that did not answer.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from enum import Enum, auto
 
 from dynamo_py.coordinator.replicas.quorum import majority
@@ -43,6 +43,11 @@ class Verdict(Enum):
     EXPIRED = auto()
 
 
+def overlapping_count(replicas: int) -> int:
+    """Return the smallest number of replicas that always overlaps every majority."""
+    return replicas - majority(replicas) + 1
+
+
 def verdict_of(states: Sequence[LogState], *, is_strict: bool, has_witness: bool) -> Verdict:
     """Decide whether a partition can be read, given the state of each primary's log.
 
@@ -55,7 +60,7 @@ def verdict_of(states: Sequence[LogState], *, is_strict: bool, has_witness: bool
     """
     count, quorum = Counter(states), majority(len(states))
     complete, unknown = count[LogState.COMPLETE], count[LogState.UNKNOWN]
-    overlapping = len(states) - quorum + 1
+    overlapping = overlapping_count(len(states))
     if complete >= overlapping and len(states) - unknown >= quorum:
         return Verdict.READ
     if is_strict and len(states) - unknown >= quorum:
@@ -165,6 +170,10 @@ class Sweep:
         """Return whether the previous sweep has left the node's log to this sweep."""
         return node in self._backlog.nodes
 
+    def has_joined_last_sweep(self, node: bytes) -> bool:
+        """Return whether the node has answered at least the first page of the previous sweep."""
+        return not self.was_skipped(node) or self._backlog.promises.get(node) == self.position.since
+
     def has_witness(self, partition: int, nodes: Iterable[bytes]) -> bool:
         """Return whether one of ``nodes`` took part when the partition was last read."""
         if partition in self._backlog.unwitnessed:
@@ -175,8 +184,14 @@ class Sweep:
             for node in nodes
         )
 
-    def defer(self, partition: int, answered: Sequence[bytes]) -> None:
-        """Leave a partition to the next sweep. ``answered`` are its primaries with a usable log."""
+    def defer(
+        self, partition: int, answered: Sequence[bytes], accounted: Container[bytes] = ()
+    ) -> None:
+        """Leave a partition to the next sweep. ``answered`` are its primaries with a usable log.
+
+        For the nodes in ``accounted``, the next sweep can tell without help whether they took part
+        in the last read.
+        """
         times = [self.since(partition, node) for node in answered if node not in self._next.nodes]
         own = self._backlog.partitions.get(partition, self.position.since)
         self._next.partitions[partition] = min(
@@ -184,15 +199,17 @@ class Sweep:
         )
         if partition in self.unscanned:
             self._next.unscanned.add(partition)
-        if last_read := self._last_read_of(partition):
+        if last_read := self.last_read_of(partition):
             self._next.last_read[partition] = last_read
         # The next sweep no longer knows which of the nodes that have answered were skipped.
+        doubtful = [node for node in answered if node not in accounted]
         if partition in self._backlog.unwitnessed or (
-            answered and not self.has_witness(partition, answered)
+            doubtful and not self.has_witness(partition, doubtful)
         ):
             self._next.unwitnessed.add(partition)
 
-    def _last_read_of(self, partition: int) -> int:
+    def last_read_of(self, partition: int) -> int:
+        """Return the end of the last sweep that has read any of the partition, or 0."""
         offset = self.position.offset
         if offset.partition == partition and (offset.key or offset.floor):
             return self.position.until

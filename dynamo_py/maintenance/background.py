@@ -27,6 +27,7 @@ from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
 from dynamo_py.maintenance.index_builder import IndexBuilder
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
 from dynamo_py.maintenance.ownership_transfer.departing_logs import DepartingLogs
+from dynamo_py.maintenance.ownership_transfer.former_logs import FormerLogs
 from dynamo_py.maintenance.ownership_transfer.leave import Departure
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.ownership_transfer.regrouping import Regrouping
@@ -106,7 +107,7 @@ class Background:
         self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
         self._construct_ring_changes(in_sync_replicas)
         self._takeover = Takeover(membership, self.target_ring, answering_at)
-        self._departure = Departure(membership, links, is_empty=self._is_empty, on_left=on_left)
+        self._departure = Departure(membership, links, is_empty=self._may_leave, on_left=on_left)
         self.rollback_detection = RollbackDetection(
             progress,
             in_sync_replicas,
@@ -122,11 +123,18 @@ class Background:
         """Construct the parts that fill new replicas and delete old ones."""
         copies, exchanges = self._copies, self.anti_entropy
         self._handover = handover = ProposalHandover(proposals, peers, self._view)
-        self._displaced_logs = DepartingLogs(copies.change_log, exchanges)
-        extend = self._displaced_logs.extend_in_transfer
-        logs = LogHandover(copies.change_log, peers, self._view, self.throttle.permit, extend)
+        log = copies.change_log
+        self._departing_logs = departing = DepartingLogs(log, exchanges)
+        self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
         self.receiver = TransferReceiver(exchanges, copies.store, handover, logs)
-        self.cleanup = Cleanup(exchanges, self.receiver, handover)
+        self.cleanup = Cleanup(
+            exchanges, self.receiver, handover, is_logged=log.coverage.__contains__
+        )
+        self.former_logs = FormerLogs(
+            log, exchanges, departing, is_receiving=self.receiver.is_receiving
+        )
+        self.receiver.on_abandoned.subscribe(self.former_logs.notify)
+        self.former_logs.on_stopped.subscribe(self.cleanup.notify)
         self.damage_times = DamageTimes()
         self.bootstrap = Bootstrap(in_sync_replicas, exchanges, self.receiver, handover, logs)
 
@@ -147,6 +155,13 @@ class Background:
     def _is_empty(self) -> bool:
         return self._copies.is_empty() and self._handover.is_empty()
 
+    def _may_leave(self) -> bool:
+        return self._is_empty() and not self._copies.change_log.coverage
+
+    def _on_replaced(self, partition: int) -> None:
+        self.former_logs.on_replaced(partition)
+        self.cleanup.on_replaced(partition)
+
     def _construct_ring_changes(self, in_sync_replicas: InSyncReplicas) -> None:
         """Construct the parts that give tokens away and change the number of replicas."""
         self.sender = TransferSender(
@@ -155,9 +170,9 @@ class Background:
             self.anti_entropy,
             in_sync_replicas,
             is_empty=self._is_empty,
-            on_replaced=self.cleanup.on_replaced,
+            on_replaced=self._on_replaced,
         )
-        logs = DepartingLogs(self._copies.change_log, self.anti_entropy)
+        logs = self._departing_logs
         self.step_preparation = StepPreparation(
             self._membership, self.sender, self.receiver, self.bootstrap, self.cleanup, logs
         )
@@ -189,6 +204,8 @@ class Background:
             ("due index builder", self.due_builder.run),
             ("transfer receiver", self.receiver.run),
             ("cleanup", self.cleanup.run),
+            ("offering of change logs", self.former_logs.offer),
+            ("taking of change logs", self.former_logs.take),
             ("regrouping", self.regrouping.run),
             ("index builder", self.index_builder.run),
             ("change log trimming", self.log_trimmer.run),
@@ -225,6 +242,7 @@ class Background:
     def commit_failed(self) -> None:
         """Handle a failed commit, which may have lost records of replicas already confirmed."""
         self.receiver.discard_confirmations()
+        self.former_logs.notify()
         self.cleanup.recheck_all()
 
     def on_damage(self, partition: int) -> None:
@@ -249,7 +267,8 @@ class Background:
         self.bootstrap.on_placement(before)
         # This must come after `bootstrap`, which asks the receiver for its confirmed replicas.
         self.receiver.on_placement()
-        self._displaced_logs.on_placement(before)
+        self._departing_logs.on_placement(before)
+        self.former_logs.on_placement(before)
         self.cleanup.on_placement()
         self.hint_delivery.on_placement()
 

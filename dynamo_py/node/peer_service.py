@@ -47,6 +47,7 @@ from dynamo_py.wire.client.cluster import GetHints, GetSync
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.change_log import OfferLogs
 from dynamo_py.wire.peer.membership import AskProgress, GetNodeFacts, Join, NodeFacts, Progress
 from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
 
@@ -153,6 +154,7 @@ class PeerService:
             on_unexpected=on_unexpected,
         )
         replicas.include(regions.handlers, home.handlers)
+        replicas.include({OfferLogs: background.former_logs.answer})
         self.requests = PeerRequests(
             recorder().replicas(replicas),
             membership,

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from dynamo_py import CursorExpired
+from dynamo_py.client.changes.reader import FeedReader, ReaderLimits
 from dynamo_py.feed.sweep import Sweep, started
 from dynamo_py.wire.client.changes import Backlog, ExpireCursors, FeedPosition
 from feeds import cursor_now, is_expired, read_all
@@ -225,4 +226,87 @@ async def test_nodes_that_join_together_do_not_inherit_the_same_outage(sim, buck
     cursor = await cursor_now(bucket)
     await rolling_restart(sim, skipped)
     await grow(sim, 3)
+    assert not await is_expired(bucket, cursor)
+
+
+async def join_in_place_of(sim, k):
+    """Add a node, and let it take over all logs of node ``k``."""
+    await grow(sim, 1)
+    await sim.store.admin.leave(f"n{k}")
+    await until(lambda: k not in sim.nodes)
+    await sim.wait_converged()
+
+
+async def polled(bucket, cursor):
+    feed = bucket.changes(cursor)
+    await feed.poll(2)
+    return feed.cursor
+
+
+@pytest.mark.parametrize("lost", [(2,), (1, 2)], ids=str)
+@simulated()
+async def test_a_skipped_node_that_answers_alone_does_not_disqualify_a_witness(sim, bucket, lost):
+    await fill(bucket, KEYS)
+    sim.crash(3)
+    await trio.sleep(20)
+    cursor = await cursor_now(bucket)
+    await trio.sleep(1)
+    await rolling_restart(sim, 3)
+    sim.pause(1)
+    sim.pause(2)
+    await trio.sleep(10)
+    cursor = await polled(bucket, cursor)
+    sim.resume(1)
+    sim.resume(2)
+    await rolling_restart(sim, *lost, wipe=True)
+    if 1 not in lost:
+        await join_in_place_of(sim, 3)
+    assert await is_expired(bucket, cursor) == (1 in lost)
+
+
+@simulated()
+async def test_an_inherited_downtime_waits_for_the_witness_that_can_explain_it(sim, bucket):
+    await fill(bucket, KEYS)
+    sim.crash(3)
+    await trio.sleep(20)
+    cursor = await cursor_now(bucket)
+    await rolling_restart(sim, 3)
+    await rolling_restart(sim, 2, wipe=True)
+    await join_in_place_of(sim, 3)
+    sim.crash(1)
+    await trio.sleep(10)
+    cursor = await polled(bucket, cursor)
+    await rolling_restart(sim, 1)
+    assert not await is_expired(bucket, cursor)
+
+
+@pytest.mark.parametrize("answers_alone", [False, True])
+@simulated()
+async def test_a_node_that_fails_during_a_sweep_still_explains_a_downtime(
+    sim, bucket, answers_alone
+):
+    cursor = await cursor_now(bucket)
+    await fill(bucket, 3 * KEYS)
+    sim.crash(3)
+    await trio.sleep(20)
+    requests = sim.store.low_level.requests
+    reader = FeedReader(requests, b"b\0", cursor, follow=True, timeout_s=60, limits=ReaderLimits(4))
+    for _ in range(2 * KEYS):
+        await reader.fill()
+        reader.take()
+    sim.pause(1)
+    await trio.sleep(10)
+    while reader.take():
+        pass
+    await reader.fill(0)
+    cursor = reader.cursor
+    sim.resume(1)
+    if answers_alone:
+        sim.pause(2)
+        await trio.sleep(10)
+        cursor = await polled(bucket, cursor)
+        sim.resume(2)
+    await rolling_restart(sim, 3)
+    await rolling_restart(sim, 2, wipe=True)
+    await join_in_place_of(sim, 3)
     assert not await is_expired(bucket, cursor)

@@ -252,17 +252,19 @@ class AntiEntropy:
         *,
         is_fetching: bool = True,
         is_urgent: bool = False,
+        repairs_former: bool = False,
     ) -> ExchangeOutcome:
         """Compare this node's replica of ``partition`` with the peer's, and repair both.
 
         If ``is_fetching`` is false, only the peer's replica is repaired. Set ``is_urgent`` if
         client writes are waiting for the exchange. It then bypasses the throttle, and does not
-        pause to let writes in flight arrive.
+        pause to let writes in flight arrive. A peer that is not a primary is repaired only if
+        ``repairs_former`` is set.
 
         Raises `NodeUnavailable` if the peer does not answer or the ring is changing. Errors from
         the store are propagated.
         """
-        exchange = _Exchange(self, partition, peer, is_fetching, is_urgent, None)
+        exchange = _Exchange(self, partition, peer, is_fetching, is_urgent, None, repairs_former)
         return await self._run(partition, exchange)
 
     async def pull(self, partition: int, peer: bytes, puller: Puller) -> ExchangeOutcome:
@@ -314,6 +316,7 @@ class _Exchange:
     _is_fetching: bool
     _is_urgent: bool
     _puller: Puller | None
+    _repairs_former: bool = False
     outcome: ExchangeOutcome = field(default_factory=ExchangeOutcome)
 
     def __post_init__(self) -> None:
@@ -527,7 +530,7 @@ class _Exchange:
         plan = plan_repair(rows, unknown_there, self._readable_record)
         self.outcome.differences += plan.keys
         await self.fetch(plan.fetch if self._is_fetching else ())
-        if not self._view.is_primary(self._partition, self._peer):
+        if not (self._repairs_former or self._view.is_primary(self._partition, self._peer)):
             # A former primary needs no records, and a node of another region pulls them itself.
             return
         for first in range(0, len(plan.push), PUSHES_MAX):

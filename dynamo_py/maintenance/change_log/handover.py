@@ -6,12 +6,17 @@
    start of the giver's log.
 
 So each change is either among the giver's entries, or is stored here after the own log has started.
+
+This node may already be logging the partition, as a former primary or after an earlier attempt.
+That log may be the only copy of another node's log, so it is extended instead of being replaced.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Protocol
 
 import msgspec
 import trio
@@ -22,7 +27,7 @@ from dynamo_py.errors import NodeUnavailable, ProtocolError
 from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.change_log.rows import Coverage, Entry
+from dynamo_py.replica.change_log.rows import Coverage, Entry, overlaps
 from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime
 
 Permit = Callable[[], Awaitable[object]]
@@ -44,6 +49,18 @@ async def inherit_clock_and_restores(
         log.add_restores(reply.restores)
 
 
+class OlderLogs(Protocol):
+    """Extends a running log backwards, as `DepartingLogs` does."""
+
+    async def inherit(self, partition: int, source: bytes) -> Coverage:
+        """Add the older entries of ``source``, and return the resulting coverage."""
+        ...
+
+    async def extend_in_transfer(self, partition: int, giver: bytes) -> None:
+        """Try to add the older entries of the partition's primaries other than ``giver``."""
+        ...
+
+
 class _Copied(msgspec.Struct):
     """The period of a giver's log that is stored on this node."""
 
@@ -62,10 +79,9 @@ class LogHandover:
         peers: PeerAsking,
         view: Callable[[], ClusterView],
         permit: Permit,
-        extend: Callable[[int, bytes], Awaitable[None]],
+        older: OlderLogs,
     ) -> None:
-        """``extend`` adds older entries from a partition's primaries other than the giver."""
-        self._extend = extend
+        self._older = older
         self._log = log
         self._peers = peers
         self._view = view
@@ -85,39 +101,56 @@ class LogHandover:
     async def copy(self, partition: int, giver: bytes) -> None:
         """Fetch the entries that ``giver`` has so far. Raises `DynamoError`."""
         async with self._locks[partition]:
-            if partition not in self._log.coverage and (
-                copied := await self._resume(partition, giver, self._permit)
-            ):
+            if partition in self._log.coverage:
+                with suppress(ProtocolError):  # The giver runs a release without a log.
+                    await self._older.inherit(partition, giver)
+            elif copied := await self._resume(partition, giver, self._permit):
                 self._copied[partition] = copied
 
     async def take_over(self, partition: int, giver: bytes, *, replaces_giver: bool) -> None:
         """Continue the giver's log on this node. Raises `DynamoError`."""
-        log = self._log
         async with self._locks[partition]:
             if self._is_primary(partition):
                 return
-            is_contested = partition in log.coverage  # Another giver's transfer may win.
-            log.stop(partition)  # An earlier attempt has missed the changes since it failed.
-            copied = await self._resume(partition, giver, trio.lowlevel.checkpoint)
-            if copied is None:
-                return
-            log.start(partition)
-            own = log.coverage[partition]
-            await self._fetch(partition, copied, trio.lowlevel.checkpoint)
-            if log.coverage.get(partition) is not own:
-                raise NodeUnavailable("the change log has been restarted meanwhile")
-            log.cover(
-                partition, Coverage(min(copied.start, own.start), own.start, copied.downtimes)
-            )
-            await flush(log)
-            if is_contested or not replaces_giver:
-                await self._extend(partition, giver)
+            is_running = partition in self._log.coverage
+            if is_running:
+                with suppress(ProtocolError):
+                    await self._continue_own(partition, giver)
+            elif copied := await self._resume(partition, giver, trio.lowlevel.checkpoint):
+                await self._continue_copy(partition, copied)
+            if is_running or not replaces_giver:  # Another giver's transfer may win.
+                await self._older.extend_in_transfer(partition, giver)
 
     def end(self, partition: int) -> None:
-        """Drop the state of a transfer that has finished or was abandoned."""
+        """Drop the state of a transfer that has finished or was abandoned.
+
+        The log keeps running, because the transfer may have finished without this node's knowledge.
+        """
         self._copied.pop(partition, None)
-        if not self._is_primary(partition):
-            self._log.stop(partition)
+
+    async def _continue_copy(self, partition: int, copied: _Copied) -> None:
+        self._log.start(partition)
+        own = self._log.coverage[partition]
+        latest_start = await self._fetch(partition, copied, trio.lowlevel.checkpoint)
+        start = min(copied.start, own.start)
+        await self._replace(partition, own, Coverage(start, own.start, copied.downtimes))
+        if latest_start < start:  # The giver has extended its log since the copy began.
+            await self._older.inherit(partition, copied.giver)
+
+    async def _continue_own(self, partition: int, giver: bytes) -> None:
+        own = await self._older.inherit(partition, giver)
+        # No reader has advanced this node's clock for the partition since then, so the own entries
+        # for the giver's later changes may be behind a cursor.
+        copied = _Copied(giver, until=max(own.start, own.taken_over))
+        await self._fetch(partition, copied, trio.lowlevel.checkpoint)
+        downtimes = (*overlaps(own.downtimes, [(0, copied.start)]), *copied.downtimes)
+        await self._replace(partition, own, Coverage(own.start, self._log.clock.now(), downtimes))
+
+    async def _replace(self, partition: int, own: Coverage, coverage: Coverage) -> None:
+        if self._log.coverage.get(partition) is not own:
+            raise NodeUnavailable("the change log has been restarted meanwhile")
+        self._log.cover(partition, coverage)
+        await flush(self._log)
 
     def _is_primary(self, partition: int) -> bool:
         view = self._view()
@@ -151,7 +184,8 @@ class LogHandover:
                 await permit()
         return False
 
-    async def _fetch(self, partition: int, copied: _Copied, permit: Permit) -> None:
+    async def _fetch(self, partition: int, copied: _Copied, permit: Permit) -> int:
+        """Store the giver's further entries, and return the current start of its log."""
         while True:
             asked = GetLogEntries(partition, copied.until)
             page = await ask(self._peers, self._view(), copied.giver, asked)
@@ -163,7 +197,7 @@ class LogHandover:
             copied.start, copied.until = max(copied.start, page.start), page.until
             copied.downtimes = page.downtimes
             if not page.has_more:
-                return
+                return page.start
             await permit()
 
     def _store(self, partition: int, entries: list[Entry]) -> None:

@@ -7,6 +7,8 @@ Otherwise, this node first sends each current primary the records that the prima
 ring may have changed without a transfer, through a merge of two rings, and then this replica may
 hold records that exist nowhere else.
 
+A replica also stays until the primaries have taken over its change log (former_logs.py).
+
 Records are deleted only as long as the replica still has exactly the contents that were confirmed
 or sent. (docs/design/ownership-transfer.md)
 """
@@ -14,6 +16,7 @@ or sent. (docs/design/ownership-transfer.md)
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import partial
 
 import trio
@@ -43,8 +46,15 @@ class Cleanup:
     """The background loop that deletes the replicas that this node no longer needs."""
 
     def __init__(
-        self, anti_entropy: AntiEntropy, receiver: TransferReceiver, proposals: ProposalHandover
+        self,
+        anti_entropy: AntiEntropy,
+        receiver: TransferReceiver,
+        proposals: ProposalHandover,
+        *,
+        is_logged: Callable[[int], bool],
     ) -> None:
+        """``is_logged`` returns whether this node's change log of a partition is still running."""
+        self._is_logged = is_logged
         self._anti_entropy = anti_entropy
         self._trees = anti_entropy.tree_builder.trees
         self._replica = anti_entropy.replica
@@ -64,7 +74,7 @@ class Cleanup:
         """Number of partitions that this node still stores although it is not their primary."""
 
     def notify(self) -> None:
-        """Retry the cleanup now, because a node that was down may be up again."""
+        """Retry the cleanup now, because a node may be up again or a change log has stopped."""
         self._work.set()
 
     def on_placement(self) -> None:
@@ -115,6 +125,9 @@ class Cleanup:
         for partition in range(self._view().ring.partitions):
             if not self._is_unneeded(partition):
                 self._empty.discard(partition)
+            elif self._is_logged(partition):
+                self._empty.discard(partition)
+                found.append(partition)
             elif partition not in self._empty:
                 if checked % CHECKED_PARTITIONS == 0:
                     await self._throttle.permit()
@@ -153,6 +166,8 @@ class Cleanup:
         if root is None or self._replaced.pop(partition, None) != root or is_hinted:
             compared_placement = self._view().placement.digest(partition)
             root = await self._send_to_primaries(partition)
+        if self._is_logged(partition):
+            raise NodeUnavailable("the primaries have not taken over the change log yet")
         removed = 0
         read = partial(self._replica.scan, partition, limit=REMOVED_ROWS)
         async for page in Pages(self._throttle.permit, read):

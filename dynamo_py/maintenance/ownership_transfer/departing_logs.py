@@ -14,12 +14,13 @@ earlier, the remaining primary extends its own log backwards:
 An interrupted attempt leaves the start of the log unchanged, so it cannot cause a gap.
 
 The receiver of a transfer takes the same steps if the giver may not be the primary that departs.
-Otherwise, a giver that has recently lost its disk could replace a long log with its short log.
+Otherwise, a giver that has recently lost its disk could replace a long log with its short log. So
+does a primary to which a former primary offers its log (former_logs.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
 from contextlib import suppress
 
 import trio
@@ -33,7 +34,7 @@ from dynamo_py.maintenance.change_log.handover import inherit_clock_and_restores
 from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.change_log.rows import PACKED_ENTRIES, Coverage, Entry
+from dynamo_py.replica.change_log.rows import PACKED_ENTRIES, Coverage, Entry, Period, overlaps
 from dynamo_py.wire.peer.change_log import GetLogEntries, LogEntries
 
 SEARCH_MARGIN = timestamp_at(5000)
@@ -46,8 +47,6 @@ GAIN_MIN = 0.1
 """A transfer copies a second log only if it reaches back further by this share. Nodes trim their
 logs at different times, so the starts nearly always differ slightly."""
 
-Period = tuple[int, int]
-
 
 class DepartingLogs:
     """Extends this node's change logs with the logs of departing primaries."""
@@ -58,6 +57,8 @@ class DepartingLogs:
         self._permit = anti_entropy.throttle.permit
         self._finished: dict[tuple[int, bytes], Coverage] = {}
         """The own coverage after each successful `extend`, by partition and source."""
+        self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+        """One lock per partition, because each attempt clears the entries of the others."""
         self._displaceable: dict[int, tuple[int, dict[bytes, LogEntries]]] = {}
         """For each partition in transfer, its `Coverage.taken_over` and the other primaries' logs,
         without their entries."""
@@ -67,27 +68,40 @@ class DepartingLogs:
         self._finished.clear()
 
     async def extend(self, partition: int, source: bytes) -> None:
-        """Make the partition's log reach back as far as ``source``'s. Raises `DynamoError`."""
+        """Call `inherit`, unless that has succeeded since the last `reset`."""
         own = self._log.coverage.get(partition)
-        if own is None:
-            raise NodeUnavailable("a replica is not in sync yet")
-        if self._finished.get((partition, source)) is own:
-            return
-        peers, view = self._anti_entropy.peers, self._anti_entropy.view()
-        await inherit_clock_and_restores(self._log, peers, view, source)
-        theirs = await self._page(source, partition, self._log.clock.now())
-        if max(theirs.start, self._entries.trimmed) < own.start:
-            if (await self._anti_entropy.exchange(partition, source)).failed:
+        if own is None or self._finished.get((partition, source)) is not own:
+            self._finished[partition, source] = await self.inherit(partition, source)
+
+    def is_extending(self, partition: int) -> bool:
+        """Return whether `inherit` is running for the partition."""
+        return partition in self._locks and self._locks[partition].locked()
+
+    async def inherit(self, partition: int, source: bytes) -> Coverage:
+        """Make the partition's log reach back as far as ``source``'s, and return its coverage.
+
+        Raises `DynamoError`.
+        """
+        async with self._locks[partition]:
+            own = self._log.coverage.get(partition)
+            if own is None:
+                raise NodeUnavailable("a replica is not in sync yet")
+            peers, view = self._anti_entropy.peers, self._anti_entropy.view()
+            await inherit_clock_and_restores(self._log, peers, view, source)
+            theirs = await self._page(source, partition, self._log.clock.now())
+            if max(theirs.start, self._entries.trimmed) >= own.start:
+                return own
+            if (await self._anti_entropy.exchange(partition, source, repairs_former=True)).failed:
                 raise NodeUnavailable("some records could not be copied")
             await self._clear_before_start(partition, own)
             start = await self._copy(partition, own, source, theirs)
-            downtimes = await self._shared_downtimes(partition, own, theirs)
+            downtimes = await self._inherited_downtimes(partition, own, theirs)
             self._check_unchanged(partition, own)
             if start < own.start:
                 own = Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes))
                 self._log.cover(partition, own)
                 await flush(self._log)
-        self._finished[partition, source] = own
+            return own
 
     async def extend_in_transfer(self, partition: int, giver: bytes) -> None:
         """Try to extend the log from each other primary whose log is clearly longer."""
@@ -106,7 +120,7 @@ class DepartingLogs:
                 own = self._log.coverage.get(partition)
                 if own and own.start - logs[node].start > GAIN_MIN * (now - own.start):
                     with suppress(DynamoError):
-                        await self.extend(partition, node)
+                        await self.inherit(partition, node)
 
     def on_placement(self, before: Placement) -> None:
         """Give each transferred log the downtimes of the primary that this node has displaced.
@@ -125,7 +139,7 @@ class DepartingLogs:
             displaced = dict(zip(sorted(now - was), sorted(was - now), strict=False))
             theirs = logs.get(displaced.get(view.me, b""))
             if own and theirs and own.taken_over == taken_over:
-                downtimes = (*_overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
+                downtimes = (*overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
                 self._log.cover(partition, own._replace(downtimes=downtimes))
 
     async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
@@ -193,24 +207,21 @@ class DepartingLogs:
             since = page.until
         return sorted(keys)
 
-    async def _shared_downtimes(
+    async def _inherited_downtimes(
         self, partition: int, own: Coverage, theirs: LogEntries
     ) -> list[Period]:
-        """Return the parts of the source's downtimes in which no primary's log was running.
+        """Return the source's downtimes that no primary has, or during which none was logging.
 
         Several primaries may copy the same log. If they all inherited an ordinary outage of its
         owner, a sweep would mistake that outage for a rollback of a majority.
         """
         view = self._anti_entropy.view()
-        downtimes = _overlaps(theirs.downtimes, [(0, own.start)])
+        shared = unique = overlaps(theirs.downtimes, [(0, own.start)])
         for node in view.preference_list(partition).primaries:
-            if downtimes and node != view.me:
+            if (shared or unique) and node != view.me:
                 other = await self._page(node, partition, self._log.clock.now())
-                downtimes = _overlaps(downtimes, [(0, other.start), *other.downtimes])
-        return downtimes
-
-
-def _overlaps(first: Sequence[Period], second: Sequence[Period]) -> list[Period]:
-    """Return the periods that are within both a period of ``first`` and one of ``second``."""
-    pairs = {(max(one[0], other[0]), min(one[1], other[1])) for one in first for other in second}
-    return sorted((start, end) for start, end in pairs if start < end)
+                shared = overlaps(shared, [(0, other.start), *other.downtimes])
+                # A copy of a downtime may have been cut short, but rarely at both ends.
+                known = {timestamp for period in other.downtimes for timestamp in period}
+                unique = [period for period in unique if known.isdisjoint(period)]
+        return sorted({*shared, *unique})

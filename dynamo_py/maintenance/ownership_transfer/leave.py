@@ -2,7 +2,7 @@
 
 1. An operator runs `dyn-cli cluster leave`, which sets the node's state to `LEAVING`.
 2. The node transfers its tokens to other members (sender.py).
-3. It hands its replicas and hints over to other members (cleanup.py, `HintDelivery`).
+3. It hands over its replicas, change logs and hints (cleanup.py, former_logs.py, `HintDelivery`).
 4. It stores the state `REMOVED`, which is final, and tells another member.
 5. Its process exits.
 
@@ -41,7 +41,7 @@ class Departure:
         is_empty: Callable[[], bool],
         on_left: Callable[[], None],
     ) -> None:
-        """``is_empty`` returns whether this node has no record, hint or Paxos promise to hand over.
+        """``is_empty`` returns whether this node has no record, hint, log or promise to hand over.
 
         ``on_left`` is called when this node has left the cluster and another member knows that it
         has left.

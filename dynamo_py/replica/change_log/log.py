@@ -4,9 +4,12 @@ An entry has the time at which *this node* stored the change, not the time of th
 change that arrives late, as a hint or a repair, would appear behind the readers.
 
 A partition is logged from the moment that its replica is in sync, or is confirmed in an ownership
-transfer. Copying a partition to a new primary therefore causes no entries. Each batch stores its
-number in the log. If a release without a log has written in between, the numbers differ at the
-next start, and the logs of all partitions start again. See docs/design/change-feed.md.
+transfer. Copying a partition to a new primary therefore causes no entries. The log then runs until
+other nodes have taken it over, even if this node is no longer a primary.
+
+Each batch stores its number in the log. If a release without a log has written in between, the
+numbers differ at the next start, and the logs of all partitions start again. See
+docs/design/change-feed.md.
 """
 
 from __future__ import annotations
@@ -59,6 +62,9 @@ class ChangeLog:
         }
         """The coverage of each partition that is being logged. Do not change it directly."""
         self._ever_logged = set(self.coverage)
+        self.may_have_readers = bool(self.coverage)
+        """False while no cursor can rely on this node's logs, because they have all started in this
+        process and were never read. The nodes of a new cluster then have nothing to hand over."""
         restores = dict(rows.scan_rows(store, with_prefix(RESTORES), 1)).get(RESTORES)
         self.restores = rows.decode_restores(restores) if restores else {}
         """The time of the last restore, by prefix. Do not change it directly."""
@@ -109,6 +115,7 @@ class ChangeLog:
 
     def promise(self, until: int, on_commit: OnCommit) -> None:
         """Call ``on_commit`` once no restart can produce an entry at or before ``until``."""
+        self.may_have_readers = True
         self.clock.observe(until)
         if until <= self._stored_floor:
             on_commit(None)
@@ -124,6 +131,14 @@ class ChangeLog:
         self.clock.now()  # This ends the latest downtime.
         return any(start < timestamp < end for start, end in self._downtimes)
 
+    def downtimes_after(self, timestamp: int) -> list[rows.Period]:
+        """Return this node's first downtimes that have ended after ``timestamp``."""
+        return [each for each in self._downtimes if each[1] > timestamp][:INHERITED_DOWNTIMES_MAX]
+
+    def start_of(self, coverage: Coverage) -> int:
+        """Return the time after which a partition's log is complete and has not been trimmed."""
+        return max(coverage.start, self.entries.trimmed)
+
     def downtimes_of(self, coverage: Coverage) -> tuple[tuple[int, int], ...]:
         """Return the longest periods in which a partition's log had no running owner."""
         owned_since = max(coverage.start, coverage.taken_over)
@@ -138,13 +153,28 @@ class ChangeLog:
     # --- coverage ---------------------------------------------------------------------------------
 
     def follow(self, replicas: InSyncReplicas) -> None:
-        """Log each partition from the time that it is in sync until this node gives it away."""
-        for partition in sorted(self.coverage.keys() - set(replicas.held())):
-            self.stop(partition)
+        """Log each partition from the time that it is in sync."""
         for partition in sorted(replicas.voting()):
             self.start(partition)
         replicas.on_in_sync.subscribe(self.start)
-        replicas.on_dropped.subscribe(self.stop)
+        replicas.on_dropped.subscribe(self._on_dropped)
+
+    def _on_dropped(self, partition: int) -> None:
+        """Keep the log for this node's successors, with the downtimes that it had as a primary."""
+        coverage = self.coverage.get(partition)
+        if coverage is not None and self.may_have_readers:
+            downtimes = self.downtimes_of(coverage)
+            self.cover(partition, Coverage(coverage.start, self.clock.now(), downtimes))
+        else:
+            self.stop(partition)
+
+    def adopt(self, partition: int) -> None:
+        """Record that this node has become the primary of a partition that it may already log.
+
+        Readers have not asked this node about it, so its downtimes until now reveal no rollback.
+        """
+        if coverage := self.coverage.get(partition):
+            self.cover(partition, coverage._replace(taken_over=self.clock.now()))
 
     def start(self, partition: int) -> None:
         """Log the partition from now on, unless it is already being logged."""
@@ -168,6 +198,7 @@ class ChangeLog:
         else:
             self.coverage[partition] = coverage
             self._ever_logged.add(partition)
+            self.may_have_readers |= bool(coverage.taken_over)
         self._stored_floor = 0  # The next reader relies on this row, so it has to cause a commit.
         value = None if coverage is None else rows.encode(coverage)
         self.entries.queue(rows.numbered_key(COVERAGE, partition), value)

@@ -35,6 +35,8 @@ ENTRY_BYTES = 256
 
 Entry: TypeAlias = tuple[int, bytes]
 """The time at which this node stored a change, and the routing key."""
+Period: TypeAlias = tuple[int, int]
+"""The timestamps at which a period starts and ends."""
 Submission: TypeAlias = tuple[int, list[tuple[int, bytes]]]
 """A timestamp, and the partition and key of each change that was stored at that time."""
 
@@ -45,7 +47,7 @@ class Coverage(NamedTuple):
     start: int
     """The time after which every change is in the log, unless it has been trimmed."""
     taken_over: int = 0
-    """The time up to which the entries were copied from another node, or 0."""
+    """The time at which the log last moved, or its node gained or lost the partition, or 0."""
     downtimes: tuple[tuple[int, int], ...] = ()
     """The periods in which the earlier owners of the log were not running."""
 
@@ -96,6 +98,12 @@ class Packer:
     def unpack(self, value: bytes) -> PackedRow:
         """Return the row that `pack` has encoded."""
         return _decode_packed(self._decompress(value))
+
+
+def overlaps(first: Sequence[Period], second: Sequence[Period]) -> list[Period]:
+    """Return the periods that are within both a period of ``first`` and one of ``second``."""
+    pairs = {(max(one[0], other[0]), min(one[1], other[1])) for one in first for other in second}
+    return sorted((start, end) for start, end in pairs if start < end)
 
 
 def weight_of(entries: Sequence[Entry]) -> int:

@@ -37,7 +37,7 @@ class ListingEnd(NamedTuple):
     """The last listed key of that partition, or None if all keys up to ``ceiling`` are listed."""
 
 
-@message(157, since=3)
+@message(157, since=3, fields_before=(9, 9, 9, 9))
 class ChangedKeys(Message, frozen=True):
     """The reply to `ListChanges`."""
 
@@ -59,6 +59,8 @@ class ChangedKeys(Message, frozen=True):
     """The partitions for which the node has no complete snapshot of the requested cut."""
     absent: list[Counter] = []
     """The partitions whose log was on this node at their ``last_read`` time, but was not read."""
+    downtimes: list[tuple[Stamp, Stamp]] = []
+    """The first periods since the requested times in which the node was not running."""
 
 
 @node_request(156, changes_state=False, since=3)
@@ -165,3 +167,37 @@ class GetLogEntries(Request[LogEntries], frozen=True):
     """The partition number."""
     after: Stamp
     """The ``until`` of the previous page, or 0 for the first page."""
+
+
+@message(164, since=4)
+class LogStarts(Message, frozen=True):
+    """The reply to `GetLogStarts`."""
+
+    starts: list[tuple[Counter, Stamp]]
+    """Each partition that the node is logging, with the time after which its log is complete."""
+
+
+@node_request(163, changes_state=False, since=4)
+class GetLogStarts(Request[LogStarts], frozen=True):
+    """Ask how far back the receiving node's change logs reach, even if it is not their primary."""
+
+
+@message(175, since=4)
+class LogsTaken(Message, frozen=True):
+    """The reply to `OfferLogs`."""
+
+    partitions: list[Counter]
+    """The partitions whose log on the replying primary now reaches back as far as it can."""
+
+
+@node_request(174, changes_state=True, since=4)
+class OfferLogs(Request[LogsTaken], frozen=True):
+    """Offer a former primary's change logs to a primary, which copies them in the background.
+
+    The sender keeps each log, and repeats the offer, until the reply names its partition.
+    """
+
+    source: bytes
+    """The id of the sender."""
+    starts: list[tuple[Counter, Stamp]]
+    """Each partition, with the time after which the sender's log is complete."""

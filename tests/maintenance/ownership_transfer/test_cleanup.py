@@ -81,7 +81,13 @@ class Holder:
             is_receiving=self.receiving.__contains__,
             is_recently_started=lambda: self.is_recently_started,
         )
-        self.cleanup = Cleanup(cast(Any, self.primaries), cast(Any, receiver), NO_PROPOSALS)
+        self.logged: set[int] = set()
+        self.cleanup = Cleanup(
+            cast(Any, self.primaries),
+            cast(Any, receiver),
+            NO_PROPOSALS,
+            is_logged=self.logged.__contains__,
+        )
 
     def fill(self, count, *, partition=P, number=0) -> None:
         for each in range(count):

@@ -65,7 +65,7 @@ def test_a_copy_is_removed_after_its_primary_has_every_record_in_it():
             primary.write(key_of(number), b"there alone", b"t%015d" % number)
         mine, theirs = holder.rows(), primary.rows()
         receiver = TransferReceiver(holder.anti_entropy, holder.committer, NO_PROPOSALS, NO_LOGS)
-        cleanup = Cleanup(holder.anti_entropy, receiver, NO_PROPOSALS)
+        cleanup = Cleanup(holder.anti_entropy, receiver, NO_PROPOSALS, is_logged=lambda _: False)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cleanup.run)
             await trio.sleep(KEEP_S + 5)
