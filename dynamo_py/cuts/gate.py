@@ -62,6 +62,10 @@ class ReplyGate:
             self._timer = self._timers.set(PAUSE_S_MAX, self.force_open)
         self._cuts[cut] = user, self._monotonic()
 
+    def is_closed_for(self, cut: bytes) -> bool:
+        """Return whether this cut keeps the gate closed."""
+        return cut in self._cuts
+
     def delay(self, send: Callable[[], None]) -> None:
         """Call ``send`` when the gate opens."""
         self._delayed.append(send)
@@ -97,3 +101,9 @@ class ReplyGate:
         charged_s = min(max(now_s - started_s, CHARGED_S_MIN), PAUSE_S_MAX)
         for payer, share in ((user, USER_SHARE), (None, NODE_SHARE)):
             self._repaid_s[payer] = max(now_s, self._repaid_s.get(payer, now_s)) + charged_s / share
+
+    def _check(self) -> None:
+        assert self.is_closed == bool(self._cuts)
+        assert self.is_closed or not self._delayed, "a delayed reply would never be sent"
+        assert self.is_closed == bool(self._timer.steps), "the pause would have no bound"
+        assert len(self._delayed) < REPLIES_MAX

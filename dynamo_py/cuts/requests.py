@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -160,3 +161,14 @@ class SnapshotRequests:
 
     def _status(self, partitions: Iterable[int], refusal: str) -> SnapshotStatus:
         return SnapshotStatus(sorted(partitions), self._log.clock.now(), refusal)
+
+    def _check(self) -> None:
+        self._gate._check()
+        self._snapshots._check()
+        users = Counter(each.user for each in self._snapshots.by_cut.values())
+        assert max(users.values(), default=0) <= USER_CUTS_MAX
+        assert users.total() <= NODE_CUTS_MAX
+        for cut, snapshot in self._snapshots.by_cut.items():
+            # Replies must wait exactly as long as other nodes may still be taking their snapshots.
+            assert snapshot.is_confirmed != self._gate.is_closed_for(cut)
+            assert all(map(self._in_sync_replicas.is_held, snapshot.partitions))

@@ -55,6 +55,7 @@ class LogRequests:
         self._in_sync_replicas = in_sync_replicas
         self._proposals = proposals
         self._snapshots = copies.snapshots
+        self._watches = watches
         self._view = view
         self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
             GetLogTime: self._time,
@@ -259,6 +260,10 @@ class LogRequests:
             if each[1] != placement.digest(each[0]):
                 return OtherPlacement(placement.deciding_entries(each[0]))
         return None
+
+    def _check(self) -> None:
+        self._watches._check()
+        assert self._in_sync_replicas.voting() <= self._log.coverage.keys(), "a replica has no log"
 
 
 def _had_no_owner(

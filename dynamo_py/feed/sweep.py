@@ -251,6 +251,17 @@ class Sweep:
             return FeedPosition(self.position.until, backlog=self._next.encoded())
         return self.position._replace(offset=offset, next_backlog=self._next.encoded())
 
+    def _check(self) -> None:
+        """Check a position that a node has issued. A client's position may be forged."""
+        since, until = self.position.since, self.position.until
+        assert since <= (until or since)
+        for backlog, end in ((self._backlog, since), (self._next, until)):
+            # A later time would skip the changes in between.
+            assert all(time <= end for time in backlog.nodes.values())
+            assert all(time <= end for time in backlog.partitions.values())
+            assert backlog.unwitnessed | backlog.last_read.keys() <= backlog.partitions.keys()
+        assert self._next.unscanned <= self.unscanned & self._next.partitions.keys()
+
 
 def _by_time(times: dict[int, int]) -> PartitionsByTime:
     # An earlier time never skips a change, so the latest times are merged if there are many.

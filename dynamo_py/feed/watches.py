@@ -89,6 +89,17 @@ class LogWatches:
             del self._watches[len(prefix)]
         reply(Done())
 
+    def _check(self) -> None:
+        timers: list[Timer] = []
+        for length, by_prefix in self._watches.items():
+            assert by_prefix
+            for prefix, watches in by_prefix.items():
+                assert len(prefix) == length
+                assert watches
+                timers += watches.values()
+        assert self._count == len(timers) <= WATCHES_MAX
+        assert all(timer.steps for timer in timers), "a watch would never end"
+
 
 class WaitingReaders:
     """The `AwaitChanges` requests that one node holds."""
@@ -131,3 +142,7 @@ class WaitingReaders:
         if timer is not None:
             timer.cancel()
             reply(Done())
+
+    def _check(self) -> None:
+        assert len(self._waiting) <= READERS_MAX
+        assert all(timer.steps for timer in self._waiting.values()), "a reader would wait for ever"

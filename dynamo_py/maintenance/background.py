@@ -284,6 +284,8 @@ class Background:
         }
 
     def _check(self) -> None:
+        for each in (self._logs, self.former_logs, self.bootstrap, self.rollback_detection):
+            each._check()
         self.exchange_scheduler._check()
         self.hint_delivery._check()
         self.anti_entropy.peers.in_flight._check()

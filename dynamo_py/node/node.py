@@ -648,6 +648,7 @@ class Node:
         }
 
     def _check(self) -> None:
+        self.peer_service._check()
         for each in (self.copies, self.background, self.links, self.requests, self.coordinators):
             each._check()
         self.regions._check()

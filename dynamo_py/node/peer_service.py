@@ -146,6 +146,7 @@ class PeerService:
         """
         self._connections, control = connections, connections.access_control
         self._nursery: trio.Nursery
+        self._replicas = replicas
         self._admissions = Admissions(
             membership,
             regions.waiting_nodes,
@@ -189,6 +190,9 @@ class PeerService:
 
     def _admit(self, link: Link, frame: Frame, join: Join) -> None:
         self._nursery.start_soon(self._admissions.answer, link, frame, join)
+
+    def _check(self) -> None:
+        self._replicas._check()
 
 
 def _region_report(regions: RegionService, home: HomeService) -> RegionReport:

@@ -96,6 +96,13 @@ class PartitionSnapshot:
         ordered = self._sorted_keys
         return slice(bisect_left(ordered, keys.low), bisect_left(ordered, keys.high))
 
+    def _check(self) -> None:
+        assert self._sorted_keys == sorted(self._images)
+        assert not any(map(self.has_freed, self._images))
+        assert len(self._freed) <= FREED_RANGES_MAX
+        kept = (*self._images.items(), *self.proposals.items())
+        assert self.size_bytes == sum(_size_of(*each) for each in kept)
+
 
 class CutSnapshot:
     """This node's share of one cut."""
@@ -193,6 +200,13 @@ class Snapshots:
             "cut_bytes": self._size_bytes,
             "cuts_lost_total": self._lost,
         }
+
+    def _check(self) -> None:
+        assert self._size_bytes <= BYTES_MAX
+        for snapshot in self.by_cut.values():
+            assert snapshot.size_bytes == sum(at.size_bytes for at in snapshot.partitions.values())
+            for part in snapshot.partitions.values():
+                part._check()
 
 
 def _size_of(key: bytes, record: bytes | None) -> int:

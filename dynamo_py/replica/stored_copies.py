@@ -177,5 +177,6 @@ class StoredCopies:
         return is_gone_at(decode_record(change.value), self._wall_ms())
 
     def _check(self) -> None:
+        self.change_log._check()
         for each in (self.store, self.replica, self.trees, self.inspections, self.due):
             each._check()

@@ -12,6 +12,7 @@ also adds reads to the histories of the register workloads, whose checkers then 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import trio
 
@@ -23,6 +24,7 @@ from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLim
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import CursorExpired, DynamoError, WrongState
+from dynamo_py.feed.sweep import Sweep
 from dynamo_py.testing.checkers.feeds import FeedView, values_at
 from dynamo_py.testing.final_state import replicas_of
 from dynamo_py.testing.history import RecordedRead
@@ -146,11 +148,17 @@ class CheckedReader:
                 if self._random.random() < INTERRUPT_SHARE:
                     return
             self._cursor = reader.cursor
+            self._check_cursor()
             # With a single complete log, a change may have to wait for repair.
             if reader.is_caught_up and self._complete_logs_min() > 1:
                 self._record_view(began_s)
             if (reader.is_caught_up or change is None) and self._random.random() > FOLLOW_SHARE:
                 return
+
+    def _check_cursor(self) -> None:
+        if self._cursor is not None and self._cursor != NOW:
+            with suppress(CursorExpired):  # The nodes have founded another cluster.
+                Sweep(self._cursors.decode(self._cursor))._check()
 
     def _receive(self, change: ChangedRecord) -> None:
         key, record = change.key, EMPTY if change.record is None else decode_record(change.record)
@@ -221,7 +229,7 @@ class CheckedReader:
 def _displaced(before: Placement, view: ClusterView) -> int:
     """Return the most live primaries that a partition has lost together with a removed primary.
 
-    The rule for zones can cause this. No transfer takes place, so their logs are not handed over.
+    The rule for zones can cause this. Their logs reach the new primaries only some time afterwards.
     """
     counts = [0]
     for old, new in zip(before.preference_lists, view.placement.preference_lists, strict=True):

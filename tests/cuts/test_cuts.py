@@ -35,9 +35,14 @@ def simulated(nodes=3, **settings):
     """Pass the test a simulation and a bucket."""
 
     def decorate(test):
+        async def checked(sim):
+            await test(sim, sim.store.bucket("b", codec="json"))
+            for node in sim.nodes.values():
+                node._check()
+
         def run():
             sim = Simulation(1, nodes, **{"partitions": 8} | settings)
-            sim.run(lambda sim: test(sim, sim.store.bucket("b", codec="json")))
+            sim.run(checked)
 
         functools.update_wrapper(run, test)
         del run.__wrapped__

@@ -67,6 +67,7 @@ def test_the_log_returns_exactly_the_committed_changes_after_any_promised_time(s
             else:
                 store.submit()
                 model += addresses
+            store.log._check()
             if rng.random() < 0.1:
                 cursors.append((store.log.clock.now(), len(model)))
                 store.log.promise(cursors[-1][0], lambda error: None)

@@ -18,10 +18,15 @@ def simulated(nodes=3, **settings):
     """Run the test with small bounds, and pass it the simulation and a JSON bucket."""
 
     def decorate(test):
+        async def checked(sim, **parameters):
+            await test(sim, sim.store.bucket("b", codec="json"), **parameters)
+            for node in sim.nodes.values():
+                node._check()
+
         def run(**parameters):
             with small_bounds():
                 sim = Simulation(1, nodes, **{"partitions": 8} | settings)
-                sim.run(lambda sim: test(sim, sim.store.bucket("b", codec="json"), **parameters))
+                sim.run(lambda sim: checked(sim, **parameters))
 
         functools.update_wrapper(run, test)
         run.__signature__ = Signature(list(signature(test).parameters.values())[2:])

@@ -69,6 +69,7 @@ class World:
             inspections=SimpleNamespace(),
             on_sorted=Subscribers(),
         )
+        progress = OwnProgress(store)
         self.background = Background(
             NodeConfig(name="n0", data_dir="nowhere"),
             cast(Any, copies),
@@ -77,13 +78,14 @@ class World:
             cast(Any, SimpleNamespace(in_flight=InFlight())),
             cast(Any, Members(home)),
             cast(Any, None),
-            progress=OwnProgress(store),
+            progress=progress,
             clock=cast(Any, SimpleNamespace(wall_ms=lambda: 0, monotonic=lambda: 0.0)),
             environment=cast(Any, SimpleNamespace(random=random.Random(1), offload=None)),
             answering_at=lambda address: None,
             on_left=lambda: None,
             on_unexpected=raise_again,
         )
+        progress.confirm(0, lambda error: None)
         self.in_sync_replicas.resume()
         self.background.receiver._logs = NO_LOGS
 
@@ -131,6 +133,9 @@ async def test_discard_deletes_all_records_and_hints_and_counts_again(world):
     assert world.trees.tree(0).root() != before
     world.trees._check()
     hints._check()
+    view = world.home.view
+    for partition in set(range(PARTITIONS)) - view.placement.partitions_of(view.me):
+        world.in_sync_replicas.drop(partition)  # Only this fixture holds other nodes' partitions.
     world.background._check()
 
 

@@ -207,3 +207,8 @@ class LogHandover:
         self._log.entries.pack(partition, earlier)
         if later := [(partition, key) for _, key in entries[len(earlier) :]]:
             self._log.entries.add(later)
+
+    def _check(self) -> None:
+        # The own log must start after all copied entries, because packed rows must not overlap.
+        assert all(0 < each.until <= self._log.clock.floor for each in self._copied.values())
+        assert all(each.giver != self._view().me for each in self._copied.values())

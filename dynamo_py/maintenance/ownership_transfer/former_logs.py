@@ -172,3 +172,7 @@ class FormerLogs:
                 except DynamoError as error:
                     log.debug("log not taken", partition=partition, reason=error.message)
             await self._offered.wait()
+
+    def _check(self) -> None:
+        sources = {*(each for each, _ in self._offers.values()), *(each for _, each in self._taken)}
+        assert self._view().me not in sources

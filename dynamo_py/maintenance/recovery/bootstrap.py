@@ -389,3 +389,13 @@ class Bootstrap:
             if self._in_sync_replicas.sources(partition) is sources:
                 self._in_sync_replicas.done(partition, source, commits.add())
         await commits.wait()
+
+    def _check(self) -> None:
+        self._refill._check()
+        self._proposals._check()
+        replicas, view = self._in_sync_replicas, self._view()
+        assert set(replicas.held()) == view.placement.partitions_of(view.me)
+        incomplete = replicas.incomplete()
+        assert replicas.voting().isdisjoint(incomplete)
+        assert not any(view.me in replicas.sources(each) for each in incomplete)
+        assert self._damaged.issubset(incomplete), "further damage would not restart the bootstrap"

@@ -108,6 +108,11 @@ class OwnProgress:
     def _change(row: _Row) -> RowChange:
         return RowChange(Space.META, 0, _KEY, _encode(row))
 
+    def _check(self) -> None:
+        # Otherwise, the next start would take an old store for a current one, or the reverse.
+        assert self._row.unconfirmed in (None, self.opened)
+        assert self.is_unconfirmed or self.opened <= self.now
+
 
 def _stored(store: RowStore) -> _Row:
     """Return the stored row. If it is damaged, return a row that makes the store look oldest."""

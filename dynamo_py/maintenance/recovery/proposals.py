@@ -123,3 +123,7 @@ class ProposalHandover:
                 start = page.next_start
         await commits.wait()
         return taken
+
+    def _check(self) -> None:
+        for partition, promise in self._handed_over.items():
+            assert promise.ballot <= self._proposals.promised(partition).ballot

@@ -222,3 +222,8 @@ class Refill:
     def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
         """See `Puller.store`."""
         self._anti_entropy.replica.merge(puts, on_commit)
+
+    def _check(self) -> None:
+        view = self._view()
+        assert self._replicas.lost.isdisjoint(self._replicas.voting())
+        assert not any(node in view.local_nodes for its in self._chosen.values() for node in its)

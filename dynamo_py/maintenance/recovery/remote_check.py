@@ -191,3 +191,10 @@ class RemoteCheck:
             row = None if state is None else msgspec.msgpack.encode(state, order="deterministic")
             await commit(self._store, (RowChange(Space.META, 0, _KEY, row),), durable=True)
             self._stored = state
+
+    def _check(self) -> None:
+        assert self._view().me not in self._state.suspects
+        assert self._state.progress is None or not self._state.suspects
+        if self.passed.granted.is_set():
+            assert self._stored is None, "the next start would check an outdated progress"
+            assert not self._state.suspects

@@ -321,3 +321,14 @@ class RollbackDetection:
         )
         count = sum(isinstance(each, Progress) and partition in each.in_sync for each in answers)
         return not overlap_every_majority(self._view, count)
+
+    def _check(self) -> None:
+        self._progress._check()
+        self.remote_check._check()
+        assert self._asked.isdisjoint(self._answers)
+        if self._in_sync_replicas.is_suspended:
+            assert not self.confirmed.is_set()
+            assert self._reported is None, "the report has replaced the evidence of a rollback"
+        else:
+            assert not self._progress.is_unconfirmed
+            assert (self._reported or 0) <= self._progress.now

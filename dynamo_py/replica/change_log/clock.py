@@ -52,3 +52,7 @@ class LogClock:
     def floor(self) -> int:
         """The time at which the clock has to resume after a restart."""
         return max(self._last, self._promised)
+
+    def _check(self) -> None:
+        # Otherwise, the first timestamp after a restart could break the previous process's promise.
+        assert self.stopped_at <= self._last

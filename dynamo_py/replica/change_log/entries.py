@@ -19,6 +19,7 @@ import math
 from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -275,6 +276,21 @@ class EntryStore:
             keys = (key for key, _ in rows.scan_rows(self._store, within, 1) if key in within)
             last = self._packed_until[partition] = next(map(rows.last_in, keys), 0)
         return last
+
+    def _check(self) -> None:
+        journal, lists = self._journal, self._unpacked.values()
+        assert self._journal_bytes == sum(row.size_bytes for row in journal)
+        assert len({row.key for row in journal}) == len(journal), "a journal slot is used twice"
+        logged = [*(row.last for row in journal), *(time for time, _ in self._unjournaled)]
+        assert logged == sorted(set(logged))
+        assert max(self.trimmed, *logged[-1:], 0) <= self._clock.floor
+        assert all(lists)
+        # `_pack_oldest` looks only at the first partition before it deletes a journal row.
+        assert all(one[0][0] <= other[0][0] for one, other in pairwise(lists))
+        for partition, entries in self._unpacked.items():
+            assert all(one[0] <= other[0] for one, other in pairwise(entries))
+            assert entries[0][0] > self._packed_until.get(partition, 0), "entries overlap a row"
+            assert entries[-1][0] <= max(logged, default=0), "an entry would not survive a restart"
 
 
 def _between(entries: list[Entry], since: int, until: float) -> list[Entry]:

@@ -226,3 +226,16 @@ class ChangeLog:
             if restored.startswith(prefix) or prefix.startswith(restored)
         )
         return max(times, default=0)
+
+    def _check(self) -> None:
+        self.clock._check()
+        self.entries._check()
+        assert self._stored_floor <= self.clock.floor
+        assert self.coverage.keys() <= self._ever_logged, "`reload` would not store this coverage"
+        for start, taken_over, downtimes in self.coverage.values():
+            assert start <= (taken_over or start) <= self.clock.floor
+            assert self.may_have_readers or not taken_over
+            assert all(first < last <= taken_over for first, last in downtimes)
+        assert all(first < last for first, last in self._downtimes)
+        assert len(self._downtimes) <= DOWNTIMES_MAX
+        assert len(self.restores) <= RESTORES_MAX

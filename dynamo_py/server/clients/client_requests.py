@@ -453,4 +453,5 @@ class ClientRequests:
         assert 0 <= self._open_jobs.count <= count_max
         self._coordinator._check()
         self._activity._check()
+        self._waiting_readers._check()
         self.upload_quota._check()

@@ -128,7 +128,7 @@ class ReplicaRequests:
         if exchanges is not None:
             own |= {GetRoots: self._roots, GetLeaves: self._leaves}
         self._ballots = ballots
-        self._snapshots = snapshots
+        self._logs, self._snapshots = logs, snapshots
         parts = (exchanges, tombstones, transfers, ballots, logs, snapshots)
         self.handlers: NodeHandlers = {}
         self.include(own, *(part.handlers for part in parts if part is not None))
@@ -369,6 +369,11 @@ class ReplicaRequests:
     def _is_current(self, partition: int, digest: int) -> bool:
         """Return whether ``digest`` matches this node's placement of ``partition``."""
         return _matches(self._view().placement, partition, digest)
+
+    def _check(self) -> None:
+        for part in (self._logs, self._snapshots):
+            if part is not None:
+                part._check()
 
 
 def _matches(placement: Placement, partition: int, digest: int) -> bool:
