@@ -29,11 +29,11 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 import trio
 
-from dynamo_py.causality import decode_outline
+from dynamo_py.causality import Record, decode_outline
 from dynamo_py.cluster.cluster_clock import TOLERATED_MS
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import Damaged
-from dynamo_py.replica.tombstones.collection_candidates import written_ms
+from dynamo_py.replica.tombstones.collection_candidates import gone_from_ms, written_ms
 from dynamo_py.replica.tombstones.due_entries import (
     DELETED,
     EXPIRING,
@@ -50,6 +50,7 @@ from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.tombstones.inspections import WATCHES_MAX
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.storage.engine import KeyRange
+from dynamo_py.wire.client.buckets import is_strong
 
 KEYS_MAX = 100
 """Maximum number of keys in one batch."""
@@ -315,7 +316,7 @@ class Sweeps:
             age_ms, digest = now_ms - written_ms(record), digest_of(key, held)
             if age_ms < 0:
                 age_ms = _unchanged_ms(key, digest, sweep, before)
-            if age_ms >= self._due.after_ms:
+            if age_ms >= self._due.after_ms and not self._has_just_expired(key, record, now_ms):
                 found[key] = digest
             elif entry.startswith(OVERGROWN):
                 found[key] = 0
@@ -324,6 +325,15 @@ class Sweeps:
         if stale:
             self._due.remove(partition, stale)
         return found
+
+    def _has_just_expired(self, key: bytes, record: Record, now_ms: int) -> bool:
+        """Return whether a strong value could still look alive to a clock that is set back.
+
+        If its purge then missed a replica, the value would return after a get had found no record.
+        """
+        gone_ms = gone_from_ms(record) if is_strong(key) else None
+        margin_ms = min(self._due.after_ms, 2 * TOLERATED_MS)
+        return bool(gone_ms and abs(now_ms - gone_ms) < margin_ms)
 
     # --- pacing -----------------------------------------------------------------------------------
 

@@ -210,6 +210,16 @@ async def test_a_tombstone_from_a_clock_that_was_ahead_waits_for_its_age_and_no_
     assert metric(sim, "records") == [0]
 
 
+@simulated(nodes=1, replicas=1)
+async def test_an_expired_strong_value_stays_until_no_tolerated_clock_could_revive_it(sim, bucket):
+    await sim.store.bucket("strong/holds").overwrite("seat", b"ann", ttl=100)
+    await bucket.overwrite("seat", "ann", ttl=100)
+    await trio.sleep(135)
+    assert metric(sim, "records") == [1]
+    await trio.sleep(70)
+    assert metric(sim, "records") == [0]
+
+
 # --- building and repairing the index ----------------------------------------------------------
 
 
