@@ -212,12 +212,13 @@ class CacheEntries:
                 # then gets an expiry time too.
                 left = held.ttl_of(winner)
                 if not held.is_counter:
-                    value = self._value_in(held, winner)
+                    # With only a TTL, the rewrite would delay the expiry, or undo it.
+                    value, expires_ms = self._value_in(held, winner), winner.expires_ms or None
                     if not is_number(value):
                         total: int = value + amount
-                        self._put(key, held, total, left, if_unchanged=True)
+                        self._put(key, held, total, left, if_unchanged=True, expires_ms=expires_ms)
                         return total
-                    self._write(key, held, held.as_counter(value), left)
+                    self._write(key, held, held.as_counter(value), left, expires_ms=expires_ms)
             return self._bucket.counter(key).add(amount, ttl=left)
 
         return self._replace(key, add)
@@ -322,19 +323,19 @@ class CacheEntries:
         return held.counter.amount() if is_counter else self._loads(sibling.value or b"")
 
     def _put(
-        self, key: str, held: HeldValue, value: Any, ttl: float | None, **conditions: bool
+        self, key: str, held: HeldValue, value: Any, ttl: float | None, **options: Any
     ) -> Stored:
-        """Replace the values in ``held`` with ``value``. See `wire.Put` for the ``conditions``."""
+        """Replace the values in ``held`` with ``value``. See `_send` for the ``options``."""
         if is_number(value):
-            return self._write(key, held, held.assigned(value), ttl, **conditions)
-        return self._send(key, self._dumps(value), ttl, held, **conditions)
+            return self._write(key, held, held.assigned(value), ttl, **options)
+        return self._send(key, self._dumps(value), ttl, held, **options)
 
     def _write(
-        self, key: str, held: HeldValue, new: TypeState, ttl: float | None, **conditions: bool
+        self, key: str, held: HeldValue, new: TypeState, ttl: float | None, **options: Any
     ) -> Stored:
         """Replace the values in ``held`` with the counter ``new``."""
         fields = {TYPE_FIELD: COUNTER.encode()}
-        return self._send(key, encode_state(new), ttl, held, fields=fields, **conditions)
+        return self._send(key, encode_state(new), ttl, held, fields=fields, **options)
 
     def _send(
         self, key: str, value: bytes, ttl: float | None, held: HeldValue | None, **options: Any

@@ -46,6 +46,7 @@ class LowLevelClient:
         data_type: str = "",
         if_absent: bool = False,
         if_unchanged: bool = False,
+        expires_ms: int | None = None,
     ) -> messages.Stored:
         """Write to a routing key. `dynamo_py.wire.client.values.Put` describes the arguments."""
         if len(value) > VALUE_BYTES_MAX:
@@ -64,6 +65,7 @@ class LowLevelClient:
             fields=dict(fields),
             data_type=data_type,
             if_unchanged=if_unchanged,
+            expires_ms=expires_ms,
         )
         return await requests.writes.put(requests.ask, message, TIMEOUT_S)
 

@@ -794,6 +794,7 @@ class LowLevelClient:
         data_type: str = "",
         if_absent: bool = False,
         if_unchanged: bool = False,
+        expires_ms: int | None = None,
     ) -> messages.Stored:
         """Write to a routing key. `dynamo_py.wire.client.values.Put` describes the arguments."""
         return self._runner.run(
@@ -806,6 +807,7 @@ class LowLevelClient:
                 data_type=data_type,
                 if_absent=if_absent,
                 if_unchanged=if_unchanged,
+                expires_ms=expires_ms,
             )
         )
 

@@ -144,6 +144,27 @@ def test_clear_covers_an_expired_value_that_another_replica_extends(flask_cache,
     assert not decode_record(store.low_level.get(key).record).merge(touched).values(found.now_ms)
 
 
+@pytest.mark.parametrize("number", [1.5, 7])
+def test_an_increment_that_rewrites_a_value_keeps_its_exact_expiry_time(
+    flask_cache, store, bucket, number, monkeypatch
+):
+    def expiry_ms() -> int:
+        return decode_record(store.low_level.get(key).record).siblings[-1].expires_ms
+
+    def read_slowly(self, name):
+        held = read(self, name)
+        while read(self, name).now_ms == held.now_ms:
+            pass
+        return held
+
+    key, read = routing_key(bucket.name, "n"), CacheEntries._held
+    flask_cache.set_many({"n": number}, timeout=100)
+    before_ms = expiry_ms()
+    monkeypatch.setattr(CacheEntries, "_held", read_slowly)
+    assert flask_cache.inc("n") == number + 1
+    assert expiry_ms() == before_ms
+
+
 def test_clear_deletes_the_listed_keys_if_it_has_no_majority(flask_cache, store, monkeypatch):
     def fail(self, prefix):
         raise QuorumNotMet("too few replicas", required=2)
