@@ -69,7 +69,7 @@ from dynamo_py.causality.attempts import (
     write_ids_of,
     youngest,
 )
-from dynamo_py.causality.hlc import AHEAD_MS_MAX, milliseconds
+from dynamo_py.causality.hlc import AHEAD_MS_MAX, TIMESTAMP_MAX, milliseconds
 from dynamo_py.causality.version_vector import Dot, VersionVector
 from dynamo_py.causality.write_ids import original_timestamp_of
 
@@ -79,6 +79,9 @@ TYPE_FIELD = "type"
 EXPIRY_FIELD = ":expiry"
 """Name of the sibling field that stores the `ExpiryStamp`. Nodes ignore it in a client's write,
 unless the write restores a backup."""
+IF_NOT_EXPIRED = TIMESTAMP_MAX
+"""The ``expiry_seen`` of a put that sets a new TTL, and is derived from the value that it replaces.
+No stamp is later, so no `expire` overrides the TTL. The put fails if that value has expired."""
 
 
 class ExpiryStamp(NamedTuple):
@@ -413,6 +416,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             if sibling.is_value_at(now_ms):
                 firsts.setdefault(sibling.write_id, sibling)
         return tuple(firsts.values())
+
+    def has_expired_value(self, now_ms: int) -> bool:
+        """Return whether any sibling is a value that has expired at ``now_ms``."""
+        return any(s.value is not None and not s.is_value_at(now_ms) for s in self.siblings)
 
     def winner(self, now_ms: int) -> Sibling | None:
         """Return the newest write, or None if that is a delete or has expired at ``now_ms``.

@@ -414,7 +414,8 @@ class Bucket(Generic[V]):
             return msgspec.structs.replace(found, chosen=())
         if len(found.siblings) < 2:
             return found
-        chosen = msgspec.structs.replace(found.siblings[-1], value=merged(found, resolver))
+        value = merged(found, resolver)
+        chosen = msgspec.structs.replace(found.siblings[-1], value=value, ttl=ttl_of(found))
         return msgspec.structs.replace(found, chosen=(chosen,))
 
     async def _read_encoded(self, key: Key, timeout_s: float) -> Fetched:

@@ -272,13 +272,18 @@ def _are_equal(
 def _merged_by_type(values: Sequence[RecordSibling], now_ms: int) -> tuple[Sibling, ...]:
     """Merge the CRDT siblings in ``values``, and return one sibling for each CRDT type."""
     latest = {data_type_of(sibling): sibling for sibling in values}
+
+    def ttl_of(data_type: str) -> float | None:
+        times_ms = [each.expires_ms for each in values if data_type_of(each) == data_type]
+        return (max(times_ms) - now_ms) / 1000 if all(times_ms) else None
+
     return tuple(
         Sibling(
             value_of(data_type, merged_state(values, data_type)),
             milliseconds(sibling.timestamp) / 1000,
             dot_text(sibling.dot),
             data_type,
-            (sibling.expires_ms - now_ms) / 1000 if sibling.expires_ms else None,
+            ttl_of(data_type),
         )
         for data_type, sibling in latest.items()
         if data_type

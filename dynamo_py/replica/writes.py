@@ -34,7 +34,7 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.attempts import attempt_of, timestamp_of, with_attempt
 from dynamo_py.causality.data_types import END, EXPIRE, TYPE_FIELD
-from dynamo_py.causality.siblings import EXPIRY_FIELD, stamp_in
+from dynamo_py.causality.siblings import EXPIRY_FIELD, IF_NOT_EXPIRED, stamp_in
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, original_timestamp_of
 from dynamo_py.config import LARGE_VALUE_BYTES, SIBLINGS_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_WARNING
 from dynamo_py.errors import (
@@ -203,7 +203,7 @@ class RecordMaker:
             record = held
             sibling = held.sibling_of(write.write_id)
         else:
-            if write.if_unchanged and held.siblings_surviving(seen):
+            if write.if_unchanged and (held.siblings_surviving(seen) or self._revives(held, write)):
                 raise self._condition_failed(held, write)
             write = with_current_expiry(write, held, seen)
             if write.data_type:
@@ -224,6 +224,10 @@ class RecordMaker:
         base = digest_of(key, copy) if copy is not None and hint is None else 0
         amount = amount_of(record, self._wall_ms()) if write.data_type else 0
         return Written(record, encoded, _seen(seen, sibling), base, amount)
+
+    def _revives(self, held: Record, write: Write) -> bool:
+        """Return whether ``write`` may be derived from a value that has expired since its read."""
+        return write.expiry_seen == IF_NOT_EXPIRED and held.has_expired_value(self._wall_ms())
 
     def _condition_failed(self, held: Record, write: Write) -> ConditionFailed:
         """Return the error for a conditional write that ``held`` rejects, and does not contain."""
@@ -291,7 +295,9 @@ class RecordMaker:
             may_be_applied = held.has_write(write_id)
         if may_be_applied or len(held.siblings) != 1 or held.siblings[0].retried:
             return None
-        if write.expiry_seen is not None and held.expiry_timestamp() > write.expiry_seen:
+        if write.expiry_seen is not None and (
+            held.expiry_timestamp() > write.expiry_seen or self._revives(held, write)
+        ):
             return None
         seen = held.context()
         if sent is not None and sent != encode_context(seen):

@@ -409,7 +409,8 @@ def test_expire_is_rejected_while_a_member_runs_an_older_release() -> None:
 
 
 @both_kinds
-def test_an_update_does_not_revive_a_value_that_expires_before_its_write(name: str) -> None:
+@pytest.mark.parametrize("ttl_s", [None, 60])
+def test_an_update_does_not_revive_a_value_that_expires_before_its_write(name: str, ttl_s) -> None:
     async def main(sim: Simulation) -> None:
         store = Store(EmbeddedRequests(sim.nodes[2]))
         requests, other = store._requests, sim.store.bucket(name)
@@ -423,8 +424,8 @@ def test_an_update_does_not_revive_a_value_that_expires_before_its_write(name: s
 
         await other.overwrite("k", b"old", ttl=1)
         ask, requests.ask = requests.ask, write_late
-        await store.bucket(name).update("k", lambda value: (value or b"") + b"+")
-        assert b"old+" not in (await other.get("k")).values
+        await store.bucket(name).update("k", lambda value: (value or b"") + b"+", ttl=ttl_s)
+        assert (await other.get("k")).one(default=None) in ((b"+",) if ttl_s else (b"+", None))
 
     simulate(main)
 
@@ -447,3 +448,52 @@ def test_a_rate_limiter_in_two_regions_carries_no_count_into_the_next_window(ske
             )
 
     Simulation(seed=1, regions={"eu": 1, "us": 1}, replicas=1, partitions=4).run(main)
+
+
+def test_an_update_with_a_ttl_succeeds_through_a_node_that_takes_the_value_for_expired() -> None:
+    async def main(sim: Simulation) -> None:
+        reader, store = EmbeddedRequests(sim.nodes[1]), Store(EmbeddedRequests(sim.nodes[2]))
+        ask = store._requests.ask
+
+        async def read_elsewhere(message, *, timeout_s: float):
+            send = ask if isinstance(message, Put) else reader.ask
+            return await send(message, timeout_s=timeout_s)
+
+        await on_node(sim, 1).overwrite("k", b"old", ttl=5)
+        sim.host(2).clock.jump(8)
+        store._requests.ask = read_elsewhere
+        await store.bucket("sessions").update("k", lambda old: old + b"+", ttl=60, timeout=1)
+        assert (await on_node(sim, 1).get("k")).one() == b"old+"
+
+    simulate(main)
+
+
+def test_an_update_keeps_the_expiry_time_of_the_values_that_its_resolver_shows() -> None:
+    async def main(sim: Simulation) -> None:
+        newest = sim.store.bucket("sessions", resolver="last_write_wins")
+        merging = sim.store.bucket("sessions", resolver=max)
+        for key, ttls_s in {"won": (None, 100), "hidden": (100, 1), "merged": (900, 100)}.items():
+            for number, ttl_s in enumerate(ttls_s):
+                await newest.put(key, bytes([number]), ttl=ttl_s)
+                await trio.sleep(0.1)
+        await trio.sleep(1)
+        for bucket, key in ((newest, "won"), (newest, "hidden"), (merging, "merged")):
+            await bucket.update(key, lambda value: b"new")
+        ttls_s = [await newest.ttl(key) for key in ("won", "hidden", "merged")]
+        assert ttls_s == [about(100), None, about(900)]
+
+    simulate(main)
+
+
+@pytest.mark.slow
+def test_the_ttl_of_a_set_is_that_of_its_longest_lived_version() -> None:
+    async def main(sim: Simulation) -> None:
+        await split_in_halves(sim)
+        await on_node(sim, 1).set_of("k").add("long", ttl=HOUR_S)
+        await trio.sleep(1)
+        await on_node(sim, 3).set_of("k").add("short", ttl=HOUR_S / 2)
+        sim.heal()
+        await sim.wait_converged()
+        assert await sim.store.bucket("sessions").ttl("k") > HOUR_S / 2
+
+    simulate(main, nodes=4)

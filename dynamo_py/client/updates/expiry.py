@@ -105,8 +105,7 @@ def ttl_of(found: Fetched) -> float | None:
 
 def has_expired_value(found: wire.Fetched) -> bool:
     """Return whether a get found an expired value, which another replica may have extended."""
-    siblings = _record_in(found).siblings
-    return any(each.value is not None and not each.is_value_at(found.now_ms) for each in siblings)
+    return _record_in(found).has_expired_value(found.now_ms)
 
 
 def expiry_timestamp_in(found: wire.Fetched) -> int:

@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dynamo_py.causality.siblings import IF_NOT_EXPIRED
 from dynamo_py.client import strong
 from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.client.results import (
@@ -32,7 +33,7 @@ from dynamo_py.client.routing.everywhere import confirm_key
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
-from dynamo_py.client.updates.expiry import expiry_timestamp_in, has_expired_value
+from dynamo_py.client.updates.expiry import expiry_timestamp_in, has_expired_value, ttl_of
 from dynamo_py.client.updates.update_queue import (
     STALL_S,
     Draft,
@@ -145,6 +146,8 @@ class Update:
         """The value in this update's latest draft."""
         self._deletes_nothing = False
         """Whether this update's latest draft deletes only values that have already expired."""
+        self._context_read: bytes | None = None
+        """The context of this update's latest read."""
 
     async def run(self, *, merges_siblings: bool) -> Updated:
         """Apply the change exactly once, and return the result of the write with the new value."""
@@ -280,7 +283,12 @@ class Update:
         self._deletes_nothing = value is DELETE and not found.exists
         if self._deletes_nothing and not has_expired_value(read):
             return None
-        return self._draft(value, _unchanged(found, read), self._replaced(read))
+        # If the key is unchanged after a rejection, this read has confirmed the value. The node
+        # that writes may have missed an `expire`, or its clock may be ahead.
+        is_confirmed = self._ticket.queue.conflicts and found.context.data == self._context_read
+        self._context_read = found.context.data
+        before = _unchanged(found, read, checks_expiry=found.exists and not is_confirmed)
+        return self._draft(value, before, self._replaced(read))
 
     def _change_draft(self, draft: Draft) -> Draft | None:
         """Apply the user's function to the previous update's draft, and return the new draft.
@@ -317,7 +325,10 @@ class Update:
         data = self._target.encoded(value, replaced)
         self._value = self._decoded(data)
         if self._ttl_ms or self._target.has_bucket_ttl:
-            return Draft(data, self._ttl_ms, before.context)
+            seen = IF_NOT_EXPIRED if before.checks_expiry else None
+            return replace(
+                before, data=data, ttl_ms=self._ttl_ms, expiry_seen=seen, expires_ms=None
+            )
         return replace(before, data=data)
 
     async def _write(self) -> None:
@@ -428,16 +439,15 @@ def _may_be_changed(key: str | bytes) -> NodeUnavailable:
     )
 
 
-def _unchanged(found: Fetched, read: wire.Fetched) -> Draft:
+def _unchanged(found: Fetched, read: wire.Fetched, *, checks_expiry: bool = False) -> Draft:
     """Return a draft without data that has the context and the expiry time of a read.
 
-    The TTL is the longest remaining TTL of the values, or 0 if any of them never expires.
+    The TTL is the longest remaining TTL of the visible values, or 0 if any of them never expires.
     """
-    left = [sibling.ttl for sibling in found.siblings]
-    left_ms = 0 if None in left else ttl_ms(max(filter(None, left), default=None))
-    expiry_seen = expiry_timestamp_in(read) if left else None
+    left_ms = ttl_ms(ttl_of(found))
+    expiry_seen = expiry_timestamp_in(read) if found.exists else None
     expires_ms = read.now_ms + left_ms if left_ms else None
-    return Draft(None, left_ms, found.context.data, expiry_seen, expires_ms)
+    return Draft(None, left_ms, found.context.data, expiry_seen, expires_ms, checks_expiry)
 
 
 def _refuse_data_type(found: Fetched) -> None:

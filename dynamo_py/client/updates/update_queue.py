@@ -79,6 +79,8 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
     expires_ms: int | None = None
     """The expiry time to keep. Only nodes before release 0.4 count ``ttl_ms`` from the write, which
     revives a value that expires during the update."""
+    checks_expiry: bool = False
+    """Whether a write with a new TTL must fail if the value that was read has expired since."""
 
 
 class Ticket:

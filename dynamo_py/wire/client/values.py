@@ -162,7 +162,10 @@ class Put(Request[Stored], frozen=True):
     expiry_seen: Counter | None = None
     """For a put that should keep the key's expiry time, the timestamp of the last ``expire`` that
     the client has read, or 0 if it has read none. If a later ``expire`` has changed the value that
-    the put replaces, the expiry time from that change overrides ``ttl_ms``."""
+    the put replaces, the expiry time from that change overrides ``ttl_ms``.
+
+    With ``if_unchanged``, the highest number (2**64 - 1) makes the put fail if the key holds an
+    expired value. Nodes before release 0.5 do not check that."""
 
     @property
     def is_decided(self) -> bool:
