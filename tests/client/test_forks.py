@@ -222,25 +222,53 @@ def test_a_child_uses_the_properties_that_its_parent_has_just_set(run, opened, a
     assert run(program, address, str(tmp_path / "shared")) == "0 0\n"
 
 
-@pytest.mark.parametrize("has_started", [False, True])
-def test_a_child_knows_of_an_outdated_ring_and_of_a_failed_node(run, address, has_started):
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "opened", ["connect(sys.argv[2])", "open_node(sys.argv[3], shared=True, partitions=4).store"]
+)
+def test_a_child_uses_the_properties_that_changed_while_its_parent_was_idle(
+    run, opened, address, tmp_path
+):
     program = f"""
-        import math
         from dynamo_py.client.backends import on_threads
-        from dynamo_py.sync import connect
+        from dynamo_py.sync import connect, open_node
+
+        on_threads.INHERITED_RING_S = 60
+        store = {opened}
+        users = store.bucket("users")
+
+        def write():
+            users.overwrite("ann", {{"age": 31}}, timeout=60)
+
+        def read():
+            assert users.get("ann", timeout=60).one() == {{"age": 31}}
+
+        status(child(lambda: store.admin.set_bucket("users", codec="cbor", timeout=60)))
+        print(status(child(write)), status(child(read)))
+    """
+    assert run(program, address, str(tmp_path / "shared")) == "0 0\n"
+
+
+@pytest.mark.slow
+def test_a_child_avoids_a_failed_node_and_asks_again_if_it_gets_no_ring(run, address):
+    program = """
+        import math
+        from dynamo_py.sync import NodeUnavailable, connect
+
+        async def no_ring(timeout_s):
+            raise NodeUnavailable("no node answered")
+
+        async def refresh_at():
+            return requests._refresh_at
 
         def check():
-            requests.write_id()  # Notices the fork, and sends nothing.
-            assert requests._refresh_at < math.inf
+            requests._fetch_ring = no_ring
+            assert requests.run(refresh_at()) < math.inf
             assert "failed:1" in requests._stats.avoid_until
 
         with connect(sys.argv[2]) as store:
             requests = store._runner.run.__self__
-            requests._on_lost("failed:1")
-            requests._on_stale_ring()
-            if {has_started}:
-                on_threads.in_background = lambda work: None  # The thread is still at work.
-                requests._start_refresh()
+            requests._router.failed("failed:1", requests.monotonic())
             print(status(child(check)))
     """
     assert run(program, address) == "0\n"

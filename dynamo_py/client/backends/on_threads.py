@@ -25,7 +25,7 @@ import queue
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -57,7 +57,8 @@ T = TypeVar("T")
 CONNECTING_S = 30.0
 """Timeout for reaching the first node. A node accepts or rejects a connection within `CONNECT_S`
 plus `HANDSHAKE_S`, but resolving its name may take longer."""
-
+INHERITED_RING_S = 1.0
+"""Maximum time for which the first call in a forked child waits for the current ring."""
 
 OTHERS_S = 0.25
 """How long `connect` waits for its threads that connect to other nodes, once one node has replied.
@@ -103,8 +104,8 @@ class ThreadedRequests(RemoteRequests):
         self._ring: Ring | None = None
         self._refresh_at = math.inf
         """Any call that runs after this time starts a background fetch of the ring."""
-        self._is_refreshing = False
-        """Whether a thread is fetching the ring."""
+        self._has_inherited_ring = False
+        """Whether this process was forked, and has not yet asked for the ring itself."""
         first = environment()
         self._stats = of_all_threads(first.random)
         super().__init__(
@@ -151,11 +152,9 @@ class ThreadedRequests(RemoteRequests):
             self._pool = pool
             if not isinstance(self._links, ClosedLinks):
                 self._links = pool
-            # The thread that was replacing an outdated ring does not exist in the child.
-            refresh_at = self.monotonic() if self._is_refreshing else self._refresh_at
             if self._ring is not None:
                 self._learn(self._ring)
-            self._refresh_at, self._is_refreshing = min(refresh_at, self._refresh_at), False
+                self._has_inherited_ring = True
             self._process = process_id()
 
     def connect(self, timeout_s: float = CONNECTING_S) -> None:
@@ -200,7 +199,9 @@ class ThreadedRequests(RemoteRequests):
         """
         if self._process != process_id():
             self._restart_after_fork()
-        if self.monotonic() >= self._refresh_at:
+        if self._has_inherited_ring:
+            task = self._with_current_ring(task)
+        elif self.monotonic() >= self._refresh_at:
             self._start_refresh()
         call = Call(self._pool, is_simple=is_simple)
         try:
@@ -296,15 +297,28 @@ class ThreadedRequests(RemoteRequests):
     def _on_stale_ring(self) -> None:
         self._refresh_at = min(self._refresh_at, self.monotonic() + REFRESH_S)
 
+    async def _with_current_ring(self, task: Coroutine[Any, Any, T]) -> T:
+        """Replace the ring that a forked child has inherited, and then run ``task``.
+
+        A parent that only forks workers sends no requests, so its bucket properties can be of any
+        age. Every new worker would otherwise write its first values with an outdated codec.
+        """
+        with closing(task):
+            try:
+                await self._fetch_ring(INHERITED_RING_S)
+            except DynamoError:
+                self._on_stale_ring()
+            self._has_inherited_ring = False
+            return await task
+
     def _start_refresh(self) -> None:
-        self._is_refreshing, self._refresh_at = True, math.inf
+        self._refresh_at = math.inf
         in_background(self._refresh)
 
     def _refresh(self) -> None:
         # The next call that fails to reach a node triggers another fetch.
         with suppress(DynamoError):
             self.run(self._fetch_ring())
-        self._is_refreshing = False
 
     def _learn(self, ring: Ring) -> None:
         self._ring = ring

@@ -479,8 +479,8 @@ class RemoteRequests:
 
     # --- the cluster -------------------------------------------------------------------------
 
-    async def _fetch_ring(self) -> Ring:
-        ring = await ask_for(self, GetRing(), timeout_s=RING_S)
+    async def _fetch_ring(self, timeout_s: float = RING_S) -> Ring:
+        ring = await ask_for(self, GetRing(), timeout_s=timeout_s)
         self.writes.lanes.observe_time(ring.now_ms)
         self._learn(ring)
         return ring
