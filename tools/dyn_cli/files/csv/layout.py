@@ -362,8 +362,12 @@ def _column_of(row: CsvRecord, key: str) -> int:
 
 
 def _is_data_column(rows: list[CsvRecord], at: int) -> bool:
-    kinds = {_kind_of(row.cells[at]) for row in rows if at < len(row.cells)} - {"empty"}
+    kinds = _kinds_in(rows, at)
     return bool(kinds) and "text" not in kinds
+
+
+def _kinds_in(rows: list[CsvRecord], at: int) -> frozenset[str]:
+    return frozenset(_kind_of(row.cells[at]) for row in rows if at < len(row.cells)) - {"empty"}
 
 
 def _has_numbered_columns(row: CsvRecord) -> bool:
@@ -376,23 +380,40 @@ def _has_numbered_columns(row: CsvRecord) -> bool:
 def _is_summary(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord], key: str) -> bool:
     """Return whether ``row``, which resembles the rows below ``header``, is a title or a summary.
 
-    It must be the only such line, and have a label of totals or nothing like a key.
+    It must be the only such line, and have a label of totals, nothing like a key, or a number or
+    date in a column that has none.
     """
     above = [each for each in rows if each.line < header.line]
+    below = [each for each in rows if each.line > header.line]
     if len(header.cells) == 1:  # A title cannot have fewer cells than the table.
-        return len(above) <= _LABELS_BETWEEN_MAX and not _has_data(row)
+        shapes = set(map(_shape_of_line, below))
+        # A title of one word resembles a row of text by chance.
+        alike = [each for each in above if _shape_of_line(each) in shapes]
+        return not alike or (len(alike) <= _LABELS_BETWEEN_MAX and not any(map(_has_data, alike)))
     others = (each for each in above if each is not row)
     if not _has_name(header, key) or any(_is_data_row_above(each, header, rows) for each in others):
         return False
     at = _column_of(header, key)
-    keys = [each.cells[at] for each in rows if each.line > header.line and at < len(each.cells)]
+    keys = [each.cells[at] for each in below if at < len(each.cells)]
     is_unlike_keys = _shape_of(row.cells[at]) not in map(_shape_of, keys)
+    has_odd_data = any(_is_odd_data(cell, below, at) for at, cell in enumerate(row.cells))
     is_total = _TOTAL.fullmatch(row.cells[0].strip(b" :"))
-    return bool(is_total) or (is_unlike_keys and not _has_data(header))
+    return bool(is_total) or ((is_unlike_keys or has_odd_data) and not _has_data(header))
+
+
+def _is_odd_data(cell: bytes, rows: list[CsvRecord], at: int) -> bool:
+    """Return whether ``cell`` is a number or date, and column ``at`` has only other values."""
+    kinds = _kinds_in(rows, at)
+    return bool(kinds) and _kind_of(cell) in {"number", "data"} - kinds
 
 
 def _shape_of(cell: bytes) -> tuple[str, bool]:
     return _kind_of(cell), bool(re.search(rb"\d", cell))
+
+
+def _shape_of_line(row: CsvRecord) -> tuple[int, str, bool]:
+    first = b"".join(row.cells[:1]).strip()  # A row with a fault has no cells.
+    return len(_filled_columns(row)), _kind_of(first), b" " in first
 
 
 def _follows_blank_line(rows: list[CsvRecord], at: int) -> bool:
@@ -506,11 +527,15 @@ def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
 
 
 def _are_labelled_values(rows: list[CsvRecord]) -> bool:
-    """Return whether each row has a distinct label and one value, as in ``Opening
-    balance,12.50``."""
+    """Return whether each row has a distinct label and one value, as in ``Opening balance,12.50``.
+
+    Single words could be the keys of a table, so they count only if the first row is no header.
+    """
     labels = {re.sub(rb"\d", b"", row.cells[0]).strip() for row in rows}
-    are_phrases = len(labels) == len(rows) and 2 * sum(b" " in each for each in labels) >= len(rows)
-    return are_phrases and all(len(_filled_columns(row)) == 2 for row in rows)
+    are_phrases = 2 * sum(b" " in each for each in labels) >= len(rows)
+    are_words = _has_data(rows[0]) and all(_kind_of(row.cells[0]) == "text" for row in rows)
+    are_labels = len(labels) == len(rows) and (are_phrases or are_words)
+    return are_labels and all(len(_filled_columns(row)) == 2 for row in rows)
 
 
 def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
