@@ -81,9 +81,24 @@ def of_check(chain: Chain, checked: CheckedChain) -> Answer:
 def note_limits(chain: Chain) -> None:
     """Warn if the last state of a chain is not a cut or lags, or an increment is unfinished."""
     _note_if_no_cut(chain.last.manifest)
-    note_lag(chain.last.manifest.lag)
+    _note_if_behind(chain)
     if chain.has_unfinished:
         note("an unfinished increment is ignored: `backup --incremental` starts it again")
+
+
+def _note_if_behind(chain: Chain) -> None:
+    lag = chain.last.manifest.lag
+    note_lag(lag, can_repeat=False)
+    if lag is None or not lag.gaps:
+        return
+    # An increment through another region copies all keys, and so drops those that have not arrived.
+    for manifest in reversed([link.manifest for link in chain.links]):
+        if manifest.lag and manifest.lag.region != lag.region:
+            note(
+                f"an earlier state from region {manifest.lag.region} may have such writes:"
+                f" `restore --at {manifest.time}` selects it"
+            )
+            return
 
 
 def cut_fields(manifest: Manifest) -> dict[str, object]:

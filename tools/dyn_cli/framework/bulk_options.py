@@ -73,12 +73,16 @@ def find_faults(place: BackupPlace, manifest: Manifest) -> list[FileFault]:
     return found
 
 
-def note_lag(lag: RegionLag | None) -> None:
-    """Warn if a backup or an export was read in a region that may have lacked writes."""
+def note_lag(lag: RegionLag | None, *, can_repeat: bool = True) -> None:
+    """Warn if a backup or an export was read in a region that may have lacked writes.
+
+    ``can_repeat`` adds the advice to read it again, which does not help during a restore.
+    """
     if lag is not None and lag.gaps:
+        advice = ": make another one after `dyn-cli cluster wait --for regions`"
         note(
             f"writes of other regions may be missing, because region {lag.region} was"
-            f" {describe_lag(lag)}: make another one after `dyn-cli cluster wait --for regions`"
+            f" {describe_lag(lag)}{advice if can_repeat else ''}"
         )
 
 

@@ -189,7 +189,8 @@ def test_every_report_shows_that_a_region_was_behind(times, dyn_cli):
     fields = {"region": "us", "behind": True, "lag_seconds": {"eu": 300.5}}
     for command in (("backup", CHAIN, "--check"), ("restore", CHAIN, "--merge")):
         ran = dyn_cli(*command, "--json")
-        assert "region us was behind eu by at least 5 min" in ran.err
+        assert "region us was behind eu by at least 5 min\n" in ran.err
+        assert f"from region eu may have such writes: `restore --at {times[1]}`" in ran.err
         assert fields.items() <= ran.document.items()
     states = dyn_cli("backup", CHAIN, "--check", "--json").document["states"]
     assert [each["behind"] for each in states] == [False, False, True]
