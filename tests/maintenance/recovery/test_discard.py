@@ -48,6 +48,7 @@ async def discard(home, kept, store=None) -> int:
         trees=trees,
         replica=home.replica,
         index=empty_index(home.committer),
+        due=SimpleNamespace(rebuild=lambda: None),
     )
     return await discard_all(cast(Any, copies), NO_PROPOSALS, PARTITIONS, kept)
 
