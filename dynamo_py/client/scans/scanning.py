@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from dynamo_py.causality import decode_outline
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
 from dynamo_py.client.scans.scan_ranges import ScanRange, cursor_after, read_cursor
 from dynamo_py.client.scans.scanned import Found, Scanned
@@ -151,10 +153,21 @@ class BucketScan(Scanned):
             Found(key[prefix_length:], record, page.now_ms, key[prefix_length:], page.degraded)
             for key, record in zip(page.keys, records, strict=True)
         ]
-        if self._is_last_write_wins and page.deleted_last:
-            hidden = set(page.deleted_last)
+        if self._is_last_write_wins and (hidden := _deleted_last(page)):
             found = [each for number, each in enumerate(found) if number not in hidden]
         return _Page(found, sum(map(len, records)), page.next_start)
+
+
+def _deleted_last(page: wire.ScanPage) -> set[int]:
+    """Return the indexes of the keys that last-write-wins hides.
+
+    Nodes before release 0.5 do not list them, so the records decide if the page has any.
+    """
+    return set(page.deleted_last) or {
+        number
+        for number, record in enumerate(page.records)
+        if not visible_values(decode_outline(record), page.now_ms, is_last_write_wins=True)
+    }
 
 
 async def count_keys(

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from dynamo_py.client.scans import finding, resolved_matches
+from dynamo_py.coordinator import scan
 from dynamo_py.sync import open_node
 
 LAST = "last_write_wins"
@@ -125,3 +126,13 @@ def test_all_reads_agree_on_a_value_with_a_newer_concurrent_delete(
     assert [len(list(each)) for each in listings] == [exists] * 4
     assert sum(map(bool, tasks.changes(follow=False))) == tasks.count() == exists
     assert tasks.get("k").exists == tasks.expire("k", 100) == bool(tasks.ttl("k")) == exists
+
+
+def test_a_scan_with_values_skips_a_hidden_key_that_an_older_node_does_not_mark(node, monkeypatch):
+    page = scan.ScanPage
+    monkeypatch.setattr(scan, "ScanPage", lambda *a, deleted_last=(), **named: page(*a, **named))
+    put_siblings(node, "kept", 1, 2)
+    put_siblings(node, "hidden", 1)
+    tasks = node.store.bucket("tasks", resolver=LAST)
+    tasks.delete("hidden", context=b"")
+    assert [each.key for each in tasks.scan(values=True)] == ["kept"]
