@@ -17,8 +17,8 @@ import msgspec
 from dynamo_py.client.parts.columns import ComputedName, plain_column
 from dynamo_py.client.parts.tables import column_names
 from dynamo_py.client.values.codecs import Codec
-from dynamo_py.client.values.plain_classes import MARKER
 from dynamo_py.client.values.shapes import root_field, shape_of
+from dynamo_py.client.values.stored_forms import with_mark
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
 
 
@@ -72,7 +72,7 @@ def instance_of(typed: Codec, key: str | bytes, row: Any) -> Any:
         for form in (row, _without_nulls(row)):
             for document in _documents(form):
                 with suppress(UnreadableValue):
-                    instance = typed.decode(document)
+                    instance = typed.decode(with_mark(document, typed.mark))
                     if _has_cells(plain_column([instance])[0], row):
                         return instance
         # The model may also convert other cells of a row with bytes, such as a string to a date.
@@ -96,6 +96,7 @@ def _has_cells(read: Any, row: Any) -> bool:
 
 
 def _validated(typed: Codec, key: str | bytes, row: Any, document: bytes) -> Any:
+    document = with_mark(document, typed.mark)  # Without a mark, the model would guess the form.
     try:
         instance = typed.decode(document)
     except UnreadableValue as error:
@@ -140,14 +141,6 @@ def _documents(row: Any) -> Iterator[bytes]:
         with suppress(UnicodeDecodeError):
             yield _json(_with_bytes_as(bytes.decode, row))
         yield _json(_with_bytes_as(bytes.hex, row))
-        yield _json(_with_marker(row))
-
-
-def _with_marker(cell: Any) -> Any:
-    """Declare the bytes as base64 for a plain class that has a field with a pydantic type."""
-    if isinstance(cell, dict):
-        return cell | MARKER
-    return list(map(_with_marker, cell)) if isinstance(cell, list) else cell
 
 
 def _with_bytes_as(text: Callable[[bytes], str], cell: Any) -> Any:

@@ -15,6 +15,7 @@ import msgspec
 
 from dynamo_py.causality.data_types import PATH_SEPARATOR, TypeState
 from dynamo_py.client.values.refused_values import reason_and_advice
+from dynamo_py.client.values.stored_forms import Form
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.value_types import V
@@ -48,6 +49,8 @@ class Codec(msgspec.Struct, frozen=True):
     class is unsuitable, because it may compare only an id."""
     recipe: Callable[[], tuple[object, ...]] | None = None
     """Returns the function and the arguments that build a custom or typed codec."""
+    mark: Form | None = None
+    """The form with which a typed codec marks its values, if they need a mark."""
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle the codec as the call that builds it, because its functions may be closures."""

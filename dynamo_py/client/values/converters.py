@@ -1,9 +1,9 @@
 """Selects the library that converts a model to JSON and back: pydantic or msgspec.
 
 msgspec converts structs, dataclasses, attrs classes and TypedDicts. pydantic is imported only for a
-model that uses its types or validators, in which case the program has imported it already. The
-choice affects neither the constraints that apply (`constraints`) nor the stored form of a plain
-class (`plain_classes`).
+model that uses its types or validators, or for a value that such a model has written. The choice
+affects neither the constraints that apply (`constraints`) nor the data that is read
+(`stored_forms`).
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import ipaddress
 import re
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import PurePath
 from typing import Any, NamedTuple, get_args, get_origin
@@ -27,7 +29,7 @@ from dynamo_py.client.values.constraints import (
     BrokenConstraint,
     with_constraints,
 )
-from dynamo_py.client.values.exact_numbers import load_pydantic_1
+from dynamo_py.client.values.exact_numbers import load_pydantic_1, parse_exactly
 from dynamo_py.client.values.pydantic_models import dump_and_load
 from dynamo_py.client.values.shapes import (
     annotations_of,
@@ -36,6 +38,12 @@ from dynamo_py.client.values.shapes import (
     is_pydantic_1,
     pydantic_decorators,
     shape_of,
+)
+from dynamo_py.client.values.stored_forms import (
+    Form,
+    kinds_with_forms,
+    marked_form,
+    predates_pydantic,
 )
 
 STORED_AS_TEXT = (
@@ -54,19 +62,65 @@ class Converter(NamedTuple):
 
     dump: Callable[[Any], bytes]
     load: Callable[[bytes], Any]
-    explain: Callable[[Exception], tuple[str, str]]
-    """Returns the path of the field that an error is about, which may be empty, and the reason."""
 
 
-def converter_for(model: Any) -> Converter:
-    """Return the converter for ``model``. Raises the library's error if it is not supported."""
-    if is_pydantic_1(model):
-        return _pydantic_1_converter(model)
-    types = list(_types_in(model, set())) if "pydantic" in sys.modules else []
-    has_pydantic_type = any(map(is_from_pydantic, types))
-    if has_pydantic_type or any(map(_has_pydantic_rules, types)):
-        dump, load = dump_and_load(model, had_text=has_pydantic_type)
-        return Converter(dump, with_constraints(load, shape_of(model), MSGSPEC), _explain_pydantic)
+class Converters:
+    """The converters of one model, for each form in which its values can be stored."""
+
+    def __init__(self, model: Any) -> None:
+        """Raises the library's error if the model is not supported."""
+        self._model, self._shape = model, shape_of(model)
+        types = list(_types_in(model, set())) if "pydantic" in sys.modules else []
+        self._form = Form.PYDANTIC if any(map(is_from_pydantic, types)) else Form.MSGSPEC
+        if is_pydantic_1(model):
+            self.own = _pydantic_1_converter(model)
+        elif self._form is Form.PYDANTIC:
+            self.own = _pydantic_converter(model, Form.PYDANTIC)
+        else:
+            self.own = _msgspec_converter(model)
+            if any(map(_has_pydantic_rules, types)):
+                self.own = _with_pydantic_rules(self.own, model)
+        kinds = set() if is_pydantic_1(model) else kinds_with_forms(self._shape)
+        self._has_forms = bytes in kinds or timedelta in kinds
+        self._has_text = bytes in kinds and self._form is Form.PYDANTIC
+        # Both libraries read the durations of msgspec.
+        is_marked = bytes in kinds or (timedelta in kinds and self._form is Form.PYDANTIC)
+        self.mark = self._form if is_marked else None
+        """The form with which the model's values are marked, if they need a mark."""
+        self._other: Converter | None = None
+
+    def form_of(self, data: bytes) -> Form | None:
+        """Return the form of a stored value, or None if there is no reason to mark it."""
+        if (form := marked_form(data)) is not None:
+            return form
+        if self._has_text:
+            with suppress(Exception):  # The value is not JSON, or its bytes are not base64.
+                if predates_pydantic(self._shape, parse_exactly(data)):
+                    self.converter(Form.MSGSPEC).load(data)
+                    return Form.MSGSPEC
+        return self.mark
+
+    def converter(self, form: Form | None) -> Converter:
+        """Return the converter for a form. It writes no mark."""
+        if form is None or form is self._form or not self._has_forms:
+            return self.own
+        if self._other is None:
+            self._other = _pydantic_converter(self._model, form)
+        return self._other
+
+    def loader(self) -> Callable[[bytes], Any]:
+        """Return a function that reads a value in any form."""
+        if not self._has_forms:
+            return self.own.load
+        return lambda data: self.converter(self.form_of(data)).load(data)
+
+
+def _pydantic_converter(model: Any, form: Form) -> Converter:
+    dump, load = dump_and_load(model, form)
+    return Converter(dump, with_constraints(load, shape_of(model), MSGSPEC))
+
+
+def _msgspec_converter(model: Any) -> Converter:
     if isinstance(msgspec.inspect.type_info(model), msgspec.inspect.CustomType):
         raise TypeError(
             "pass the class of a pydantic model, dataclass, attrs class, msgspec struct or"
@@ -74,7 +128,33 @@ def converter_for(model: Any) -> Converter:
         )
     dump = partial(msgspec.json.encode, enc_hook=_to_text)
     load = msgspec.json.Decoder(model, dec_hook=_from_text).decode
-    return Converter(dump, with_constraints(load, shape_of(model), PYDANTIC), _explain_msgspec)
+    return Converter(dump, with_constraints(load, shape_of(model), PYDANTIC))
+
+
+def _with_pydantic_rules(plain: Converter, model: Any) -> Converter:
+    """Let pydantic validate a model that has no pydantic type, if pydantic supports the model.
+
+    msgspec still writes the values, because clients of release 0.4 read them with msgspec, which
+    knows neither aliases nor serializers. Only pydantic can write computed fields.
+    """
+    import pydantic
+
+    try:
+        checked = _pydantic_converter(model, Form.MSGSPEC)
+    except pydantic.PydanticUserError:
+        return plain
+    shapes = shape_of(model).all_shapes()
+    is_computing = any(field.is_computed for shape in shapes for field, _ in shape.fields)
+    dump = checked.dump if is_computing else plain.dump
+    classes = filter(dataclasses.is_dataclass, (shape.kind for shape in shapes))
+    if all(field.init for kind in classes for field in dataclasses.fields(kind)):
+        return Converter(dump, checked.load)
+
+    def load(data: bytes) -> Any:
+        checked.load(data)
+        return plain.load(data)  # pydantic ignores the stored value of a field with ``init=False``.
+
+    return Converter(dump, load)
 
 
 def _to_text(value: object) -> str:
@@ -122,10 +202,11 @@ _MSGSPEC_ERROR = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$\.?(.*)`)?", re.S)
 _MSGSPEC_FIELD = re.compile(r"Object (?:missing required|contains unknown) field `(.*)`")
 
 
-def _explain_msgspec(error: Exception) -> tuple[str, str]:
+def explain(error: Exception) -> tuple[str, str]:
+    """Return the path of the field that an error is about, which may be empty, and the reason."""
     parts = _MSGSPEC_ERROR.fullmatch(str(error))
     if parts is None or not isinstance(error, msgspec.MsgspecError):
-        return _explain_other(error)
+        return _explain_pydantic(error)
     named = _MSGSPEC_FIELD.fullmatch(parts[1])
     return ".".join(filter(None, (parts[2], named and named[1]))), parts[1]
 
@@ -137,7 +218,7 @@ def _pydantic_1_converter(model: Any) -> Converter:
         text: str = value.json(by_alias=True, separators=(",", ":"), allow_nan=False)
         return text.encode()
 
-    return Converter(dump, partial(load_pydantic_1, model), _explain_pydantic)
+    return Converter(dump, partial(load_pydantic_1, model))
 
 
 def _explain_pydantic(error: Any) -> tuple[str, str]:

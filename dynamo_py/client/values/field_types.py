@@ -25,7 +25,8 @@ def declared_types(model: object, index: object) -> tuple[type | None, ...]:
 def _declared_types(model: TypeShape, index: str) -> tuple[type | None, ...]:
     found: list[type | None] = []
     for field in fields_of(index):
-        shapes = [each for path in ((field,), *paths_of(field)) for each in _at(model, path)]
+        paths = ((field,), *paths_of(field))
+        shapes = [each for path in paths for each in _at(model, path, by_attribute=True)]
         kinds = (kind for kind in (Decimal, str) if any(each.kind is kind for each in shapes))
         found.append(next(kinds, None))
     return tuple(found)
@@ -58,11 +59,15 @@ def _explained(model: TypeShape, missing: str) -> str:
     return f"the model has no field {missing!r}"
 
 
-def _at(model: TypeShape, path: Sequence[str]) -> list[TypeShape]:
-    """Return the types of the elements that are stored at the end of a path."""
+def _at(model: TypeShape, path: Sequence[str], *, by_attribute: bool = False) -> list[TypeShape]:
+    """Return the types of the elements that are stored at the end of a path.
+
+    ``by_attribute`` also accepts the Python names of fields, which some models store too.
+    """
     shapes = _elements(model)
     for step in path:
-        shapes = [e for owner in shapes for inner in _named(owner, step) for e in _elements(inner)]
+        named = (inner for owner in shapes for inner in _named(owner, step, by_attribute))
+        shapes = [each for inner in named for each in _elements(inner)]
     return shapes
 
 
@@ -77,8 +82,9 @@ def _elements(shape: TypeShape) -> list[TypeShape]:
     return [each for each in found if each.is_a(Mapping) or not each.items]
 
 
-def _named(owner: TypeShape, name: str) -> Iterator[TypeShape]:
+def _named(owner: TypeShape, name: str, by_attribute: bool) -> Iterator[TypeShape]:
     """Yield the type of the field that is stored under ``name``, if there can be one."""
-    yield from (shape for field, shape in owner.fields if field.stored == name)
+    stored = [shape for field, shape in owner.fields if field.stored == name]
+    yield from stored or (s for f, s in owner.fields if by_attribute and f.attribute == name)
     if owner.is_open or name == owner.tag_field:
         yield owner.items[-1] if owner.items else shape_of(object)

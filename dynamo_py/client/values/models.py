@@ -13,9 +13,10 @@ from functools import lru_cache, partial
 from typing import Any
 
 from dynamo_py.client.values.codecs import Codec, refuse_coroutine
-from dynamo_py.client.values.converters import converter_for
+from dynamo_py.client.values.converters import Converter, Converters, explain
 from dynamo_py.client.values.differences import are_alike, first_difference, opaque_states
 from dynamo_py.client.values.pickling import model_recipe, prepare_classes
+from dynamo_py.client.values.stored_forms import Form, with_mark
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 
@@ -35,7 +36,14 @@ def model_codec(model: object) -> Codec:
 def _new_codec(model: object) -> Codec:
     typed, recipe = _Model(model), partial(model_recipe, model_codec, model)
     return Codec(
-        "json", typed.encode, typed.decode, typed.keep_unknown, model, typed.are_same, recipe
+        "json",
+        typed.encode,
+        typed.decode,
+        typed.keep_unknown,
+        model,
+        typed.are_same,
+        recipe,
+        typed.mark,
     )
 
 
@@ -48,44 +56,81 @@ class _Model:
     def __init__(self, model: object) -> None:
         self._name = model.__name__ if isinstance(model, type) else repr(model)
         try:
-            converter = converter_for(model)
+            self._converters = Converters(model)
             prepare_classes(model)
         except Exception as error:
             # msgspec raises a bare `KeyError` for an ``attr.ib()`` without an annotation.
             reason = f"field {error} has no annotation" if type(error) is KeyError else error
             raise InvalidRequest(f"model: cannot use {self._name}: {reason}") from error
-        self._dump, self._load, self._explain = converter
+        self._dump, self._load = self._converters.own.dump, self._converters.loader()
+        self.mark = self._converters.mark
 
     def decode(self, data: bytes) -> Any:
         try:
             return self._load(data)
         except Exception as error:  # A validator may raise anything.
-            field, reason = self._explain(error)
+            field, reason = explain(error)
             text = f"does not fit {self._name}: {_about(field, reason)}"
             raise UnreadableValue(text, field=field) from error
 
     def encode(self, value: Any) -> bytes:
         refuse_coroutine(value)
+        return with_mark(self._checked(value, self._converters.own), self.mark)
+
+    def _checked(self, value: Any, converter: Converter) -> bytes:
+        dump, load = converter
         try:
-            read = self._load(self._dump(value))
+            read = load(dump(value))
             difference = first_difference(value, read)
             # The caller's instance may hold an outdated cached computed field, or an int in place
             # of a `Decimal`. Indexes must see the same values as readers.
-            data = self._dump(read)
+            data = dump(read)
         except Exception as error:
-            raise self._rejection(value, *self._explain(error)) from error
+            raise self._rejection(value, *explain(error)) from error
         if difference is not None:
             raise self._rejection(value, *difference)
         return data
 
     def _rejection(self, value: Any, field: str, reason: str) -> InvalidRequest:
+        if "invalid utf-8" in reason:
+            reason += ". pydantic stores bytes as text: declare the field as pydantic.Base64Bytes"
         return InvalidRequest(
             f"cannot store this {type(value).__name__} in a bucket of {self._name}:"
             f" {_about(field, reason)}"
         )
 
     def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
-        return with_unknown_fields(data, replaced, self._round_trip, self._are_read_alike)
+        form, own = self._converters.form_of(replaced[-1]), self.mark
+        if form is own:
+            return self._with_unknown_fields(data, replaced, own)
+        # An unknown field may hold bytes, so a value that has any must keep its stored form.
+        converter = self._converters.converter(form)
+        try:
+            converted = with_mark(self._checked(self.decode(data), converter), form)
+        except InvalidRequest:
+            if self._with_unknown_fields(data, replaced, own) == data:
+                return data
+            raise
+        kept = self._with_unknown_fields(converted, replaced, form)
+        return data if kept == converted else kept
+
+    def _with_unknown_fields(
+        self, data: bytes, replaced: Sequence[bytes], form: Form | None
+    ) -> bytes:
+        """``data`` has ``form`` and its mark, and so has the result."""
+        dump, load = self._converters.converter(form)
+
+        def are_read_alike(first: bytes, second: bytes) -> bool:
+            try:
+                return are_alike(load(first), load(second))
+            except Exception:  # A validator may raise anything.
+                return False
+
+        def round_trip(stored: bytes) -> bytes:
+            return with_mark(dump(self._load(stored)), form)
+
+        kept = with_unknown_fields(data, replaced, round_trip, are_read_alike)
+        return data if kept is data else with_mark(kept, form)
 
     def are_same(self, first: Any, second: Any) -> bool:
         if not are_alike(first, second):
@@ -97,15 +142,6 @@ class _Model:
         documents = [_unordered(json.loads(self._dump(each))) for each in (first, second)]
         states = [list(opaque_states(each)) for each in (first, second)]
         return bool(documents[0] == documents[1]) and are_alike(*states)
-
-    def _round_trip(self, data: bytes) -> bytes:
-        return self._dump(self._load(data))
-
-    def _are_read_alike(self, first: bytes, second: bytes) -> bool:
-        try:
-            return are_alike(self.decode(first), self.decode(second))
-        except UnreadableValue:
-            return False
 
 
 def _unordered(document: Any) -> Any:

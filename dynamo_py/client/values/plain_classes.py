@@ -1,86 +1,57 @@
-"""Makes pydantic store plain dataclasses and TypedDicts in the same form as msgspec does.
+"""Makes pydantic read and write plain dataclasses and TypedDicts in msgspec's form.
 
-One field with a pydantic type makes pydantic convert the whole class. The other fields must not
-change their form because of it. The libraries disagree about two types: msgspec stores bytes as
-base64 and pydantic as text, and msgspec cannot read the years in pydantic's durations.
-
-Release 0.4 stored the bytes of these classes as text, and ``"abcd"`` is valid in both forms. Values
-therefore carry a `MARKER`. A value without it has text if it has a field with a pydantic type.
-Otherwise, msgspec has written it before the class had such a field.
+See `stored_forms` for the differences between the forms.
 """
 
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from dynamo_py.client.values.differences import are_alike
-from dynamo_py.client.values.exact_numbers import parse_exactly
-from dynamo_py.client.values.shapes import (
-    TypeShape,
-    is_from_pydantic,
-    is_plain_class,
-    is_typed_dict,
-)
+from dynamo_py.client.values.shapes import is_from_pydantic
 
-MARKER = {"$bytes": "base64"}
-"""The field that is added to the outermost plain classes of a value."""
-_HAS_MARKER = re.compile(rb'"\$bytes"\s*:\s*"base64"').search
 _NOT_SCHEMAS = ("metadata", "default", "config", "expected", "members")
 """The entries of a core schema that hold a user's data."""
+_ALIASES = ("validation_alias", "serialization_alias")
+"""The entries of a field's schema that msgspec's form does not have."""
 
 
-class PlainForms:
-    """A copy of a pydantic core schema, in which plain classes have msgspec's forms."""
+def schema_in_msgspec_form(original: Any) -> Any:
+    """Return a copy of a core schema in which only pydantic's own classes have pydantic's form."""
+    shared = original["definitions"] if original["type"] == "definitions" else []
+    originals = {each["ref"]: each for each in shared}
+    copies: dict[str, Any] = {}
 
-    def __init__(self, original: Any) -> None:
-        self.changed: set[str] = set()
-        """The types whose form differs from the original's: "bytes", "timedelta" or both."""
-        shared = original["definitions"] if original["type"] == "definitions" else []
-        self._originals = {each["ref"]: each for each in shared}
-        self._copies: dict[str, Any] = {}
-        top = self._copy(original["schema"] if shared else original, is_plain=False)
-        self.schema = {
-            "type": "definitions",
-            "schema": top,
-            "definitions": [*shared, *self._copies.values()],
-        }
-
-    def _copy(self, part: Any, *, is_plain: bool) -> Any:
+    def copy(part: Any) -> Any:
         if type(part) in (list, tuple):
-            return type(part)(self._copy(each, is_plain=is_plain) for each in part)
+            return type(part)(map(copy, part))
         if not isinstance(part, dict):
             return part
         if not isinstance(kind := part.get("type"), str):  # The fields of a class, by name.
-            return {name: self._copy(each, is_plain=is_plain) for name, each in part.items()}
+            return {name: copy(each) for name, each in part.items()}
         has_own_form = part.get("serialization", {}).get("type") == "function-plain"
         if has_own_form or is_from_pydantic(part.get("cls")):
             return part
         if kind == "definition-ref":
-            return part | {"schema_ref": self._copy_shared(part["schema_ref"], is_plain=is_plain)}
-        if is_plain and kind in ("bytes", "timedelta"):
-            self.changed.add(kind)
+            return part | {"schema_ref": copy_shared(part["schema_ref"])}
+        if kind in ("bytes", "timedelta"):
             return _in_msgspec_form(part)
-        is_plain = is_plain or kind in ("dataclass", "typed-dict")
-        return {
-            name: each if name in _NOT_SCHEMAS else self._copy(each, is_plain=is_plain)
-            for name, each in part.items()
-        }
+        kept = ((name, each) for name, each in part.items() if name not in _ALIASES)
+        return {name: each if name in _NOT_SCHEMAS else copy(each) for name, each in kept}
 
-    def _copy_shared(self, name: str, *, is_plain: bool) -> str:
+    def copy_shared(name: str) -> str:
         """Copy a shared schema under a new name, because a pydantic model may use it too."""
-        copied = f"{name}:{is_plain}"
-        if copied not in self._copies:
-            self._copies[copied] = None  # The schema may refer to itself.
-            schema = self._copy(self._originals[name], is_plain=is_plain)
-            self._copies[copied] = schema | {"ref": copied}
+        copied = f"{name}:msgspec"
+        if copied not in copies:
+            copies[copied] = None  # The schema may refer to itself.
+            copies[copied] = copy(originals[name]) | {"ref": copied}
         return copied
+
+    top = copy(original["schema"] if shared else original)
+    return {"type": "definitions", "schema": top, "definitions": [*shared, *copies.values()]}
 
 
 def _in_msgspec_form(schema: Any) -> Any:
@@ -106,83 +77,3 @@ def _from_base64(stored: object) -> object:
         return msgspec.convert(stored, bytes) if isinstance(stored, str) else stored
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
-
-
-def dump_with_marker(model: TypeShape, dump: Callable[[Any], bytes], value: Any) -> bytes:
-    """Return the JSON of ``value`` with the `MARKER`."""
-    document = parse_exactly(dump(value))
-    _mark(model, value, document)
-    return msgspec.json.encode(document)
-
-
-def _mark(shape: TypeShape, value: Any, document: Any) -> None:
-    if is_from_pydantic(type(value)):
-        return
-    for member in shape.members():
-        if member.holds(value) and is_plain_class(member.kind) and isinstance(document, dict):
-            document.update(MARKER)
-        elif member.holds(value) and isinstance(document, dict | list):
-            stored = document.values() if isinstance(document, dict) else document
-            for (inner, element), each in zip(member.elements(value), stored, strict=False):
-                _mark(inner, element, each)
-
-
-def load_either_form(
-    model: TypeShape,
-    as_base64: Callable[[bytes], Any],
-    as_text: Callable[[bytes], Any],
-    data: bytes,
-) -> Any:
-    """Read a value in the form in which it was written. Raises `ValueError` if that is unknown."""
-    if _HAS_MARKER(data):
-        return as_base64(data)
-    signs = set(_signs_of_text(model, json.loads(data)))
-    if True in signs or _needs_pydantic(model) or not _has_pydantic_field(model):
-        return as_text(data)
-    try:
-        value = as_base64(data)
-    except ValueError:
-        return as_text(data)
-    if signs:
-        return value
-    try:
-        if are_alike(value, as_text(data)):
-            return value
-    except ValueError:
-        return value
-    raise ValueError(
-        'its bytes can be base64 or text. If they are base64, add the field "$bytes": "base64" to'
-        " the stored value. Otherwise, convert them to base64 first"
-    )
-
-
-def _signs_of_text(shape: TypeShape, document: Any) -> Iterator[bool]:
-    """Yield True for each field with a pydantic type that is stored, False for a missing one."""
-    for member in shape.members():
-        for inner, element in member.elements(document):
-            yield from _signs_of_text(inner, element)
-        if is_plain_class(member.kind) and isinstance(document, dict):
-            for field, inner in member.fields:
-                names = document.keys() & {field.stored, field.attribute}
-                if not _needs_pydantic(inner):
-                    for name in names:
-                        yield from _signs_of_text(inner, document[name])
-                elif names or (
-                    field.stored and not (field.is_computed or is_typed_dict(member.kind))
-                ):
-                    yield bool(names)
-
-
-def _has_pydantic_field(model: TypeShape) -> bool:
-    classes = (each for each in model.all_shapes() if is_plain_class(each.kind))
-    return any(_needs_pydantic(inner) for each in classes for _, inner in each.fields)
-
-
-def _needs_pydantic(shape: TypeShape) -> bool:
-    """Return whether a type has a pydantic type in it, other than in the fields of a class."""
-    found = [shape]
-    for each in found:
-        if any(map(is_from_pydantic, (each.kind, *each.metadata))):
-            return True
-        found += [inner for inner in (*each.options, *each.items) if inner not in found]
-    return False

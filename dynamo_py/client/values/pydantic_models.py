@@ -14,27 +14,26 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.values.exact_numbers import load_exact_decimals, parse_exactly
-from dynamo_py.client.values.plain_classes import PlainForms, dump_with_marker, load_either_form
-from dynamo_py.client.values.shapes import is_readable_alias, shape_of
+from dynamo_py.client.values.plain_classes import schema_in_msgspec_form
+from dynamo_py.client.values.shapes import is_readable_alias
+from dynamo_py.client.values.stored_forms import Form
 
 _Schema = dict[str, Any]
 _OBJECTS = ("model-fields", "dataclass-args", "typed-dict")
 """The types of the core schemas that list the fields of a class."""
 
 
-def dump_and_load(
-    model: Any, *, had_text: bool
-) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """Return the functions that convert ``model`` to JSON and back.
-
-    ``had_text`` says whether release 0.4 stored the bytes in the model's plain classes as text.
-    """
+def dump_and_load(model: Any, form: Form) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    """Return the functions that convert ``model`` to JSON in ``form``, and back."""
     import pydantic
     from pydantic_core import SchemaSerializer, SchemaValidator
 
     adapter = pydantic.TypeAdapter(model)
     # This comes first, because it completes a model that has forward references.
-    validate = adapter.validator.validate_json
+    validate, serializer = adapter.validator.validate_json, adapter.serializer
+    if form is Form.MSGSPEC:
+        copied = schema_in_msgspec_form(adapter.core_schema)
+        validate, serializer = SchemaValidator(copied).validate_json, SchemaSerializer(copied)
     schemas = list(_schemas_in(adapter.core_schema))
     tables = (each.get("cls") for each in schemas if each.get("type") == "model")
     if any(each is not model and _is_sql_table(each) for each in tables):
@@ -50,14 +49,7 @@ def dump_and_load(
     load: Callable[[bytes], Any] = partial(validate, **options) if options else validate
     if _is_sql_table(model):  # Only this method of a table validates its input.
         load = lambda data: model.model_validate(json.loads(data))  # noqa: E731
-    plain = PlainForms(adapter.core_schema)
-    serializer = SchemaSerializer(plain.schema) if plain.changed else adapter.serializer
     dump = _dump_of(serializer.to_json, schemas)
-    if "bytes" in plain.changed:
-        as_text, load = load, partial(SchemaValidator(plain.schema).validate_json, **options)
-        if had_text:
-            load = partial(load_either_form, shape_of(model), load, as_text)
-            dump = partial(dump_with_marker, shape_of(model), dump)
     if any(each.get("type") == "decimal" for each in schemas):
         load = partial(load_exact_decimals, load, dump)
     return dump, load
@@ -71,14 +63,6 @@ def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[
     """Return a function that writes every alias and computed field that can be read back."""
     # Warnings are off, because the caller checks the result.
     dump: Callable[..., bytes] = partial(to_json, by_alias=True, warnings=False)
-    unreadable = {
-        (name, alias)
-        for each in schemas
-        for name, field in _fields_in(each)
-        if (alias := field.get("serialization_alias")) and _stored_name(name, field) != alias
-    }
-    if unreadable:
-        dump = partial(_dump_readable_aliases, dump, unreadable)
     # A class that does not ignore extra fields cannot read its computed fields.
     closed = [
         next((inner for inner in _schemas_in(each) if inner.get("type") in _OBJECTS), {})
@@ -86,6 +70,11 @@ def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[
         if isinstance(each.get("type"), str)
         and each.get("config", {}).get("extra_fields_behavior") in ("forbid", "allow")
     ]
+    unreadable = {(name, alias) for name, alias, is_read in _aliases_in(schemas) if not is_read}
+    if unreadable and any(is_read for _, _, is_read in _aliases_in(closed)):
+        dump = partial(dump, by_alias=False)  # Such a class cannot read a field under two names.
+    elif unreadable:
+        dump = partial(_dump_names_and_aliases, dump, unreadable)
     # The usual output has a `Json` field in parsed form. Round-trip output has no computed fields.
     if not closed and all(each.get("type") != "json" for each in schemas):
         return dump
@@ -96,20 +85,31 @@ def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[
     return partial(dump, round_trip=True)
 
 
-def _dump_readable_aliases(
+def _aliases_in(schemas: list[_Schema]) -> Iterator[tuple[str, str, bool]]:
+    """Yield the name and the alias of each renamed field, and whether the model reads the alias."""
+    for schema in schemas:
+        for name, field in _fields_in(schema):
+            if alias := field.get("serialization_alias"):
+                yield name, alias, _stored_name(name, field) == alias
+
+
+def _dump_names_and_aliases(
     dump: Callable[..., bytes], unreadable: set[tuple[str, str]], value: Any, **options: bool
 ) -> bytes:
-    """Dump ``value`` by alias, except for the ``unreadable`` pairs of a name and an alias."""
+    """Dump each field by name, and also by alias unless that pair is ``unreadable``.
+
+    Release 0.4 stored such a model by name, and the model without the unreadable alias by alias.
+    An index on either name has to find the value.
+    """
 
     def merged(named: Any, aliased: Any) -> Any:
         if type(named) is type(aliased) is list and len(named) == len(aliased):
             return list(map(merged, named, aliased))
         if not (type(named) is type(aliased) is dict and len(named) == len(aliased)):
             return named
-        return {
-            name if (name, alias) in unreadable else alias: merged(named[name], aliased[alias])
-            for name, alias in zip(named, aliased, strict=True)
-        }
+        pairs = list(zip(named, aliased, strict=True))
+        fields = {name: merged(named[name], aliased[alias]) for name, alias in pairs}
+        return fields | {alias: fields[n] for n, alias in pairs if (n, alias) not in unreadable}
 
     both = (parse_exactly(dump(value, by_alias=each, **options)) for each in (False, True))
     return msgspec.json.encode(merged(*both))

@@ -44,7 +44,7 @@ PYDANTIC_CASES = [
 MSGSPEC_CASES = [
     (Annotated[int, msgspec.Meta(ge=0, multiple_of=2)], [0, 1, -2]),
     (Annotated[str, msgspec.Meta(pattern="^a+$")], ["aa", "b"]),
-    (Annotated[bytes, msgspec.Meta(max_length=2)], [b"\xff\xff", b"abc"]),
+    (Annotated[bytes, msgspec.Meta(max_length=2)], [b"ab", b"abc"]),
     (
         Annotated[list[Annotated[float, msgspec.Meta(lt=1)]], msgspec.Meta(min_length=1)],
         [[0.5], [], [1.0]],

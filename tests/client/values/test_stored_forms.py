@@ -1,4 +1,4 @@
-"""The stored form of a field does not depend on the other fields of its model."""
+"""A field is read alike whatever other fields its model has, and by clients of release 0.4."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from dynamo_py import UnreadableValue
+from dynamo_py import InvalidRequest
+from dynamo_py.client.values.field_types import declared_types
 from dynamo_py.client.values.models import model_codec
 
 pydantic = pytest.importorskip("pydantic")
@@ -36,7 +37,7 @@ class Chain:
 
 FIELDS = [
     (bytes, b"abcd"),
-    (bytes, b"\xfb\xff\xfe"),
+    (bytes, "größe".encode()),
     (bytes | None, None),
     (bytes | int, 5),
     (pydantic.conbytes(max_length=4), b"abcd"),
@@ -51,6 +52,7 @@ FIELDS = [
     (tuple[Decimal, float, int], (Decimal("1.10"), 1e22, 2**70)),
     (tuple[UUID, Colour], (UUID(int=1), Colour.RED)),
 ]
+OTHERS = [(int, 0), (Site, None), (pydantic.PositiveInt, 1), (Annotated[int, Field(gt=0)], 1)]
 
 
 def read_as(reader: Any, value: Any, writer: Any = None) -> Any:
@@ -58,14 +60,26 @@ def read_as(reader: Any, value: Any, writer: Any = None) -> Any:
 
 
 @pytest.mark.parametrize(("kind", "value"), FIELDS)
-def test_a_field_has_the_form_of_msgspec_beside_any_other_field(kind, value):
-    others = [(int, 0), (Site, None), (pydantic.PositiveInt, 1), (Annotated[int, Field(gt=0)], 1)]
+def test_a_field_is_read_alike_beside_any_other_field(kind, value):
     models = [make_dataclass("Model", [("f", kind)])]
-    models += [make_dataclass("Model", [("f", kind), (f"g{n}", *g)]) for n, g in enumerate(others)]
+    models += [make_dataclass("Model", [("f", kind), (f"g{n}", *g)]) for n, g in enumerate(OTHERS)]
     for writer in models:
         data = model_codec(writer).encode(writer(value))
-        assert json.loads(data)["f"] == json.loads(msgspec.json.encode(value))
         assert [model_codec(reader).decode(data).f for reader in models] == [value] * len(models)
+
+
+@pytest.mark.parametrize(("kind", "value"), FIELDS)
+def test_a_field_has_the_json_that_release_0_4_wrote_and_reads(kind, value):
+    plain = make_dataclass("Model", [("f", kind)])
+    mixed = make_dataclass("Model", [("f", kind), ("site", Site, None)])
+    for model, dump in [
+        (plain, msgspec.json.encode),
+        (mixed, pydantic.TypeAdapter(mixed).dump_json),
+    ]:
+        codec, stored_by_0_4 = model_codec(model), dump(model(value))
+        assert json.loads(codec.encode(model(value))) == json.loads(stored_by_0_4)
+        assert codec.decode(stored_by_0_4) == model(value)
+    assert model_codec(mixed).decode(msgspec.json.encode(plain(value))) == mixed(value)
 
 
 @dataclass
@@ -83,6 +97,13 @@ class User:
 class Team:
     salt: bytes
     users: list[User] = field(default_factory=list)
+
+
+@dataclass
+class TerseUser(User):
+    @pydantic.model_serializer(mode="wrap")
+    def without_nulls(self, dump):
+        return {name: each for name, each in dump(self).items() if each is not None}
 
 
 class UserDict(TypedDict):
@@ -108,7 +129,11 @@ def test_the_text_that_release_0_4_stored_for_bytes_is_still_read(salt):
         (list[User], [User(salt)]),
         (dict[str, User | None], {"a": User(salt), "b": None}),
         (Team, Team(salt, [User(salt)])),
+        (Team, Team(salt)),
+        (TerseUser, TerseUser(salt)),
         (UserDict, {"salt": salt, "site": None}),
+        (UserDict, {"salt": salt}),
+        (tuple[bytes, list[User]], (salt, [])),
         (list[OldUser | Owner], [OldUser(salt)]),
     ]:
         codec = model_codec(model)
@@ -117,28 +142,104 @@ def test_the_text_that_release_0_4_stored_for_bytes_is_still_read(salt):
         assert codec.decode(codec.keep_unknown(codec.encode(value), [stored_by_0_4])) == value
 
 
-def test_an_update_by_an_older_model_keeps_the_bytes_readable():
-    old, stored = model_codec(OldUser), model_codec(User).encode(User(b"abc"))
-    assert stored == b'{"salt":"YWJj","site":null,"$bytes":"base64"}'
-    updated = old.keep_unknown(old.encode(OldUser(b"def")), [stored])
-    assert model_codec(User).decode(updated) == User(b"def")
+class OldUserDict(TypedDict):
+    salt: bytes
 
 
-def test_a_value_without_a_sign_of_its_form_is_read_only_if_one_form_fits():
-    codec = model_codec(UserDict)
-    assert codec.decode(b'{"salt":"abc"}') == {"salt": b"abc"}
-    assert codec.decode(codec.encode({"salt": b"abc"})) == {"salt": b"abc"}
-    with pytest.raises(UnreadableValue, match="base64 or text"):
-        codec.decode(b'{"salt":"YWJj"}')
-    assert codec.decode(b'{"salt":"YWJj", "$bytes": "base64"}') == {"salt": b"abc"}
+@dataclass
+class OldTeam:
+    salt: bytes
+    users: list[OldUser]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "document"),
+    [
+        (OldUserDict, UserDict, {"salt": b"abcd"}),
+        (OldTeam, Team, {"salt": b"abcd", "users": []}),
+        (tuple[bytes, OldUser], tuple[bytes, User], [b"abcd", {"salt": b"abcd"}]),
+    ],
+)
+def test_bytes_are_read_alike_if_the_value_does_not_show_the_new_field(old, new, document):
+    values = {model: pydantic.TypeAdapter(model).validate_python(document) for model in (old, new)}
+    assert read_as(new, values[old], old) == values[new]
+    assert read_as(old, values[new], new) == values[old]
+
+
+def test_the_text_of_release_0_4_is_read_after_its_pydantic_field_was_replaced():
+    assert model_codec(User).decode(b'{"salt":"abcd","page":null}') == User(b"abcd")
+
+
+@pytest.mark.parametrize("writer_fields", [[], [("site", Site, None)]])
+@pytest.mark.parametrize("updater_fields", [[], [("page", Site, None)]])
+@pytest.mark.parametrize("salt", [[], [("salt", bytes, b"wxyz")]])
+def test_an_update_keeps_the_meaning_of_unknown_bytes(writer_fields, updater_fields, salt):
+    writer = make_dataclass("Model", [("token", bytes), ("salt", bytes, b"wxyz"), *writer_fields])
+    updater = make_dataclass("Model", [("n", int), *salt, *updater_fields])
+    stored = model_codec(writer).encode(writer(b"abcd")).replace(b"{", b'{"n":1,', 1)
+    codec = model_codec(updater)
+    updated = codec.keep_unknown(codec.encode(updater(2)), [stored])
+    assert model_codec(writer).decode(updated) == writer(b"abcd")
+    assert codec.decode(updated) == updater(2)
+
+
+def test_an_update_without_unknown_fields_writes_the_form_of_its_own_model():
+    for writer, value in [(OldUser, User(b"abcd")), (UserDict, OldUser(b"\xff"))]:
+        stored, codec = model_codec(writer).encode(writer(salt=b"abcd")), model_codec(type(value))
+        assert codec.keep_unknown(codec.encode(value), [stored]) == codec.encode(value)
+
+
+def test_bytes_that_are_no_text_need_a_field_that_release_0_4_reads_as_base64():
+    with pytest.raises(InvalidRequest, match="Base64Bytes"):
+        model_codec(User).encode(User(b"\xff"))
+    assert read_as(User, OldUser(b"\xff")) == User(b"\xff")
+    encoded = make_dataclass("Model", [("salt", pydantic.Base64Bytes), ("site", Site, None)])
+    assert read_as(encoded, OldUser(b"\xfb\xff")) == encoded(b"\xfb\xff")
+    assert read_as(OldUser, encoded(b"\xfb\xff")) == OldUser(b"\xfb\xff")
 
 
 def test_the_classes_and_types_of_pydantic_keep_their_own_forms():
     value = Mixed(Owner(chain=Chain(b"abc")), Chain(b"abc"), b"abc")
     assert read_as(Mixed, value) == value
-    document = json.loads(model_codec(Mixed).encode(value))
-    assert (document["owner"]["chain"]["data"], document["chain"]["data"]) == ("abc", "YWJj")
-    assert document["encoded"].strip() == "YWJj"
+    document = b'{"owner":{"chain":{"data":"abc"}},"chain":{"data":"YWJj"},"encoded":"YWJj" \t}'
+    assert model_codec(Mixed).decode(document) == value
+
+
+@dataclass
+class WithOptions:
+    count: int = Field(1, alias="Count")
+
+    @pydantic.field_serializer("count")
+    def as_text(self, count):
+        return str(count)
+
+
+class Inner(msgspec.Struct):
+    n: int
+
+
+@dataclass
+class WithStruct:
+    inner: Inner
+    count: int = Field(1, gt=0)
+
+
+@dataclass
+class WithLateField:
+    count: int = Field(1, gt=0)
+    late: int = field(default=0, init=False)
+
+
+def test_a_field_that_only_msgspec_reads_keeps_its_value_beside_a_constraint():
+    assert model_codec(WithLateField).decode(b'{"count":1,"late":5}').late == 5
+    with pytest.raises(InvalidRequest, match="greater than 0"):
+        model_codec(WithLateField).encode(WithLateField(0))
+
+
+def test_a_class_without_pydantic_types_keeps_the_json_that_msgspec_reads():
+    assert model_codec(WithOptions).encode(WithOptions(5)) == b'{"count":5}'
+    assert model_codec(WithOptions).decode(b'{"count":5}') == WithOptions(5)
+    assert model_codec(WithStruct).decode(b'{"inner":{"n":1},"count":5}').count == 5
 
 
 class Line(BaseModel):
@@ -169,7 +270,19 @@ class Closed(BaseModel, extra="forbid"):
 def test_another_field_changes_neither_aliases_nor_computed_fields(other, stored):
     model = pydantic.create_model("Model", __base__=Line, lines=(list[Line], ...), other=other)
     value, line = model(unitPrice=1, lines=[Line(unitPrice=1)]), {"unitPrice": 1, "total": 2}
+    if model.model_fields["other"].serialization_alias:  # Release 0.4 stored only the names.
+        line["unit_price"] = 1
     assert json.loads(model_codec(model).encode(value)) == line | {"lines": [line], "other": stored}
     assert read_as(model, value) == value
     stored_by_0_4 = value.model_dump_json(by_alias=False, round_trip=True).encode()
     assert model_codec(model).decode(stored_by_0_4) == value
+
+
+@pytest.mark.parametrize("extra", ["ignore", "forbid", "allow"])
+def test_an_index_on_a_name_that_release_0_4_stored_still_finds_new_values(extra):
+    class Model(BaseModel, extra=extra):
+        unit_price: Decimal = Field(alias="unitPrice")
+        other: int = Field(1, serialization_alias="Other")
+
+    assert json.loads(model_codec(Model).encode(Model(unitPrice=2)))["unit_price"] == "2"
+    assert declared_types(Model, "unit_price") == (Decimal,)
