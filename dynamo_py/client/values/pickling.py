@@ -6,6 +6,8 @@ Dask and Ray send such classes by value, with cloudpickle. A plain copy is not e
 - An annotation that is a string refers to a name that exists only in the script.
 - A dataclass marks a field without a default with an object whose identity matters.
 - A copy of a msgspec struct has no fields, because they are fixed when the class is created.
+- Python 3.11 does not record the bases of an inherited TypedDict, which cloudpickle needs.
+- Unpickling one of pydantic's decorators in a plain class ends in an infinite recursion.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import types
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import Any, get_type_hints
+from typing import Any, TypedDict, get_type_hints, is_typeddict
 
 import msgspec
 
@@ -57,6 +59,15 @@ def prepare_classes(model: object) -> None:
         is_compiled = hasattr(kind, "__pydantic_validator__") or is_pydantic_1(kind)
         if kind.__module__ == "__main__" and not is_compiled:
             _resolve_annotations(kind)
+            if is_typeddict(kind) and "__orig_bases__" not in vars(kind):
+                kind.__orig_bases__ = (TypedDict,)  # It already has the fields of its bases.
+        for each in vars(kind).values():
+            if type(each).__name__ == "PydanticDescriptorProxy":
+                copyreg.pickle(type(each), _decorator_recipe)
+
+
+def _decorator_recipe(proxy: Any) -> tuple[Any, ...]:
+    return type(proxy), (proxy.wrapped, proxy.decorator_info, proxy.shim)
 
 
 def _classes_in(model: object) -> list[Any]:

@@ -39,6 +39,17 @@ class Dict(typing.TypedDict):
     price: Decimal
     plain: typing.NotRequired[Plain]
 
+class Inherited(Dict, total=False):
+    state: State
+
+@dataclasses.dataclass
+class Validated(Base):
+    @pydantic.field_validator("price")
+    @classmethod
+    def check(cls, price):
+        assert price > 0
+        return price
+
 @attrs.define
 class Attrs:
     price: Decimal
@@ -78,7 +89,7 @@ def outcomes(codec):
             found.append(str(error))
     return found
 
-models = [Plain, Mixed, Dict, Attrs, Struct[Decimal], Model, Checked]
+models = [Plain, Mixed, Dict, Inherited, Validated, Attrs, Struct[Decimal], Model, Checked]
 codecs = [model_codec(each) for each in models]
 gc.collect()
 expected = [outcomes(each) for each in codecs]
