@@ -13,7 +13,7 @@ except ImportError as error:
 
 from dynamo_py.analysis.tasks import PARTS, AnyBucket, TableWriter, checked_bucket, read_table
 from dynamo_py.client.bucket import Key
-from dynamo_py.client.parts.part import SAMPLE_KEYS, BucketPart
+from dynamo_py.client.parts.part import SAMPLE_KEYS, BucketPart, schema_of
 from dynamo_py.client.parts.tables import VALUE
 from dynamo_py.client.properties import TtlLike
 from dynamo_py.errors import InvalidRequest
@@ -39,7 +39,7 @@ def read_bucket(
     `Bucket.parts` for ``prefix`` and ``timeout``, and `BucketPart.schema` for other arguments.
     """
     shares = checked_bucket(bucket).parts(parts, prefix, timeout=timeout)
-    schema = shares[0].schema(columns=columns, types=types, key=key, sample=sample)
+    schema = schema_of(shares[0], columns, types, key, sample, is_for_engine=True)
     return dask.dataframe.from_map(
         _read,
         [_Read(part, schema, columns, key) for part in shares],

@@ -34,13 +34,6 @@ try:
 except ModuleNotFoundError as error:
     raise ImportError("Arrow batches need pyarrow: pip install pyarrow") from error
 
-DECIMAL_WHOLE_DIGITS = 18
-DECIMAL_PLACES = 9
-"""Minimum number of digits before and after the point in an inferred column of decimals.
-
-Arrow gives a product as many digits as both factors have together, and fails if the type has no
-room for them. With 27 of 76 digits, a price can be multiplied by an integer and by another decimal.
-"""
 DECIMAL_DIGITS_MAX = 76
 """Maximum precision of Arrow's ``decimal256``."""
 
@@ -55,9 +48,9 @@ SCALARS = {
     datetime: pyarrow.timestamp("us"),
     time: pyarrow.time64("us"),
     timedelta: pyarrow.duration("us"),
-    Decimal: pyarrow.decimal256(DECIMAL_WHOLE_DIGITS + DECIMAL_PLACES, DECIMAL_PLACES),
+    Decimal: pyarrow.decimal256(1, 0),
 }
-"""The Arrow type that is inferred for each Python type."""
+"""The Arrow type that is inferred for each Python type. `decimals` gives a decimal its size."""
 MISFITS = (ValueError, TypeError, ArithmeticError, RecursionError, pyarrow.ArrowException)
 """The errors that `widened` and `exact_array` raise for unsuitable values."""
 
@@ -162,7 +155,9 @@ def widened(known: Any, values: list[Any]) -> Any:
         known = pyarrow.map_(_type_of(names[0]), NULL)
     if types.is_map(known):
         items = [item for each in dicts for item in each.values()]
-        return pyarrow.map_(known.key_type, widened(known.item_type, items))
+        is_decimal = types.is_decimal(known.key_type)
+        key_type = _widened_decimal(known.key_type, names) if is_decimal else known.key_type
+        return pyarrow.map_(key_type, widened(known.item_type, items))
     fields = {field.name: field.type for field in known}
     for name in names:
         if isinstance(name, str):

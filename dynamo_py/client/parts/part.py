@@ -117,12 +117,7 @@ class BucketPart(Generic[V_co]):
 
         Raises `UnreadableValue` if no single type can hold the values of a column.
         """
-        from dynamo_py.client.parts.tables import infer_schema
-
-        limit = None if sample is None else _at_least(0, sample, "sample")
-        typed = self._selection.bucket.typed
-        with closing(_Reader(self._selection, self._selection.partitions)) as reader:
-            return infer_schema(reader.chunks(limit), typed and typed.model, columns, types, key)
+        return schema_of(self, columns, types, key, sample, is_for_engine=False)
 
     def batches(
         self, schema: Any = None, *, columns: Sequence[str] | None = None, key: str = "key"
@@ -161,6 +156,28 @@ def split(
         partitions = range(only, only + 1)
     selection = _Selection(bucket, keys, partitions, timeout_s)
     return [BucketPart(selection, number, count) for number in range(count)]
+
+
+def schema_of(
+    part: BucketPart,
+    columns: Sequence[str] | None,
+    types: dict[str, Any] | None,
+    key: str,
+    sample: int | None,
+    *,
+    is_for_engine: bool,
+) -> Any:
+    """See `BucketPart.schema`. Dask and Ray are engines, and get 256-bit decimals."""
+    from dynamo_py.client.parts.tables import infer_schema
+
+    limit = None if sample is None else _at_least(0, sample, "sample")
+    selection = part._selection
+    model = selection.bucket.typed and selection.bucket.typed.model
+    with closing(_Reader(selection, selection.partitions)) as reader:
+        chunks = reader.chunks(limit)
+        return infer_schema(
+            chunks, model, columns, types, key, sample=limit, is_for_engine=is_for_engine
+        )
 
 
 def bucket_of(part: BucketPart) -> PortableBucket:

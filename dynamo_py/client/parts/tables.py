@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
+from inspect import getattr_static
 from itertools import chain
 from types import NoneType
 from typing import Any
 
+from dynamo_py.client.parts import decimals
 from dynamo_py.client.parts.columns import (
     MISFITS,
     NULL,
@@ -27,7 +29,10 @@ from dynamo_py.client.parts.columns import (
 )
 from dynamo_py.client.values.shapes import TypeShape, root_field, shape_of
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
+from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.keys import key_bytes
+
+log = get_logger(__name__)
 
 Chunk = dict[str | bytes, Any]
 """The values of one batch, by key."""
@@ -47,6 +52,9 @@ def infer_schema(
     columns: Sequence[str] | None,
     types: Mapping[str, Any] | None,
     key: str,
+    *,
+    sample: int | None,
+    is_for_engine: bool,
 ) -> Any:
     """Return a schema that fits all of ``chunks``. See `BucketPart.schema` for the arguments."""
     _check_names(columns, key)
@@ -59,16 +67,21 @@ def infer_schema(
     declared = renaming.declared_columns()
     declared.pop(key, None)
     found = {key: SCALARS[str], **declared}
+    sizing, count = decimals.for_engines if is_for_engine else decimals.for_sample, 0
     for chunk in chunks:
-        rows = _Rows(chunk, key, renaming)
+        rows, count = _Rows(chunk, key, renaming), count + len(chunk)
         if bytes in map(type, rows.keys):
             found[key] = SCALARS[bytes]
         for name in rows.names:
             if name != key and (columns is None or name in columns):
                 known = found.get(name, NULL)
-                found[name] = given[name] if name in given else widened(known, rows.column(name))
-                rows.array(pyarrow.field(name, found[name]))  # Fail before any worker starts.
-    return _selected(pyarrow.schema(found | given), columns)
+                found[name] = known if name in given else widened(known, rows.column(name))
+                kind = given[name] if name in given else decimals.sized(found[name], sizing)
+                rows.array(pyarrow.field(name, kind))  # Fail before any worker starts.
+    if not is_for_engine and count and (sample is None or count < sample):
+        sizing = decimals.for_all_values
+    inferred = {name: decimals.sized(kind, sizing) for name, kind in found.items()}
+    return _selected(pyarrow.schema(inferred | given), columns)
 
 
 def column_names(shape: TypeShape) -> set[str]:
@@ -102,17 +115,21 @@ class _Renaming:
         self.is_needed = bool(self._others)
 
     def check(self, names: set[str]) -> None:
-        """Reject a column that would be null even if the stored values have such a field."""
+        """Warn of columns that are always null, and reject those that name a property."""
         members = [each for each in self._model.members() if each.kind is not NoneType]
-        if all(each.fields and not each.is_open for each in members):
-            for member in members:
-                names = names - {member.tag_field}
-                names -= {name for f, _ in member.fields for name in (f.attribute, f.stored)}
-            if names:
+        if not all(each.fields and not each.is_open for each in members):
+            return
+        for member in members:
+            names = names - {member.tag_field}
+            names -= {name for f, _ in member.fields for name in (f.attribute, f.stored)}
+        for name in sorted(names):
+            attributes = (getattr_static(each.kind, name, None) for each in members)
+            if any(isinstance(each, property | cached_property) for each in attributes):
                 raise InvalidRequest(
-                    f"types: the model has no field {min(names)!r}. To read a field that the model"
-                    " does not know, open the bucket without the model"
+                    f"types: {name!r} is a property of the model, not a field: declare it with"
+                    " pydantic.computed_field"
                 )
+            log.warning("a column is null because the model has no such field", column=name)
 
     def declared_columns(self) -> dict[str, Any]:
         """Return the model's columns. A type is `NULL` if it has to be inferred from the values."""

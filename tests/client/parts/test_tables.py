@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
-from decimal import Decimal
+from decimal import Context, Decimal
 from uuid import UUID
 
 import msgspec
 import pytest
 
 from dynamo_py import InvalidRequest, SiblingsFound, UnreadableValue, sync
+from dynamo_py.client.parts.part import schema_of
 
 pa = pytest.importorskip("pyarrow", exc_type=ImportError)
 
@@ -151,30 +152,66 @@ def test_a_renamed_field_of_a_struct_can_be_named_as_in_python(store, name):
     assert table(bucket, columns=["unit_price"]).to_pylist() == [{"unit_price": 5}]
 
 
-def test_a_column_that_the_model_cannot_fill_is_rejected(lines):
-    with pytest.raises(InvalidRequest, match="the model has no field 'other'"):
-        lines.parts(1)[0].schema(types={"other": "int8"})
+@dataclass
+class Square:
+    side: int
+
+    @property
+    def area(self) -> int:
+        return self.side**2
 
 
-@pytest.mark.parametrize("price", ["9.50", "1E+24", "-0.000000000001", "999999999999999999.999"])
-def test_a_column_of_decimals_holds_its_sample_and_leaves_room_for_arithmetic(bucket, price):
+def test_a_column_that_the_model_lacks_is_null_unless_it_names_a_property(store, name, caplog):
+    bucket = store.bucket(name[-60:], model=Square)
+    bucket.put("k", Square(2))
+    (part,) = bucket.parts(1)
+    (batch,) = part.batches(part.schema(types={"other": "int8"}))
+    assert batch.to_pylist() == [{"key": "k", "side": 2, "other": None}]
+    assert "the model has no such field" in caplog.text
+    with pytest.raises(InvalidRequest, match="'area' is a property"):
+        part.schema(types={"area": "int8"})
+
+
+def engine_table(bucket):
+    (part,) = bucket.parts(1)
+    schema = schema_of(part, None, None, "key", None, is_for_engine=True)
+    return pa.Table.from_batches(part.batches(schema))
+
+
+@pytest.mark.parametrize(
+    ("read", "price"),
+    [
+        *((table, each) for each in ("9.50", "0.000", "123456789012.34", "-0.000000000001")),
+        *((engine_table, each) for each in ("9.50", "1E+24", "-1E-12", "999999999999999999.999")),
+    ],
+)
+def test_a_column_of_decimals_holds_its_values_and_leaves_room_for_arithmetic(bucket, read, price):
     compute = pytest.importorskip("pyarrow.compute")
     price = Decimal(price)
-    bucket.put("k", {"price": price, "count": 2, "in": [{"price": price}]})
-    found = table(bucket)
+    bucket.put("k", {"price": price, "count": 2, "in": [{"price": price}], "by": {price: 1}})
+    found = read(bucket)
     nested = found["in"].combine_chunks().flatten().field("price")
-    for prices in (found["price"], nested):
+    for prices in (found["price"], nested, found["by"].combine_chunks().keys):
         assert compute.add(prices, prices).to_pylist() == [2 * price]
         assert compute.multiply(prices, found["count"]).to_pylist() == [2 * price]
-        assert compute.divide(prices, prices).to_pylist() == [1]
+        assert compute.multiply(prices, prices).to_pylist() == [Context(76).multiply(price, price)]
 
 
-def test_a_price_can_be_multiplied_by_a_count_and_a_rate(bucket):
+def test_an_engine_can_multiply_a_price_by_a_count_and_a_rate(bucket):
     multiply = pytest.importorskip("pyarrow.compute").multiply
     bucket.put("k", {"price": Decimal("9.50"), "count": 2, "rate": Decimal("1.19")})
-    found = table(bucket)
+    found = engine_table(bucket)
     gross = multiply(multiply(found["price"], found["count"]), found["rate"])
     assert gross.to_pylist() == [Decimal("22.61")]
+
+
+def test_the_decimals_of_a_part_have_128_bits_and_room_for_values_outside_the_sample(bucket):
+    bucket.put("k", {"price": Decimal("9.50")})
+    (part,) = bucket.parts(1)
+    assert part.schema().field("price").type == pa.decimal128(18, 9)
+    assert part.schema(sample=1).field("price").type == pa.decimal128(38, 9)
+    bucket.put("large", {"price": Decimal("1E+28")})
+    assert part.schema().field("price").type == pa.decimal128(38, 9)
 
 
 def test_a_set_under_a_binary_key_becomes_a_sorted_list(bucket):
