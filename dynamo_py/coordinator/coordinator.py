@@ -115,7 +115,7 @@ class Coordinator:
         self._forwarding = forwarding
         self.home = home
         self._view = view
-        self._monotonic = dependencies.clock.monotonic
+        self.monotonic = dependencies.clock.monotonic
         self.wall_ms = dependencies.clock.wall_ms
         self.planner = planner
         self.is_voting = is_voting
@@ -209,10 +209,10 @@ class Coordinator:
                 was_started=was_started,
                 is_local=is_local,
             )
-        began_s, tries_left = self._monotonic(), STARTS_MAX - was_started
+        began_s, tries_left = self.monotonic(), STARTS_MAX - was_started
         while True:
             if isinstance(message, Put) and (was_started or message.attempt):
-                now_s = self._monotonic()
+                now_s = self.monotonic()
                 message, began_s = repeated(message, was_started, now_s - began_s), now_s
             try:
                 return await self._carry_out_once(message, deadline, is_forwarded)
@@ -265,7 +265,7 @@ class Coordinator:
 
     def left_s(self, deadline: float) -> float:
         """Return the seconds left until ``deadline``, or 0 if it has passed."""
-        return max(0.0, deadline - self._monotonic())
+        return max(0.0, deadline - self.monotonic())
 
     # --- choosing the coordinator of a put --------------------------------------------------------
 
@@ -324,12 +324,12 @@ class Coordinator:
             if self._view().placement.digest(partition) != view.placement.digest(partition):
                 raise PlacementChanged(outcome="not_applied")
         elif put.attempt and not self._earlier.knows(partition, put):
-            began_s = self._monotonic()
+            began_s = self.monotonic()
             found = await self._earlier.find(view, partition, put, deadline)
-            put = repeated(put, 0, self._monotonic() - began_s)
+            put = repeated(put, 0, self.monotonic() - began_s)
             if self._view().placement.digest(partition) != view.placement.digest(partition):
                 raise PlacementChanged  # This node may have handed its replica over meanwhile.
-        wait_s = deadline - self._monotonic()
+        wait_s = deadline - self.monotonic()
         if wait_s <= 0:
             text = "the time was up before the write began here"
             raise DeadlineExceeded(text, outcome="not_applied")

@@ -260,8 +260,9 @@ class ScanCoordinator:
             is_degraded |= not pages[-1].complete
             seen = seen.until(pages[-1].next_start)
         if STRONG_KEYS.startswith(scan.prefix[: len(STRONG_KEYS)]) and scan.quorum.answers != 1:
-            pages, is_decided = await self._with_decided_expiry(view, pages, seen, now_ms, deadline)
-            is_degraded |= not is_decided
+            pages = await self._with_decided_expiry(view, scan, pages, now_ms, deadline)
+            is_degraded |= not pages[-1].complete
+            seen = seen.until(pages[-1].next_start)
         # A caller that asks for contexts in order to delete the keys must also see values that a
         # newer tombstone hides.
         has_one_winner = not scan.with_contexts and is_last_write_wins(bucket)
@@ -343,18 +344,28 @@ class ScanCoordinator:
         return Page(list(page.rows), page.next_start, [], complete=len(found) == len(keys))
 
     async def _with_decided_expiry(
-        self, view: ClusterView, pages: list[Page], seen: KeyRange, now_ms: int, deadline: float
-    ) -> tuple[list[Page], bool]:
-        """Return ``pages`` with the strong values alive that only look expired, and whether every
-        expiry could be decided."""
-        rows = (row for page in pages for row in page.rows if row[0] in seen)
-        halfway = (self._monotonic() + deadline) / 2
-        expiries = await decide_expiries(self._get_all, view, rows, now_ms, halfway)
+        self, view: ClusterView, scan: Scan, pages: list[Page], now_ms: int, deadline: float
+    ) -> list[Page]:
+        """Return ``pages`` with the strong values alive that only look expired.
+
+        An additional, empty page ends at the last decided key, and is incomplete if a get failed.
+        """
+        seen = KeyRange(is_reversed=scan.reverse).until(_end_of(pages, scan.reverse))
+        rows = [row for page in pages for row in page.rows if row[0] in seen]
+        expiries = await decide_expiries(
+            self._get_all,
+            view,
+            sorted(rows, reverse=scan.reverse),
+            now_ms,
+            is_cut=bool(scan.cut),
+            deadline=deadline,
+            monotonic=self._monotonic,
+        )
         revised = [
             msgspec.structs.replace(page, rows=[(k, expiries.shown(k, r)) for k, r in page.rows])
             for page in pages
         ]
-        return revised, not expiries.undecided
+        return [*revised, Page([], expiries.end, [], complete=not expiries.undecided)]
 
     def _seen_by_readers(
         self, view: ClusterView, found: Iterable[MergedRow], now_ms: int

@@ -6,7 +6,12 @@ is behind. So each strong value that looks expired is read with a get. There are
 
 - The get finds no value. Its coordinator has then replaced the value with a tombstone
   (`dynamo_py.strong.register`), so the value is gone for good, and no later page has to ask again.
-- The get finds a value. The page then shows its record as if it were about to expire.
+- The get finds a value. The page then shows that value, if necessary as if it were about to expire.
+
+The get may find a newer value than the page. The page's value may then have expired long ago, so
+the page shows the newer value. A cut cannot do that, and omits the key instead.
+
+The gets can take much longer than the page itself. If time runs short, the page ends early.
 
 Outside the home region, a page is read from copies that may be stale anyway. If the home does not
 answer, the page's time decides, so that feeds and backups continue in a region that is cut off.
@@ -14,7 +19,7 @@ answer, the page's time decides, so that feeds and backups continue in a region 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -25,6 +30,10 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
+
+FIRST_GETS = 16
+"""Number of gets in the first batch of a page. Each further batch doubles the total, and so takes
+about as long as all earlier batches together."""
 
 
 class GetAll(Protocol):
@@ -41,14 +50,16 @@ class Expiries(NamedTuple):
     """The strong keys of a page that look expired, but must not be reported as expired."""
 
     now_ms: int
-    alive: set[bytes]
-    """The keys that still have a value."""
+    alive: dict[bytes, bytes]
+    """The record to show for each key that still has a value."""
     undecided: set[bytes]
     """The keys whose get has failed."""
+    end: bytes | None = None
+    """The key after which the page has to end, because there was no time for further gets."""
 
     def shown(self, key: bytes, record: bytes) -> bytes:
         """Return a key's record as the page has to show it."""
-        return unexpired(record, self.now_ms) if key in self.alive else record
+        return unexpired(self.alive[key], self.now_ms) if key in self.alive else record
 
 
 async def decide_expiries(
@@ -56,22 +67,43 @@ async def decide_expiries(
     view: ClusterView,
     rows: Iterable[tuple[bytes, bytes | None]],
     now_ms: int,
+    *,
+    is_cut: bool,
     deadline: float,
+    monotonic: Callable[[], float],
 ) -> Expiries:
-    """Get each strong key whose newest record in ``rows`` has an expired value at ``now_ms``."""
-    strong = {(key, record) for key, record in rows if record and key.startswith(STRONG_KEYS)}
-    numbered = sorted((key, number_of(record), record) for key, record in strong)
-    newest = {key: record for key, _, record in numbered}
+    """Get each strong key whose newest record in ``rows`` has an expired value at ``now_ms``.
+
+    ``rows`` must be in the order of the page. The gets take at most half of the remaining time.
+    """
+    newest: dict[bytes, bytes] = {}
+    for key, record in rows:
+        if record and key.startswith(STRONG_KEYS):
+            newest[key] = max(newest.get(key, record), record, key=number_of)
     keys = [key for key, record in newest.items() if has_expired(record, now_ms)]
-    expiries = Expiries(now_ms, set(), set())
-    if keys:
-        outcomes = await get_all([Get(key, Quorum(), 0) for key in keys], deadline=deadline)
-        for key, found in zip(keys, outcomes, strict=True):
+    expiries, is_home = Expiries(now_ms, {}, set()), view.regions.deciding == view.region
+    began_s = monotonic()
+    halfway_s = (began_s + deadline) / 2
+    done = 0
+    while done < len(keys):
+        if done and monotonic() - began_s >= (halfway_s - began_s) / 4:
+            return expiries._replace(end=keys[done - 1])
+        gets = [Get(key, Quorum(), 0) for key in keys[done : 2 * done or FIRST_GETS]]
+        done += len(gets)
+        outcomes = await get_all(gets, deadline=halfway_s)
+        if not is_home and all(isinstance(found, DynamoError) for found in outcomes):
+            break
+        for get, found in zip(gets, outcomes, strict=True):
+            key, own = get.key, newest[get.key]
             if isinstance(found, DynamoError):
-                if view.regions.deciding == view.region:
+                if is_home:
                     expiries.undecided.add(key)
-            elif found.record and decode_outline(found.record).values(found.now_ms):
-                expiries.alive.add(key)
+            elif found.record and (values := decode_outline(found.record).values(found.now_ms)):
+                if not is_cut:
+                    # Outside the home, a later page could be older than the result of the get.
+                    expiries.alive[key] = found.record if is_home else own
+                elif values[0].dot in (each.dot for each in decode_outline(own).siblings):
+                    expiries.alive[key] = own
     return expiries
 
 

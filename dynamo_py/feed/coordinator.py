@@ -193,7 +193,7 @@ class _PageReader:
         cut = self._asked.cut
         now_ms = decode_cut_id(cut).time_ms if cut else self._coordinator.wall_ms()
         records = await self._with_decided_expiry(keys, states.records, now_ms)
-        offsets = [sweep.offset_after(end, *address) for address in keys[: len(states.records)]]
+        offsets = [sweep.offset_after(end, *address) for address in keys[: len(records)]]
         following = None if end is None else sweep.offset_at(end)
         if len(offsets) < len(keys):
             following = offsets[-1]
@@ -407,11 +407,22 @@ class _PageReader:
     async def _with_decided_expiry(
         self, keys: list[KeyAddress], records: list[bytes | None], now_ms: int
     ) -> list[bytes | None]:
-        """Return ``records`` with the strong values alive that only look expired."""
+        """Return ``records`` with the strong values alive that only look expired.
+
+        The result is shorter than ``records`` if there was no time to decide them all.
+        """
         rows = [(key, record) for (_, key), record in zip(keys, records, strict=False)]
-        get_all, left_s = self._coordinator.get_all, self._coordinator.left_s(self._deadline)
-        halfway = self._deadline - left_s / 2
-        expiries = await decide_expiries(get_all, self._view, rows, now_ms, halfway)
+        expiries = await decide_expiries(
+            self._coordinator.get_all,
+            self._view,
+            rows,
+            now_ms,
+            is_cut=bool(self._asked.cut),
+            deadline=self._deadline,
+            monotonic=self._coordinator.monotonic,
+        )
+        if expiries.end is not None:
+            del rows[[key for key, _ in rows].index(expiries.end) + 1 :]
         self._deferred.update(map(self._view.partition_of, expiries.undecided))
         return [record and expiries.shown(key, record) for key, record in rows]
 

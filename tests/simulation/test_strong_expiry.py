@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from itertools import combinations
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ from backups import add_increment, back_up
 from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.chains.merging import MergedChain
 from dynamo_py.backup.places import Folder
+from dynamo_py.coordinator.strong_expiry import decide_expiries
 from dynamo_py.errors import ConditionFailed
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
@@ -133,6 +135,73 @@ def test_a_listing_shows_a_value_that_has_expired_only_on_its_own_node(is_missin
         await seats.put(KEY, "sold", context=hold)
 
     Simulation(nodes=3, partitions=4).run(main)
+
+
+async def scanned(seats, **options):
+    scan = seats.scan(values=True, **options)
+    values = [found.one() async for found in scan]
+    assert not scan.degraded
+    return values
+
+
+async def scanned_backwards(seats):
+    return await scanned(seats, prefix="row/", reverse=True)
+
+
+async def found_by_index(seats):
+    return [found.one() async for found in seats.find("by", "carol")]
+
+
+async def in_feed(seats):
+    return [value for _, value in (await read_all(seats))[0] if value is not None]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("listed", [scanned, scanned_backwards, found_by_index, in_feed])
+def test_a_listing_gets_past_more_expired_values_than_one_request_can_delete(listed):
+    async def main(sim):
+        name = "strong/sorted/seats"
+        await sim.store.admin.set_bucket(name, codec="json", index="by")
+        seats = sim.store.bucket(name, codec="json")
+        await seats.overwrite_many({f"row/{n:03}": HOLD for n in range(200)}, ttl=TTL_S)
+        await seats.overwrite_many({f"row/{n:03}": HOLD for n in range(0, 200, 7)})
+        await trio.sleep(TTL_S)
+        for link in combinations(sim.nodes, 2):
+            sim.slow(link, delay_s=0.1)
+        view = sim.nodes[1].view
+        first = view.route(view.partition_of(routing_key(name, "row/"))).primaries[0]
+        sim.network.block([("reader", view.name_of(first))])  # Every get has to be forwarded.
+        async with sim.client("reader") as reader:
+            assert await listed(reader.bucket(name, codec="json")) == [HOLD] * 29
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("listed", [scanned, in_feed, "backup"])
+def test_a_new_write_does_not_revive_the_expired_value_in_a_page(listed, monkeypatch, tmp_path):
+    async def main(sim):
+        seats = await seats_with_index(sim)
+        await seats.put(KEY, HOLD, ttl=1)
+        await trio.sleep(2)
+
+        async def sell_and_decide(*args, **options):
+            if not sold and any(record for _, record in args[2]):
+                sold.append(await seats.put(KEY, "sold", if_absent=True))
+            return await decide_expiries(*args, **options)
+
+        for module in ("dynamo_py.coordinator.scan", "dynamo_py.feed.coordinator"):
+            monkeypatch.setattr(f"{module}.decide_expiries", sell_and_decide)
+        if listed == "backup":
+            await back_up(place := Folder(tmp_path / "backup"), sim.store)
+            with closing(MergedChain(read_chain(place))) as backup:
+                assert not [row for link, file in backup.files for row in backup.rows(link, file)]
+        else:
+            assert await listed(seats) == ["sold"]
+        assert sold
+
+    sold = []
+    Simulation(nodes=3, partitions=1).run(main)
 
 
 @pytest.mark.parametrize("is_incremental", [False, True])

@@ -228,13 +228,16 @@ class FindCoordinator:
         _check(view, asked, properties)
         asked = msgspec.structs.replace(asked, limit=max(1, min(asked.limit, LIMIT_MAX)))
         left_s, start = partial(self._coordinator.left_s, deadline), asked.start
-        page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
+        reserved_s = left_s() * 2 / 3  # The last batch of gets may take several round trips.
+        match = _Match(asked, properties, left_s, reserved_s)
+        page = await self._page(view, asked, match, deadline)
         for _ in range(EMPTY_PAGES_MAX):
-            if page.keys or page.next_start is None or page.is_building:
+            if page.keys or page.next_start is None or page.is_building or match.is_time_short:
                 break
             asked = msgspec.structs.replace(asked, start=page.next_start, limit=LIMIT_MAX)
             was_degraded = page.degraded
-            page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
+            match = _Match(asked, properties, left_s, reserved_s)
+            page = await self._page(view, asked, match, deadline)
             page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
         is_mixed = not asked.conditions and view.level < LEVEL_WITH_CONDITIONS
         if is_mixed and has_long_term((start, *page.positions, page.next_start)):
@@ -284,7 +287,8 @@ class FindCoordinator:
         done, largest_bytes, batch = 0, 1, min(READ_FIRST, READ_TOGETHER)
         while done < len(waiting):
             size_bytes = sum(len(each.record) for each in found)
-            if len(found) >= asked.limit or size_bytes >= PAGE_BYTES_MAX:
+            is_full = len(found) >= asked.limit or size_bytes >= PAGE_BYTES_MAX
+            if is_full or (done and match.is_time_short):
                 end = first[waiting[done - 1]]
                 break
             keys = waiting[done : done + batch]
@@ -410,10 +414,16 @@ class _Match:
     """The condition of a `Find` request, which can be checked against a record."""
 
     def __init__(
-        self, asked: Find, properties: BucketProperties, left_s: Callable[[], float]
+        self,
+        asked: Find,
+        properties: BucketProperties,
+        left_s: Callable[[], float],
+        reserved_s: float,
     ) -> None:
-        """``left_s`` returns the seconds until the request's deadline."""
+        """``left_s`` returns the seconds until the request's deadline. The page ends when only
+        ``reserved_s`` of them remain."""
         self.left_s = left_s
+        self._reserved_s = reserved_s
         self._search = EntrySearch(indexed_fields(properties), asked)
         self.left = self._search.left
         self.selection = self._search.selection
@@ -429,6 +439,11 @@ class _Match:
             self.level = LEVEL_WITH_QUOTED_STEPS
         self._has_one_winner = is_last_write_wins(properties)
         self.quorum = apply_read_defaults(properties, asked.quorum)
+
+    @property
+    def is_time_short(self) -> bool:
+        """Whether the page should end now, because a timeout would lose its progress."""
+        return self.left_s() <= self._reserved_s
 
     async def positions(self, key: bytes, record: bytes, now_ms: int) -> Sequence[bytes]:
         """Return the record's next index entries that match, based on the values readers see.
