@@ -323,13 +323,17 @@ class Proposals:
         if self._obsolete:
             self._submit([], _ignore)
 
-    def drop(self, partition: int) -> None:
-        """Delete a partition's proposals. Keep its promise, so that the promise never decreases."""
+    def drop(self, partition: int, keys: Iterable[bytes] | None = None) -> None:
+        """Delete a partition's proposals for ``keys``, or for all keys.
+
+        The partition's promise is kept, so that it never decreases.
+        """
         proposals = self._acceptors[partition].proposals
-        if proposals:
-            rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in proposals]
+        if dropped := list(proposals if keys is None else keys):
+            rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in dropped]
             self._store.submit(rows, _ignore)
-            proposals.clear()
+            for key in dropped:
+                del proposals[key]
 
     def _check(self) -> None:
         self.floor._check()

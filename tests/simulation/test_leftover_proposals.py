@@ -117,3 +117,32 @@ def test_a_new_primary_drops_a_proposal_from_an_abandoned_transfer():
         await assert_stays(sim, key, b"open")
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_a_returning_primary_drops_a_proposal_that_its_successor_has_lost():
+    async def main(sim):
+        orders, key = sim.store.bucket(ORDERS), "3"
+        await orders.put(key, b"open")
+        sim.add(is_staged=True)
+        await eventually(lambda: 4 in sim.nodes and sim.nodes[1].view.named("n4"))
+        former, partition = await hide_proposal(sim, key), partition_of(sim, key)
+        giver = sim.nodes[former]
+        await sim.store.admin.join("n4")
+        await eventually(lambda: not giver.view.is_primary(partition, giver.view.me), poll_s=0.001)
+        await eventually(lambda: former not in primaries_of(sim, key), poll_s=0.001)
+        assert giver.proposals.holds_any(partition)
+        sim.crash(former)
+        sim.crash(4)
+        sim.host(4).disk.wipe()
+        sim.restart(4)
+        await trio.sleep(15)
+        assert (await orders.get(key)).one() == b"open"
+        sim.crash(4)
+        await trio.sleep(15)
+        await sim.store.admin.remove("n4", force=True)
+        sim.restart(former)
+        await eventually(lambda: sim.nodes[1].view.is_primary(partition, giver.view.me))
+        await assert_stays(sim, key, b"open")
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)

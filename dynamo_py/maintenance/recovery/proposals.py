@@ -37,6 +37,8 @@ class ProposalHandover:
         self._handed_over: dict[int, Promise] = {}
         """For each partition, this node's promise that the primaries are known to have taken
         over."""
+        self._leftovers: dict[int, set[tuple[bytes, bytes]]] = {}
+        """The keys and records of the proposals that each replica had before its bootstrap."""
 
     def holds_any(self, partition: int) -> bool:
         """Return whether this node has proposals or a promise that the primaries may lack.
@@ -82,17 +84,60 @@ class ProposalHandover:
         view = self._view()
         if view.is_primary(partition, view.me):
             return False
-        own = {(key, each.record) for key, each in self._proposals.among(KeyRange(), partition)}
-        start: bytes | None = b""
-        while own and start is not None:
-            request = AskPromise(partition, view.placement.digest(partition), 0, view.me, start)
-            page = await ask(self._peers, view, giver, request)
-            own.difference_update(page.proposals)
-            start = page.next_start
-        if not any(self._proposals.is_undecided(partition, key) for key, _ in own):
+        own = self._held(partition)
+        if own:
+            own -= (await self._held_by(giver, partition, view))[0]
+        if not own & self._held(partition):
             return False
         await self.drop(partition)
         return True
+
+    def mark_leftovers(self, partition: int) -> None:
+        """Remember the proposals of a replica that starts to bootstrap, for `check_leftovers`."""
+        self._leftovers[partition] = self._held(partition)
+
+    async def check_leftovers(self, partition: int, before_drop: Callable[[int], None]) -> None:
+        """Drop the marked proposals that no other primary has, if all of them are in sync.
+
+        Such a proposal may be left from an earlier time as a primary. Either it was never chosen,
+        and a get may already have shown that, or it has become a regular record. For the second
+        case, ``before_drop`` must make the replica fetch the other primaries' records again.
+        Raises `DynamoError` if a primary that is up does not answer.
+        """
+        view, marked = self._view(), self._leftovers.get(partition)
+        if not (marked and view.is_primary(partition, view.me)):
+            return
+        others = [node for node in view.route(partition).primaries if node != view.me]
+        if not (others and all(map(view.is_up, others))):
+            return
+        unknown = set(marked)
+        for node in others:
+            held, is_in_sync = await self._held_by(node, partition, view)
+            if not is_in_sync:
+                return
+            unknown -= held
+        if self._view().placement.digest(partition) != view.placement.digest(partition):
+            raise NodeUnavailable("the ring is changing")
+        if unknown := unknown & self._held(partition):
+            before_drop(partition)
+            self._proposals.drop(partition, sorted(key for key, _ in unknown))
+        del self._leftovers[partition]
+
+    def _held(self, partition: int) -> set[tuple[bytes, bytes]]:
+        return {(key, each.record) for key, each in self._proposals.among(KeyRange(), partition)}
+
+    async def _held_by(
+        self, node: bytes, partition: int, view: ClusterView
+    ) -> tuple[set[tuple[bytes, bytes]], bool]:
+        """Return the keys and records of the proposals on ``node``, and whether it is in sync."""
+        held, is_in_sync = set[tuple[bytes, bytes]](), True
+        start: bytes | None = b""
+        while start is not None:
+            request = AskPromise(partition, view.placement.digest(partition), 0, view.me, start)
+            page = await ask(self._peers, view, node, request)
+            held.update(page.proposals)
+            start, is_in_sync = page.next_start, is_in_sync and page.complete
+        return held, is_in_sync
 
     async def take_over(self, source: bytes, partitions: Collection[int]) -> Collection[int]:
         """Copy the promises and proposals of ``partitions`` from ``source``.
