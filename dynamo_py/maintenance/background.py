@@ -89,7 +89,9 @@ class Background:
             replica, self.tree_builder, peers, self._view, throttle, clock=clock
         )
         self.index_builder = IndexBuilder(copies, throttle.permit, self._view)
-        self.due_builder = DueIndexBuilder(copies.due, copies.store, throttle.permit, self._view)
+        self.due_builder = DueIndexBuilder(
+            copies.due, copies.store, throttle.permit, self._view, clock.wall_ms
+        )
         self.hint_delivery = HintDelivery(
             replica, peers, throttle, self._view, publish_targets=membership.publish_hint_targets
         )

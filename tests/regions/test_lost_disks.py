@@ -173,8 +173,12 @@ async def test_a_lost_only_replica_is_degraded_until_another_region_refills_it(s
         await us.admin.remove("n2", force=True)
     else:
         host.crash()
-        host.rows.corrupt(next(at for at in host.rows.current() if at[0] == Space.RECORDS))
+        damaged = next(at for at in host.rows.current() if at[0] == Space.RECORDS)
+        host.rows.corrupt(damaged)
         host.start()
+        await eventually(lambda: 2 in sim.nodes and sim.nodes[2].is_ready)
+        # The node finds the damage when it reads the record.
+        assert (await bucket.get(damaged[2].removeprefix(b"b\0"))).degraded
     await eventually(lambda: any(n.in_sync_replicas.incomplete() for n in sim.nodes.values()))
     await trio.sleep(5)
     assert any(node.in_sync_replicas.incomplete() for node in sim.nodes.values())

@@ -3,19 +3,27 @@
 For one partition after another, the builder deletes all entries, and then adds the entries of all
 records. Writes update the index meanwhile, as they always do. The progress is stored with every
 batch, so even short-lived processes finish the build together.
+
+On a nearly full disk, the whole index may not fit, and only purging can free space. The builder
+then adds just the entries of keys that are already gone, no faster than they are purged.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 
 import trio
 
 from dynamo_py.causality import decode_outline
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import StorageError
+from dynamo_py.maintenance.pages import Pages
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.store import RowStore
+from dynamo_py.replica.tombstones.collection_candidates import is_gone_at
 from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION, entries_of
 from dynamo_py.replica.tombstones.due_index import DueIndex, Unbuilt
 from dynamo_py.runtime.loop.signal import Signal
@@ -26,7 +34,11 @@ STEP_ROWS = 200
 PAGE_COST_ROWS = 10
 """Fixed cost of reading a page, expressed in rows."""
 DISK_POLL_S = 5.0
-"""Interval between checks whether a full disk has space again."""
+"""Pause on a full disk, before the builder checks again whether it can add entries."""
+FULL_DISK_ENTRIES_MAX = 20_000
+"""Size of the backlog from which the builder adds no further entries on a full disk."""
+FULL_DISK_PASS_S = 60.0
+"""Pause between two passes over the records on a full disk."""
 
 log = get_logger(__name__)
 
@@ -40,7 +52,9 @@ class DueIndexBuilder:
         store: RowStore,
         permit: Callable[[], Awaitable[None]],
         view: Callable[[], ClusterView],
+        wall_ms: Callable[[], int],
     ) -> None:
+        self._wall_ms = wall_ms
         self._due = due
         self._store = store
         self._permit = permit
@@ -55,10 +69,31 @@ class DueIndexBuilder:
                 await self._wanted.wait()
                 continue
             await self._permit()
-            if self._store.refusal is None:
+            if not self._due.is_disk_full:
                 await self._step()
-            else:  # The remaining disk space is reserved for deletes.
-                await trio.sleep(DISK_POLL_S)
+                continue
+            with suppress(StorageError):  # Not even deletes fit.
+                await self._add_gone_keys()
+            await self._pause_while(partial(_is_before, trio.current_time() + FULL_DISK_PASS_S))
+
+    async def _pause_while(self, condition: Callable[[], bool]) -> None:
+        """Wait until the disk has space again, or ``condition`` no longer holds."""
+        while self._due.is_disk_full and condition():  # noqa: ASYNC110 - no event marks either
+            await trio.sleep(DISK_POLL_S)
+
+    async def _add_gone_keys(self) -> None:
+        """Add the entries of all deleted and expired keys, as long as the disk stays full."""
+        due = self._due
+        for partition in range(self._view().ring.partitions):
+            read = partial(self._store.scan, Space.RECORDS, partition, limit=STEP_ROWS)
+            async for page in Pages(self._permit, read):
+                if not due.is_disk_full:
+                    return
+                now_ms = self._wall_ms()
+                records = ((key, decode_outline(record)) for key, record in page.rows)
+                gone = [(key, record) for key, record in records if is_gone_at(record, now_ms)]
+                due.add_missing(partition, [entries_of(*each)[0] for each in gone])
+                await self._pause_while(lambda: due.pending() > FULL_DISK_ENTRIES_MAX)
 
     async def _step(self) -> None:
         """Read about `STEP_ROWS` rows, and commit the resulting changes to the index."""
@@ -97,3 +132,7 @@ class DueIndexBuilder:
         if page.next_start is not None:
             following = unbuilt._replace(start=page.next_start)
         return following, len(page.rows)
+
+
+def _is_before(time_s: float) -> bool:
+    return trio.current_time() < time_s

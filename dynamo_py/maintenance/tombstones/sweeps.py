@@ -23,16 +23,14 @@ import math
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from itertools import islice
 from typing import NamedTuple, TypeAlias
 
 import msgspec
 import trio
 
-from dynamo_py.causality import Record, decode_outline
+from dynamo_py.causality import Record
 from dynamo_py.cluster.cluster_clock import TOLERATED_MS
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.errors import Damaged
 from dynamo_py.replica.tombstones.collection_candidates import gone_from_ms, written_ms
 from dynamo_py.replica.tombstones.due_entries import (
     DELETED,
@@ -41,19 +39,20 @@ from dynamo_py.replica.tombstones.due_entries import (
     PURGED_KINDS,
     TRIMMABLE,
     end_of,
-    entries_of,
-    key_of,
     position,
     until,
 )
-from dynamo_py.replica.tombstones.due_index import DueIndex
+from dynamo_py.replica.tombstones.due_index import DueIndex, DueRecord
 from dynamo_py.replica.tombstones.inspections import WATCHES_MAX
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.wire.client.buckets import is_strong
 
 KEYS_MAX = 100
-"""Maximum number of keys in one batch."""
+"""Maximum number of keys in one page of entries. A batch ends once it has that many keys, so it
+stays below the 200 that an inspection allows."""
+BATCH_BYTES_MAX = 2 * 1024 * 1024
+"""Size of the records at which a page and a batch end. Each member reads a batch in one step."""
 POLL_S = 1.0
 """Maximum interval between checks for partitions that need a sweep."""
 RETRY_S = 2.0
@@ -101,9 +100,19 @@ class _Sweep(msgspec.Struct):
     uncollected: int = 0
     """The number of keys that went to the collector and remain."""
     too_young: int = 0
+    oldest_key: bytes = b""
+    """On a node that is not the collector, the first key that was overdue."""
     undated: dict[bytes, tuple[int, float]] = msgspec.field(default_factory=dict)
     """The digest of each record that is dated in the future, and the time since when it has been
     unchanged."""
+
+
+class _Page(NamedTuple):
+    """The result of reading some entries and their records."""
+
+    candidates: dict[bytes, int]
+    size_bytes: int
+    permits: float
 
 
 class Sweeps:
@@ -175,8 +184,7 @@ class Sweeps:
         queued: set[int] = set()
 
         async def sweep(partition: int, queue: trio.Lock) -> None:
-            async with queue:
-                await self._sweep(kind, partition)
+            await self._sweep(kind, partition, queue)
             queued.remove(partition)
 
         async with trio.open_nursery() as nursery:
@@ -205,6 +213,8 @@ class Sweeps:
         due, view, now_s = self._due, self._view(), trio.current_time()
         if not due.queues or self._is_halted(view):
             return []
+        if kind != DELETED and due.is_disk_full:
+            return []  # A trim rewrites the value, which the disk would reject.
         ranges, ready = self._ranges(kind), []
         # The interval may have been shortened since a sweep was scheduled.
         latest_s = now_s + self._interval_s(kind)
@@ -235,12 +245,24 @@ class Sweeps:
 
     # --- one sweep --------------------------------------------------------------------------------
 
-    async def _sweep(self, kind: bytes, partition: int) -> None:
+    async def _sweep(self, kind: bytes, partition: int, queue: trio.Lock) -> None:
+        """Sweep a partition. It takes turns with the others in ``queue``, one batch at a time."""
         sweep, before = _Sweep(), self._latest.get((kind, partition)) or _Sweep()
-        if _is_collector(self._view(), partition):
-            await self._collect_all(kind, partition, sweep, before)
-        else:
-            await self._remove_stale(partition, sweep, before)
+        pages, has_more = self._pages(kind, partition, sweep, before), True
+        while has_more:
+            async with queue:
+                batch, has_more = await self._next_batch(kind, pages)
+                if not batch:
+                    continue
+                view = self._view()
+                if not _is_collector(view, partition):
+                    has_more, sweep.oldest_key = False, next(iter(batch))
+                    # Step in if the collector makes no progress, because it may lack the entries.
+                    is_stuck = sweep.oldest_key == before.oldest_key
+                    if is_stuck and view.is_primary(partition, view.me):
+                        await self._collect_batch(partition, batch, _Sweep())
+                elif not await self._collect_batch(partition, batch, sweep):
+                    has_more = False
         now_s, interval_s = trio.current_time(), self._interval_s(kind)
         # Each partition has its own offset, so that they are not all swept together.
         pause_s = interval_s - (now_s - partition * _GOLDEN_RATIO * interval_s) % interval_s
@@ -250,80 +272,67 @@ class Sweeps:
         sweep.next_at_s = now_s + pause_s
         self._latest[kind, partition] = sweep
 
-    async def _collect_all(
-        self, kind: bytes, partition: int, sweep: _Sweep, before: _Sweep
-    ) -> None:
-        """Pass all of the partition's due keys to the collector, until a round fails."""
-        found: dict[bytes, int] = {}
-        for entries in self._pages(kind, partition):
-            found |= self._candidates(partition, entries, sweep, before)
-            is_full = len(found) >= KEYS_MAX
-            if is_full and kind == DELETED and self._spend_credit():
+    async def _next_batch(self, kind: bytes, pages: Iterator[_Page]) -> tuple[Candidates, bool]:
+        """Read a batch, and wait until it may be collected. Return it, and whether more follow."""
+        batch: dict[bytes, int] = {}
+        size_bytes = 0
+        for page in pages:
+            batch |= page.candidates
+            size_bytes += page.size_bytes if page.candidates else 0
+            if len(batch) < KEYS_MAX and size_bytes < BATCH_BYTES_MAX:
+                await self._pace(page.permits)
+                continue
+            if kind == DELETED and self._spend_credit(len(batch)):
                 await trio.lowlevel.checkpoint()
             else:
-                collecting = self._batch_permits(KEYS_MAX) if is_full else 0
-                await self._pace(_reading_permits(entries) + collecting)
-            if is_full:
-                batch = {key: found.pop(key) for key in list(islice(found, KEYS_MAX))}
-                if not await self._collect_batch(partition, batch, sweep):
-                    return
-        if found:
-            await self._pace(self._batch_permits(len(found)))
-            await self._collect_batch(partition, found, sweep)
+                await self._pace(page.permits + self._batch_permits(len(batch)))
+            return batch, True
+        if batch:
+            await self._pace(self._batch_permits(len(batch)))
+        return batch, False
 
     async def _collect_batch(self, partition: int, batch: Candidates, sweep: _Sweep) -> bool:
         """Collect one batch, and return whether the sweep can continue."""
-        view = self._view()
-        if self._is_halted(view) or not _is_collector(view, partition):
-            outcome = BatchResult(0, {}, has_failed=True)
+        if self._is_halted(self._view()):
+            result = BatchResult(0, {}, has_failed=True)
         else:
-            outcome = await self._collect(partition, batch)
-        sweep.uncollected += len(batch) - outcome.collected
-        sweep.blocked.update(outcome.blocked_by.values())
-        return not outcome.has_failed
+            result = await self._collect(partition, batch)
+        sweep.uncollected += len(batch) - result.collected
+        sweep.blocked.update(result.blocked_by.values())
+        return not result.has_failed
 
-    async def _remove_stale(self, partition: int, sweep: _Sweep, before: _Sweep) -> None:
-        """Check the oldest entries of a partition that another node should have collected."""
-        for entries in self._pages(DELETED, partition):
-            found = self._candidates(partition, entries, sweep, before)
-            await self._pace(_reading_permits(entries))
-            if len(found) + sweep.too_young >= KEYS_MAX:
-                return
-
-    def _pages(self, kind: bytes, partition: int) -> Iterator[list[bytes]]:
+    def _pages(self, kind: bytes, partition: int, sweep: _Sweep, before: _Sweep) -> Iterator[_Page]:
+        """Read the entries that are due and their records, a page at a time."""
         for within in self._ranges(kind):
             start: bytes | None = b""
             while start is not None:
-                entries, start = self._due.read(partition, within, start, KEYS_MAX)
-                yield entries
+                records, start = self._due.read_records(
+                    partition, within, start, KEYS_MAX, BATCH_BYTES_MAX
+                )
+                size_bytes = sum(len(each.encoded) for each in records)
+                permits = 0.02 + len(records) / KEYS_MAX + 4 * size_bytes / BATCH_BYTES_MAX
+                yield _Page(self._candidates(records, sweep, before), size_bytes, permits)
 
     def _candidates(
-        self, partition: int, entries: list[bytes], sweep: _Sweep, before: _Sweep
+        self, records: list[DueRecord], sweep: _Sweep, before: _Sweep
     ) -> dict[bytes, int]:
-        """Read the records of ``entries``, and return the `Candidates` among them."""
+        """Return the `Candidates` among ``records``."""
         found: dict[bytes, int] = {}
-        stale, now_ms = [], self._wall_ms()
-        for entry in entries:
-            key = key_of(entry)
-            try:
-                held = self._due.record(partition, key) if key else None
-            except Damaged:
+        now_ms, after_ms = self._wall_ms(), self._due.after_ms
+        for entry, key, encoded, record in records:
+            if record is None:
                 found[key] = 0  # The collector reports the damage.
                 continue
-            if held is None or entry not in entries_of(key, record := decode_outline(held)):
-                stale.append(entry)
-                continue
-            age_ms, digest = now_ms - written_ms(record), digest_of(key, held)
+            age_ms, digest = now_ms - written_ms(record), digest_of(key, encoded)
             if age_ms < 0:
                 age_ms = _unchanged_ms(key, digest, sweep, before)
-            if age_ms >= self._due.after_ms and not self._has_just_expired(key, record, now_ms):
+            if age_ms >= after_ms and not self._has_just_expired(key, record, now_ms):
                 found[key] = digest
+                sweep.undated.pop(key, None)
             elif entry.startswith(OVERGROWN):
                 found[key] = 0
             else:
                 sweep.too_young += 1
-        if stale:
-            self._due.remove(partition, stale)
         return found
 
     def _has_just_expired(self, key: bytes, record: Record, now_ms: int) -> bool:
@@ -347,16 +356,16 @@ class Sweeps:
         for _ in range(int(whole)):
             await self._permit()
 
-    def _spend_credit(self) -> bool:
+    def _spend_credit(self, keys: int) -> bool:
         """Pay for one full batch, and return True, if there is enough credit."""
         view, arrivals = self._view(), self._due.arrivals
-        if self._credit < KEYS_MAX:
+        if self._credit < keys:
             own = sum(count for each, count in arrivals.items() if _is_collector(view, each))
             self._credit = min(CREDIT_MAX, self._credit + CREDIT_PER_KEY * own)
             arrivals.clear()
-        if self._credit < KEYS_MAX:
+        if self._credit < keys:
             return False
-        self._credit -= KEYS_MAX
+        self._credit -= keys
         return True
 
     # --- the backlog ------------------------------------------------------------------------------
@@ -368,7 +377,9 @@ class Sweeps:
             if not number % STEP_PARTITIONS:
                 await trio.lowlevel.checkpoint()
             for kind in PURGED_KINDS:
-                is_old = due.starts_in(partition, [until(kind, self._wall_ms() - due.after_ms)])
+                # Without a backlog, an exact first entry saves all reads until that entry is due.
+                since_ms = self._wall_ms() - (due.after_ms if due.pending(partition) else 0)
+                is_old = due.starts_in(partition, [until(kind, since_ms)])
                 while is_old and not due.find_first(partition, kind, COUNTED_ROWS):
                     await trio.lowlevel.checkpoint()
                 while not due.count_next(partition, kind, self._wall_ms(), COUNTED_ROWS):
@@ -411,11 +422,6 @@ def _unchanged_ms(key: bytes, digest: int, sweep: _Sweep, before: _Sweep) -> int
     if len(sweep.undated) < UNDATED_MAX:
         sweep.undated[key] = digest, since_s
     return int((now_s - since_s) * 1000)
-
-
-def _reading_permits(entries: list[bytes]) -> float:
-    """Return the cost of reading a page of entries and their records."""
-    return 0.02 + len(entries) / KEYS_MAX
 
 
 def _is_collector(view: ClusterView, partition: int) -> bool:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from dynamo_py.causality import decode_outline
+from dynamo_py.causality import Record, decode_outline
 from dynamo_py.errors import Damaged
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.store import RowStore
@@ -27,6 +27,7 @@ from dynamo_py.replica.tombstones.due_entries import (
     PURGED_KINDS,
     end_of,
     entries_of,
+    key_of,
     position,
     time_of,
 )
@@ -35,6 +36,8 @@ from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space
 
 ALL_PARTITIONS = 2**32
 """A number that is greater than any partition's."""
+DAMAGED_MAX = 10_000
+"""Number of damaged entries after which a process no longer rebuilds partitions."""
 _STATE = b"due-1"
 
 
@@ -52,6 +55,16 @@ class Unbuilt(NamedTuple):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(tuple[int, Unbuilt | None]).decode
+
+
+class DueRecord(NamedTuple):
+    """An entry and its record."""
+
+    entry: bytes
+    key: bytes
+    encoded: bytes
+    record: Record | None
+    """The decoded record, in which a large value may be empty. None means that it is damaged."""
 
 
 class Queue(msgspec.Struct, gc=False):
@@ -81,7 +94,9 @@ class DueIndex:
         """The changes to the counts that `count_accepted` will apply."""
         self.unbuilt = _stored_unbuilt(store)
         self.on_unbuilt: Subscribers[[]] = Subscribers()
-        self._repaired: set[int] = set()
+        self._damaged: set[tuple[int, bytes]] = set()
+        """The damaged entries that have caused a rebuild. Each causes only one, in case that the
+        rebuild cannot remove it."""
 
     def set_age(self, after_s: float) -> None:
         """Set the minimum age of a record's newest write before the record is collected."""
@@ -135,16 +150,28 @@ class DueIndex:
         """Return the row to commit with the batch that has the number ``sequence``."""
         return (RowChange(Space.META, 0, _STATE, _encode((sequence, self.unbuilt))),)
 
-    def remove(self, partition: int, entries: Sequence[bytes]) -> None:
-        """Delete entries that do not match their records. Store errors propagate.
+    def add_missing(self, partition: int, entries: Sequence[bytes]) -> None:
+        """Store those of ``entries`` that the index lacks. Store errors propagate."""
+        if missing := [each for each in entries if not self._is_stored(partition, each)]:
+            self._submit(partition, (), missing)
 
-        A write that replaces a damaged record cannot compute its entries, and leaves them.
-        """
+    def _is_stored(self, partition: int, entry: bytes) -> bool:
+        try:
+            return self._store.get(Space.META, FIRST_PARTITION - partition, entry) is not None
+        except Damaged:
+            return True
+
+    def _submit(self, partition: int, old: Sequence[bytes], new: Sequence[bytes]) -> None:
         self.uncounted = []
         rows: list[RowChange] = []
-        self._replace(partition, entries, (), rows)
+        self._replace(partition, old, new, rows)
         self._store.submit(rows, _ignore)
         self.count_accepted()
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether the store accepts only deletes, or nothing at all."""
+        return self._store.refusal is not None
 
     # --- the queues -------------------------------------------------------------------------------
 
@@ -189,7 +216,7 @@ class DueIndex:
 
     # --- reading ----------------------------------------------------------------------------------
 
-    def read(
+    def _read(
         self, partition: int, within: KeyRange, start: bytes, limit: int
     ) -> tuple[list[bytes], bytes | None]:
         """Return the entries after ``start`` in a range of one kind, and the next page's start."""
@@ -199,8 +226,9 @@ class DueIndex:
         if left.low >= left.high:
             return [], None
         page = self._store.scan(Space.META, FIRST_PARTITION - partition, b"", limit, left)
-        if page.damaged_keys and partition not in self._repaired:
-            self._repaired.add(partition)  # Only once, in case that the rows cannot be replaced.
+        damaged = {(partition, entry) for entry in page.damaged_keys} - self._damaged
+        if damaged and len(self._damaged) < DAMAGED_MAX:
+            self._damaged |= damaged
             self.rebuild(partition)
         # All information of an entry is in its key, so a damaged entry is usually still right.
         entries = sorted(page.keys_in(left))
@@ -208,13 +236,40 @@ class DueIndex:
             queue.first = entries[0] if entries else _after(page, left)
         return entries, page.next_start
 
-    def record(self, partition: int, key: bytes) -> bytes | None:
-        """Return the encoded record of an entry's key, or None. Raises `Damaged`."""
-        return self._store.get(Space.RECORDS, partition, key)
+    def read_records(
+        self, partition: int, within: KeyRange, start: bytes, limit: int, bytes_max: int
+    ) -> tuple[list[DueRecord], bytes | None]:
+        """Like `_read`, but with the records, and only until their size has reached ``bytes_max``.
+
+        Entries that do not match their records are deleted. They are left by a write that replaces
+        a damaged record, whose entries it cannot compute. Store errors propagate.
+        """
+        entries, next_start = self._read(partition, within, start, limit)
+        # One query for all small records is much cheaper than one query for each.
+        known = self._store.get_records([(partition, key_of(entry)) for entry in entries])
+        found: list[DueRecord] = []
+        stale = []
+        for entry in entries:
+            key = key_of(entry)
+            try:
+                held = known.get((partition, key)) or self._store.get(Space.RECORDS, partition, key)
+            except Damaged:
+                found.append(DueRecord(entry, key, b"", None))
+                continue
+            if held is None or entry not in entries_of(key, record := decode_outline(held)):
+                stale.append(entry)
+                continue
+            found.append(DueRecord(entry, key, held, record))
+            if (bytes_max := bytes_max - len(held)) <= 0:
+                next_start = entry
+                break
+        if stale:
+            self._submit(partition, stale, ())
+        return found, next_start
 
     def find_first(self, partition: int, kind: bytes, limit: int) -> bool:
         """Move `Queue.first` past ``limit`` deleted entries. Return True once it is exact."""
-        entries, start = self.read(partition, KeyRange(kind, end_of(kind)), b"", limit)
+        entries, start = self._read(partition, KeyRange(kind, end_of(kind)), b"", limit)
         queue = self.queues[partition][kind[0]]
         if queue.first >= queue.counted_until:
             queue.count = 0  # This corrects a count that a damaged row has made wrong.
@@ -230,7 +285,7 @@ class DueIndex:
         if queue.counted_until > end:  # The clock was set back.
             queue.counted_until, queue.count = b"", 0
         uncounted = KeyRange(max(kind, queue.counted_until), end)
-        entries, start = self.read(partition, uncounted, b"", limit)
+        entries, start = self._read(partition, uncounted, b"", limit)
         queue.count += len(entries)
         queue.counted_until = end if start is None else start + b"\0"
         return start is None
@@ -273,4 +328,4 @@ def _stored_unbuilt(store: RowStore) -> Unbuilt | None:
 
 
 def _ignore(error: object) -> None:
-    """Ignore a commit's result. If it failed, the next sweep finds the same entries."""
+    """Ignore a commit's result. If it failed, the same entries are found again."""

@@ -112,6 +112,7 @@ class Inspections:
             if error is not None:
                 on_inspected(error)
             else:
+                self._store.get_records([(partition, key) for key in keys])  # Fills the cache.
                 # Everything applied so far is on disk, because the next batch has not started.
                 on_inspected([self._state(watch, key, is_primary=is_primary) for key in keys])
 

@@ -8,12 +8,14 @@ from functools import partial
 import pytest
 import trio
 
+from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance import throttle
 from dynamo_py.maintenance.tombstones import sweeps
+from dynamo_py.maintenance.tombstones.due_builder import DueIndexBuilder
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
 from dynamo_py.replica.tombstones.due_index import DueIndex
-from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.checkers.purging import check_purging
 from dynamo_py.testing.machines.engine import SimulatedEngine
@@ -32,6 +34,10 @@ def metric(sim, name):
 def entries(host):
     """Return the addresses of the due index's rows on a host's disk."""
     return [each for each in host.disk.addresses(host.database, Space.META) if is_entry(each)]
+
+
+def records(host):
+    return host.disk.addresses(host.database, Space.RECORDS)
 
 
 def is_entry(address):
@@ -55,6 +61,7 @@ def records_read(monkeypatch):
     def counted_scan(self, space, *arguments):
         page = scan(self, space, *arguments)
         read[space] += len(page.rows)
+        read["scans of the index"] += is_entry((space, *arguments))
         return page
 
     def counted_get(self, space, *arguments):
@@ -82,7 +89,7 @@ def test_purging_reads_only_the_keys_that_are_due_and_an_idle_node_reads_none(re
         assert records_read[Space.RECORDS] <= 3 * 10
         records_read.clear()
         await trio.sleep(3700)
-        assert records_read[Space.RECORDS] == 0
+        assert records_read[Space.RECORDS] == records_read["scans of the index"] == 0
 
     Simulation(1, 1, replicas=1, partitions=4).run(main)
 
@@ -132,6 +139,36 @@ def test_purging_keeps_up_with_writes_although_every_round_is_slow(monkeypatch):
     Simulation(1, 3, partitions=32, forget_after_s=5).run(main)
 
 
+def test_a_backlog_in_one_partition_does_not_delay_the_other_partitions(monkeypatch):
+    monkeypatch.setattr(sweeps, "KEYS_MAX", 2)
+
+    async def main(sim):
+        log, codes = (sim.store.bucket(name, codec="json") for name in ("sorted/log", "codes"))
+        await write(log, "group/", 400, ttl=5)
+        await write(codes, "code", 100, ttl=15)
+        for k in sim.nodes:
+            sim.slow(k, delay_s=0.02)
+        await trio.sleep(45)
+        left = records(sim.host(1))
+        assert len(left) > 100
+        assert len({partition for _, partition, _ in left}) == 1
+
+    Simulation(1, 3, partitions=64, forget_after_s=5).run(main)
+
+
+@alone
+async def test_a_batch_of_large_values_is_limited_by_its_size(sim, bucket, monkeypatch):
+    monkeypatch.setattr(sweeps, "KEYS_MAX", 100)
+    monkeypatch.setattr(sweeps, "BATCH_BYTES_MAX", 2500)
+    node_sweeps, batches = sim.nodes[1].background.tombstone_collector.sweeps, []
+    collect = node_sweeps._collect
+    node_sweeps._collect = lambda *batch: batches.append(len(batch[1])) or collect(*batch)
+    values = {f"group/{number}": bytes(1000) for number in range(12)}
+    await sim.store.bucket("sorted/large").overwrite_many(values, ttl=5)
+    await until_stored(sim, 0)
+    assert max(batches) == 3
+
+
 # --- the backlog -------------------------------------------------------------------------------
 
 
@@ -173,7 +210,7 @@ async def test_a_blocked_key_does_not_hold_up_the_keys_behind_it(sim, bucket):
     await write(bucket, "damaged", 20, ttl=10)
     await write(bucket, "intact", 20, ttl=11)
     host = sim.host(1)
-    for address in host.disk.addresses(host.database, Space.RECORDS):
+    for address in records(host):
         if b"damaged" in address[2]:
             host.disk.corrupt_row(host.database, address)
     await rolling_restart(sim, 1)
@@ -214,7 +251,7 @@ async def test_a_tombstone_from_a_clock_that_was_ahead_waits_for_its_age_and_no_
 async def test_an_expired_strong_value_stays_until_no_tolerated_clock_could_revive_it(sim, bucket):
     await sim.store.bucket("strong/holds").overwrite("seat", b"ann", ttl=100)
     await bucket.overwrite("seat", "ann", ttl=100)
-    await trio.sleep(135)
+    await trio.sleep(128)
     assert metric(sim, "records") == [1]
     await trio.sleep(70)
     assert metric(sim, "records") == [0]
@@ -280,7 +317,7 @@ async def test_the_entries_of_replaced_damaged_records_are_removed_on_every_repl
     await write(bucket, "key", 9, ttl=60)
     await trio.sleep(1)
     host = sim.host(2)
-    for address in host.disk.addresses(host.database, Space.RECORDS):
+    for address in records(host):
         host.disk.corrupt_row(host.database, address)
     sim.crash(2)
     await write(bucket, "key", 9)
@@ -301,4 +338,53 @@ async def test_keys_are_purged_after_the_commit_of_their_first_purge_has_failed(
     await until(lambda: metric(sim, "commit_failures_total") != [0])
     await trio.sleep(5)
     sim.host(1).disk.empty()
+    await until_stored(sim, 0)
+
+
+async def fill_disk(sim):
+    """Leave the only node just the space for deletes."""
+    sim.host(1).disk.fill(reserve_bytes=10**6)
+    with pytest.raises(DynamoError):
+        await sim.store.bucket("other").overwrite("key", b"")
+
+
+@alone
+async def test_a_node_that_is_upgraded_on_a_full_disk_purges_its_old_keys(sim, bucket, monkeypatch):
+    async def work():
+        await write(bucket, "expiring", 20, ttl=5)
+        await write(bucket, "live", 20, ttl=DAY_S)
+
+    async def never_build(self):
+        await trio.sleep_forever()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(DueIndexBuilder, "run", never_build)
+        await as_release_0_4(sim, monkeypatch, work)
+    sim.crash(1)
+    sim.host(1).disk.fill(reserve_bytes=10**6)
+    sim.restart(1)
+    await until_stored(sim, 20)
+    assert not entries(sim.host(1))
+    sim.host(1).disk.empty()
+    await until(lambda: len(entries(sim.host(1))) == 20)
+
+
+@alone
+async def test_trims_wait_while_the_disk_is_full(sim, bucket):
+    await write(bucket, "key", 5)
+    await rolling_restart(sim, 1)
+    await write(bucket, "key", 5)
+    await fill_disk(sim)
+    await trio.sleep(20)
+    assert metric(sim, "background_failures_total") == metric(sim, "trimmed_total") == [0]
+    sim.host(1).disk.empty()
+    await until(lambda: metric(sim, "trimmed_total") == [5])
+
+
+@three
+async def test_other_replicas_purge_the_keys_whose_entries_the_collector_has_lost(sim, bucket):
+    await write(bucket, "key", 20, ttl=5)
+    await trio.sleep(1)
+    lost = [RowChange(*address, None) for address in entries(sim.host(1))]
+    await commit(sim.nodes[1].committer, lost)
     await until_stored(sim, 0)
