@@ -23,13 +23,13 @@ def test_a_number_is_never_given_to_another_message(number):
 
 def test_a_request_of_clients_has_to_say_which_right_it_needs():
     with pytest.raises(TypeError, match="needs"):
-        request(200)
+        request(200, changes_state=False)
 
 
 def test_a_request_that_any_user_may_send_has_to_say_what_its_answer_shows():
     with pytest.raises(TypeError, match="or `shows`"):
 
-        @request(200, needs=ANY_USER)
+        @request(200, changes_state=False, needs=ANY_USER)
         class ForAnybody(Request[Status], frozen=True):
             pass
 
@@ -37,7 +37,7 @@ def test_a_request_that_any_user_may_send_has_to_say_what_its_answer_shows():
 def test_a_right_is_needed_for_what_the_request_names():
     with pytest.raises(TypeError, match="has no key"):
 
-        @request(200, needs=read_of("key"))
+        @request(200, changes_state=False, needs=read_of("key"))
         class WithoutKey(Request[Status], frozen=True):
             pass
 
