@@ -241,14 +241,17 @@ class SiblingsFound(DynamoError):
 class SomeFailed(DynamoError):
     """A bulk write or delete failed for some keys. ``errors`` maps each of them to its error.
 
-    All other keys were written. ``outcome`` is ``"unknown"`` if any of the errors has that outcome.
+    All other keys were written. ``outcome`` is ``"not_applied"`` only if the call has written no
+    key at all. Each of the errors has the outcome for its own key.
     """
 
-    def __init__(self, errors: Mapping[str | bytes, DynamoError]) -> None:
+    def __init__(
+        self, errors: Mapping[str | bytes, DynamoError], *, is_partial: bool = False
+    ) -> None:
         key, first = next(iter(errors.items()))
         others = len(errors) - 1
         more = f", and {others} other key{'s' if others > 1 else ''}" if others else ""
-        is_unknown = any(error.outcome == "unknown" for error in errors.values())
+        is_unknown = is_partial or any(error.outcome == "unknown" for error in errors.values())
         super().__init__(
             f"{key!r}: {first.message}{more}", outcome="unknown" if is_unknown else "not_applied"
         )

@@ -62,7 +62,7 @@ from dynamo_py.client.scans.conditions import ANY, find_message
 from dynamo_py.client.scans.finding import Finding
 from dynamo_py.client.scans.resolved_matches import Resolution, ResolvedMatches
 from dynamo_py.client.scans.scan_ranges import scan_range
-from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left, prefix_within
+from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left, prefix_of
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.siblings import (
     merged,
@@ -89,6 +89,7 @@ from dynamo_py.errors import (
     InvalidRequest,
     SomeFailed,
     UnreadableValue,
+    after_earlier_step,
     with_final_outcome,
 )
 from dynamo_py.observability.tracing import recorder
@@ -1153,10 +1154,13 @@ class Bucket(Generic[V]):
             return await self.delete(key, timeout=left())
 
         deleted = _all_stored(await self._for_each(await _listed(keys, timeout), delete))
-        if isinstance(keys, Scanned):  # It omits the keys that an earlier call has deleted.
+        # A scan of this bucket omits the keys that an earlier call has deleted.
+        if isinstance(keys, Scanned) and (prefix := prefix_of(keys)).startswith(self._prefix):
             timeout_s = PREFIX_S if timeout is None else left()
-            prefix = prefix_within(keys, self._prefix)
-            await confirm_prefix(self._requests, prefix, timeout_s=timeout_s)
+            try:
+                await confirm_prefix(self._requests, prefix, timeout_s=timeout_s)
+            except DynamoError as error:
+                raise (after_earlier_step(error) if deleted else error) from None
         return deleted
 
     async def _for_each(
@@ -1254,5 +1258,5 @@ async def _listed(keys: Iterable[Key] | Scanned, timeout_s: float | None) -> lis
 def _all_stored(found: dict[Key, Stored | DynamoError]) -> dict[Key, Stored]:
     errors = {key: each for key, each in found.items() if isinstance(each, DynamoError)}
     if errors:
-        raise SomeFailed(errors)
+        raise SomeFailed(errors, is_partial=len(errors) < len(found))
     return cast(dict[Key, Stored], found)

@@ -9,9 +9,13 @@ from http.client import HTTPConnection
 import pytest
 import trio
 
+from dyn_cli.framework import connection
+from dyn_cli.framework.options import Settings
 from dyn_cli.main import run as run_command
 from dynamo_py import DynamoError, Overloaded, PermissionDenied, WrongState, open_node, sync
+from dynamo_py.client.bucket import Store
 from dynamo_py.coordinator.get import GetCoordinator
+from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.server.admin import fencing_requests, region_requests
 from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.server.admin.draining import Draining
@@ -88,6 +92,32 @@ def test_a_forwarded_change_whose_reply_is_lost_is_unknown():
     Simulation(nodes=2, replicas=2, partitions=4).run(main)
 
 
+def test_an_embedded_read_whose_reply_is_lost_is_not_applied():
+    async def main(sim):
+        store = Store(EmbeddedRequests(sim.nodes[1]))
+        sim.split([1], [2])
+        for call in (
+            store.admin.config("n2", timeout=0.1),
+            store.bucket("b").get("k", node="n2", timeout=0.1),
+        ):
+            assert (await error_of(call)).outcome == "not_applied"
+        call = store.admin.set_config("n2", {"forget_after_s": 77}, timeout=0.1)
+        assert (await error_of(call)).outcome == "unknown"
+
+    Simulation(nodes=2, replicas=2, partitions=4).run(main)
+
+
+def test_a_bulk_call_is_not_applied_only_if_it_has_written_no_key():
+    async def main(sim):
+        bucket = sim.store.bucket("b")
+        assert (await error_of(bucket.overwrite_many({"": b"v"}))).outcome == "not_applied"
+        for call in (bucket.overwrite_many({"k": b"v", "": b"v"}), bucket.delete_many(["k", ""])):
+            error = await error_of(call)
+            assert (error.outcome, error.errors[""].outcome) == ("unknown", "not_applied")
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
 def refuse(*arguments):
     raise WrongState("refused")
 
@@ -157,6 +187,21 @@ def test_a_command_that_fails_after_its_change_is_unknown(
     monkeypatch.setattr(region_requests, "list_regions", refuse)
     assert run_command(["--json", "--node", node.addresses["client"], *command.split()])
     assert json.loads(capsys.readouterr().out)["error"]["outcome"] == outcome
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_store", [connection.with_store, connection.with_store_in_trio])
+@pytest.mark.parametrize("outcome", ["not_applied", "unknown"])
+def test_a_command_that_times_out_is_unknown_only_after_a_change(node, with_store, outcome):
+    async def work(store):
+        if outcome == "unknown":
+            await store.bucket("timeouts").overwrite_many({"a": b"v", "b": b"v"})
+        while True:
+            await store.low_level.requests.pause(60)
+
+    with pytest.raises(DynamoError, match="not done within") as caught:
+        with_store(Settings((node.addresses["client"],), False, None), work, timeout_s=0.5)
+    assert caught.value.outcome == outcome
 
 
 def test_an_http_write_whose_value_cannot_be_read_back_is_unknown(node, monkeypatch):

@@ -6,13 +6,16 @@ import pytest
 import trio
 
 from backups import back_up, restore
-from dynamo_py import DELETE, QuorumNotMet, SomeFailed
+from dynamo_py import DELETE, PermissionDenied, QuorumNotMet, SomeFailed
 from dynamo_py.backup.format import Scope
+from dynamo_py.client.arguments import access_of
 from dynamo_py.http.expiry import ExpiryRoutes
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.http.riak.objects import Objects
 from dynamo_py.regions.catch_up import CatchUp
+from dynamo_py.regions.confirming import Confirmations
 from dynamo_py.regions.service import RegionService
+from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.client.backups import SAME, RestoreMany, SavedKey, SavedValue
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_REGIONS
 from simulated_regions import caught_up, eventually, in_regions, run_at_level
@@ -201,3 +204,40 @@ async def test_the_calls_and_a_move_work_with_nodes_of_release_0_4(sim, eu, us):
     sim.cut("eu")
     with pytest.raises(QuorumNotMet, match="region eu"):
         await us.bucket("b").delete("k", w="everywhere")
+
+
+@pytest.mark.slow
+@in_regions(**SMALL, is_encrypted=True)
+async def test_deleting_the_keys_of_a_scan_needs_only_the_rights_for_those_keys(sim, eu, us):
+    await eu.admin.add_user("app")
+    await eu.admin.grant("app", "write", bucket="b", prefix="ann")
+    await eu.admin.grant("app", "read", bucket="closed")
+    await eu.admin.set_bucket("b", w="everywhere")
+    for name in ("b", "closed"):
+        await eu.bucket(name).put("ann", b"v")
+    token = await eu.admin.add_token("app")
+    sim.access = access_of(f"token:{token}", f"{encryption.directory()}/ca.crt")
+    async with sim.client("app", region="eu") as app:
+        bucket, closed = app.bucket("b"), app.bucket("closed")
+        assert list(await bucket.delete_many(closed.scan())) == ["ann"]
+        assert not await bucket.delete_many(bucket.scan("ann"))
+        sim.cut("us")
+        for scan in (closed.scan(), bucket.scan("ann")):
+            with pytest.raises((QuorumNotMet, SomeFailed), match="region us"):
+                await bucket.delete_many(scan, timeout=10)
+
+
+@pytest.mark.slow
+@in_regions(**SMALL)
+async def test_deleting_matches_is_unknown_if_it_cannot_be_confirmed(sim, eu, us, monkeypatch):
+    async def deny(self, asked, *, deadline):
+        raise PermissionDenied("denied")
+
+    await eu.admin.set_bucket("b", w="everywhere", codec="json", index="n")
+    bucket = eu.bucket("b")
+    await bucket.put("k", {"n": 1})
+    monkeypatch.setattr(Confirmations, "confirm", deny)
+    for outcome in ("unknown", "not_applied"):
+        with pytest.raises(PermissionDenied) as caught:
+            await bucket.delete_many(bucket.find("n", 1))
+        assert caught.value.outcome == outcome

@@ -41,6 +41,11 @@ class _Steps:
             raise
 
 
+def has_changed_state(requests: Requests) -> bool:
+    """Return whether a change may have been applied through these requests from `as_one_call`."""
+    return cast(_Steps, requests).changes > 0
+
+
 @contextmanager
 def as_one_call(requests: Requests) -> Iterator[Requests]:
     """Provide the `Requests` for a block whose error has to cover all of the block's requests."""

@@ -64,7 +64,7 @@ class Finding(Scanned):
         ``resolved`` corrects the matches if the client has its own resolver.
         """
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
-        self._asked = asked
+        self._asked, self._prefix = asked, asked.bucket
         self._codec = codec
         self._not_stored = not_stored
         self._is_building = False

@@ -11,7 +11,7 @@ from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.value_types import V_co
-from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
+from dynamo_py.wire.keys import text_or_bytes
 
 
 class Found(NamedTuple):
@@ -43,8 +43,8 @@ class Scanned(ABC, Generic[V_co]):
     may raise a `DynamoError`. If a value cannot be decoded, iterate again to continue after it.
     """
 
-    _prefix = b""
-    """A prefix of all routing keys that the scan can return."""
+    _prefix: bytes
+    """See `prefix_of`."""
 
     def __init__(
         self,
@@ -130,9 +130,9 @@ class Scanned(ABC, Generic[V_co]):
         """Fetch the next page into the buffer."""
 
 
-def prefix_within(scan: Scanned, bucket: bytes) -> bytes:
-    """Return the prefix that the keys of ``scan`` have in the bucket with the prefix ``bucket``."""
-    return bucket + scan._prefix.partition(SEPARATOR)[2]
+def prefix_of(scan: Scanned) -> bytes:
+    """Return a prefix of all routing keys that ``scan`` can return. It includes their bucket."""
+    return scan._prefix
 
 
 async def keys_left(scan: Scanned, timeout_s: float | None) -> list[str | bytes]:

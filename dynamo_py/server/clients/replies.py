@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dynamo_py.errors import DynamoError, NodeUnavailable, WriteExpired
+from dynamo_py.errors import DynamoError, NodeUnavailable, WriteExpired, with_final_outcome
 from dynamo_py.net.links.link import OnReply, Reply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
@@ -20,7 +20,7 @@ from dynamo_py.wire.client.values import Get, GetCopy, Put
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import STALE_RING
 from dynamo_py.wire.key_requests import ROUTED
-from dynamo_py.wire.messages import Message
+from dynamo_py.wire.messages import Message, changes_state
 
 _ROUTED = frozenset(ROUTED)
 
@@ -62,6 +62,9 @@ class ClientReplies:
         for job, outcome in zip(jobs, outcomes, strict=True):
             reply_to = job.reply_to
             if callable(reply_to):
+                if job.is_local and isinstance(outcome, DynamoError):
+                    # A remote client does this itself, when its last attempt has failed.
+                    outcome = with_final_outcome(outcome, is_write=changes_state(job.message))
                 reply_to(outcome)
                 continue
             reply = self._failure(job, outcome) if isinstance(outcome, DynamoError) else outcome

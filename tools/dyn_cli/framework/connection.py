@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
     from dynamo_py.client.routing.requests import Requests
     from dynamo_py.embedded.sharing.directory import SharedDirectory
+    from dynamo_py.errors import DeadlineExceeded
     from dynamo_py.sync import Store as BlockingStore
 
 T = TypeVar("T")
@@ -56,6 +57,7 @@ def with_store(
     from dynamo_py.errors import DeadlineExceeded
     from dynamo_py.runtime.loop.real_clock import clock_and_random
 
+    call = _Call(work, timeout_s)
     with ExitStack() as cleanup:
         if settings.data is None:
             access = access_of(**options_from(os.environ))
@@ -73,22 +75,37 @@ def with_store(
         try:
             if settings.data is None:
                 requests.connect(timeout_s or CONNECTING_S)
-            return requests.run_within(
-                deadline_s - requests.monotonic(), _as_one_call(work, requests)
-            )
+            return requests.run_within(deadline_s - requests.monotonic(), call.run(requests))
         except DeadlineExceeded:
             raise  # A single request timed out. Its error is more specific than the one below.
         except TimeoutError:
-            raise DeadlineExceeded(f"not done within {timeout_s:g} s") from None
+            raise call.timed_out() from None
 
 
-async def _as_one_call(work: Callable[[Store], Awaitable[T]], requests: Requests) -> T:
-    """Run ``work``, and give its error an outcome that covers the whole command."""
-    from dynamo_py.client.bucket import Store
-    from dynamo_py.client.routing.steps import as_one_call
+class _Call(Generic[T]):
+    """The work of a command, whose errors get an outcome that covers all of its requests."""
 
-    with as_one_call(requests) as steps:
-        return await work(Store(steps))
+    def __init__(self, work: Callable[[Store], Awaitable[T]], timeout_s: float | None) -> None:
+        self._work = work
+        self._timeout_s = timeout_s
+        self._steps: Requests | None = None
+
+    async def run(self, requests: Requests) -> T:
+        """Run the work, and return its result."""
+        from dynamo_py.client.bucket import Store
+        from dynamo_py.client.routing.steps import as_one_call
+
+        with as_one_call(requests) as self._steps:
+            return await self._work(Store(self._steps))
+
+    def timed_out(self) -> DeadlineExceeded:
+        """Return the error for work that was cancelled because of the command's timeout."""
+        from dynamo_py.client.routing.steps import has_changed_state
+        from dynamo_py.errors import DeadlineExceeded
+
+        is_changed = self._steps is not None and has_changed_state(self._steps)
+        text = f"not done within {self._timeout_s:g} s"
+        return DeadlineExceeded(text, outcome="unknown" if is_changed else "not_applied")
 
 
 @contextmanager
@@ -129,10 +146,11 @@ def with_store_in_trio(
     import trio
 
     from dynamo_py.client.connecting import connect
-    from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
+    from dynamo_py.errors import NodeUnavailable
 
+    call = _Call(work, timeout_s)
     if settings.data is not None:
-        return trio.run(_with_embedded_store, settings.data, work, timeout_s)
+        return trio.run(_with_embedded_store, settings.data, call, timeout_s)
 
     async def connected() -> T:
         is_connected, refused = False, None
@@ -144,14 +162,14 @@ def with_store_in_trio(
                     async with connect(*settings.nodes) as store:
                         is_connected = True
                         scope.deadline += GRACE_S
-                        return await _as_one_call(work, store.low_level.requests)
+                        return await call.run(store.low_level.requests)
                 except NodeUnavailable as error:
                     if is_connected or not waits_for_nodes or timeout_s is None:
                         raise
                     refused = error
                 await trio.sleep(CONNECT_RETRY_S)
         if is_connected:
-            raise DeadlineExceeded(f"not done within {timeout_s:g} s")
+            raise call.timed_out()
         if refused is not None:
             raise refused
         reason = f"no answer within {timeout_s:g} s: it may still be starting, see its log"
@@ -164,15 +182,12 @@ def with_store_in_trio(
     return trio.run(connected)
 
 
-async def _with_embedded_store(
-    data: Path, work: Callable[[Store], Awaitable[T]], timeout_s: float | None
-) -> T:
+async def _with_embedded_store(data: Path, call: _Call[T], timeout_s: float | None) -> T:
     import trio
 
     from dynamo_py.embedded.sharing.on_trio import shared_store
-    from dynamo_py.errors import DeadlineExceeded
 
     async with shared_store(_embedded_store(data, timeout_s), None) as store:
         with trio.move_on_after(inf if timeout_s is None else timeout_s + GRACE_S):
-            return await _as_one_call(work, store.low_level.requests)
-    raise DeadlineExceeded(f"not done within {timeout_s:g} s")
+            return await call.run(store.low_level.requests)
+    raise call.timed_out()
