@@ -70,7 +70,8 @@ from dynamo_py.client.siblings import (
     resolver_from,
     without_unreadable_losers,
 )
-from dynamo_py.client.updates.expiry import change_expiry, expiry_change, has_expired_value, ttl_of
+from dynamo_py.client.updates.deletes import needs_tombstone
+from dynamo_py.client.updates.expiry import change_expiry, expiry_change, ttl_of
 from dynamo_py.client.updates.update import Target, Update, wait_for_abandoned
 from dynamo_py.client.updates.update_queue import UpdateQueues
 from dynamo_py.client.values.codecs import (
@@ -523,9 +524,9 @@ class Bucket(Generic[V]):
         a context is unconditional, and a delete with an outdated context raises `ConditionFailed`.
 
         ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing or expired key
-        returns a `Stored` whose ``acked`` is empty. With ``w="everywhere"``, that too waits for
-        every region. If the call fails with the outcome ``"unknown"``, the key may still be
-        deleted.
+        returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
+        ``"unknown"``, the key may still be deleted. If the call or the bucket sets a quorum, a
+        repeated delete succeeds only when that quorum has the deletion.
         """
         quorum, left = self._write_quorum(w, dw, pw), Countdown(self._requests, timeout)
         if context is None and self._is_strong:
@@ -534,7 +535,7 @@ class Bucket(Generic[V]):
             reply = await self._read_record(key, left())
             found = self._undecoded(key, reply)
             if not found.exists:
-                if has_expired_value(reply):  # A replica that is cut off may have extended it.
+                if needs_tombstone(reply, quorum, self._properties()):
                     await self._write(key, None, found.context.data, quorum, left())
                 else:
                     routing_key = self._key(key)
@@ -667,7 +668,7 @@ class Bucket(Generic[V]):
             key,
             self._key(key),
             self._is_strong,
-            bool(properties.ttl_ms),
+            properties,
             self._current_codec,
             self._fetched,
             self._undecoded,

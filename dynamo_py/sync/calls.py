@@ -1028,9 +1028,9 @@ class Bucket(Generic[V]):
         a context is unconditional, and a delete with an outdated context raises `ConditionFailed`.
 
         ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing or expired key
-        returns a `Stored` whose ``acked`` is empty. With ``w="everywhere"``, that too waits for
-        every region. If the call fails with the outcome ``"unknown"``, the key may still be
-        deleted.
+        returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
+        ``"unknown"``, the key may still be deleted. If the call or the bucket sets a quorum, a
+        repeated delete succeeds only when that quorum has the deletion.
         """
         return self._runner.run(
             self._calls.delete(key, context=context, w=w, dw=dw, pw=pw, timeout=timeout)

@@ -1,4 +1,4 @@
-"""With ``w="everywhere"``, a call that finds nothing to change still waits for every region."""
+"""A call that finds nothing to change still waits for its quorum, such as ``w="everywhere"``."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from dynamo_py.http.riak.objects import Objects
 from dynamo_py.regions.catch_up import CatchUp
 from dynamo_py.regions.confirming import Confirmations
 from dynamo_py.regions.service import RegionService
+from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.client.backups import SAME, RestoreMany, SavedKey, SavedValue
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_REGIONS
@@ -241,3 +242,36 @@ async def test_deleting_matches_is_unknown_if_it_cannot_be_confirmed(sim, eu, us
         with pytest.raises(PermissionDenied) as caught:
             await bucket.delete_many(bucket.find("n", 1))
         assert caught.value.outcome == outcome
+
+
+@pytest.mark.slow
+def test_a_repeated_delete_waits_for_a_quorum_within_its_region_too():
+    async def main(sim):
+        calls = {
+            "given-w": lambda b: b.delete("k", w="all"),
+            "given-pw": lambda b: b.delete("k", pw=3),
+            "given-dw": lambda b: b.delete("k", dw="all"),
+            "given-http": lambda b: over_http(sim, "delete_object", b, w="all"),
+            "delete": lambda b: b.delete("k"),
+            "many": lambda b: b.delete_many(["k"]),
+            "update": lambda b: b.update("k", lambda value: DELETE),
+            "http": lambda b: over_http(sim, "delete_object", b),
+        }
+        for name in calls:
+            if "given" not in name:
+                await sim.store.admin.set_bucket(name, w="all")
+            await sim.store.bucket(name).put("k", b"v", w="all")
+        sim.crash(3)
+        await eventually(lambda: all(len(node.view.up) == 2 for node in sim.nodes.values()))
+        for name, call in [*calls.items()] * 2:
+            with pytest.raises((QuorumNotMet, SomeFailed)):
+                await call(sim.store.bucket(name))
+        assert not (await sim.store.bucket("given-w").delete("k")).acked
+        assert not (await sim.store.bucket("delete").delete("never written")).acked
+        sim.host(3).start()
+        await sim.wait_converged()
+        for name, call in calls.items():
+            await call(sim.store.bucket(name))
+            assert not (await sim.store.bucket(name).get("k", node="n3")).exists
+
+    Simulation(nodes=3, partitions=4).run(main)

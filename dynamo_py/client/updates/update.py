@@ -33,7 +33,8 @@ from dynamo_py.client.routing.everywhere import confirm_key
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
-from dynamo_py.client.updates.expiry import expiry_timestamp_in, has_expired_value, ttl_of
+from dynamo_py.client.updates.deletes import needs_tombstone
+from dynamo_py.client.updates.expiry import expiry_timestamp_in, ttl_of
 from dynamo_py.client.updates.update_queue import (
     STALL_S,
     Draft,
@@ -57,6 +58,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.resolve import Resolver
 from dynamo_py.wire.client import values as wire
+from dynamo_py.wire.client.buckets import BucketProperties
 
 TICK_S = 0.001
 """Added to a wait that should last until the timeout, so that rounding cannot end it early."""
@@ -108,7 +110,7 @@ class Target(Struct, frozen=True):
     key: str | bytes
     routing_key: bytes
     is_strong: bool
-    has_bucket_ttl: bool
+    properties: BucketProperties
     codec: Callable[[], Codec]
     fetched: Callable[[str | bytes, wire.Fetched], Fetched]
     undecoded: Callable[[str | bytes, wire.Fetched], Fetched]
@@ -145,7 +147,7 @@ class Update:
         self._value: Any = None
         """The value in this update's latest draft."""
         self._deletes_nothing = False
-        """Whether this update's latest draft deletes only values that have already expired."""
+        """Whether this update's latest draft deletes a key that has no value."""
         self._context_read: bytes | None = None
         """The context of this update's latest read."""
 
@@ -281,7 +283,8 @@ class Update:
             raise strong.siblings_from_before(found.key, len(found.siblings))
         value = _checked(self._change(resolved(found, self._resolve)))
         self._deletes_nothing = value is DELETE and not found.exists
-        if self._deletes_nothing and not has_expired_value(read):
+        properties = self._target.properties
+        if self._deletes_nothing and not needs_tombstone(read, wire.Quorum(), properties):
             return None
         # If the key is unchanged after a rejection, this read has confirmed the value. The node
         # that writes may have missed an `expire`, or its clock may be ahead.
@@ -324,7 +327,7 @@ class Update:
             return Draft(None, 0, before.context)
         data = self._target.encoded(value, replaced)
         self._value = self._decoded(data)
-        if self._ttl_ms or self._target.has_bucket_ttl:
+        if self._ttl_ms or self._target.properties.ttl_ms:
             seen = IF_NOT_EXPIRED if before.checks_expiry else None
             return replace(
                 before, data=data, ttl_ms=self._ttl_ms, expiry_seen=seen, expires_ms=None

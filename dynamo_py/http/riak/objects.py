@@ -10,7 +10,7 @@ import trio
 
 from dynamo_py.causality import decode_context
 from dynamo_py.client.updates.backoff import pause_s_max
-from dynamo_py.client.updates.expiry import has_expired_value
+from dynamo_py.client.updates.deletes import needs_tombstone
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import (
     ConditionFailed,
@@ -51,6 +51,7 @@ from dynamo_py.http.serving.parameters import (
     is_chosen,
     read_quorum,
     timeout_s_of,
+    write_quorum,
 )
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_key
@@ -251,7 +252,8 @@ class Objects(Resource):
                 await write(given)
                 return
             if is_delete and not found.values:
-                if has_expired_value(reply):  # A replica that is cut off may have extended it.
+                properties = self.node.view.buckets.properties_of_key(key)
+                if needs_tombstone(reply, write_quorum(request.query), properties):
                     await write(found.context)
                 raise await self.not_found(request, key)
             with suppress(ConditionFailed):
