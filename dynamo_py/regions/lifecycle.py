@@ -12,14 +12,15 @@ Removing a region must not lose any write, so all its nodes have to be up:
 2. Wait for their running requests, and until all records are on their primaries.
 3. Wait until each of these primaries has delivered its records to every other open region.
 
-A node may lose its disk after it has replied, so all steps are repeated if any node has restarted
-meanwhile. The last step is also repeated if it has taken long, because this node may be unable to
-reach every node that has received records.
+A node may lose its disk after it has replied, so all steps are repeated if nodes have restarted
+meanwhile, unless their regions can spare them (`_are_spare`). The last step is also repeated if it
+has taken long, because this node may be unable to reach every node that has received records.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 
 import trio
@@ -28,6 +29,7 @@ from dynamo_py.cluster.maps.regions import ACTIVE, FILLING, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.roll_call import RollCall
@@ -35,6 +37,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.delivery import why_undelivered
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.client.cluster import GetTransfers
+from dynamo_py.wire.levels import LEVEL_WITH_ROLL_CALLS
 from dynamo_py.wire.peer.membership import GetNodeFacts
 from dynamo_py.wire.peer.tombstones import Barrier
 from dynamo_py.wire.region_entries import RegionEntry
@@ -97,10 +100,12 @@ class RegionLifecycle:
 
     async def _why_restarted(self, view: ClusterView, entry: RegionEntry) -> str:
         """Start again if a node may have lost the records, or the state, that it has confirmed."""
-        names = ", ".join(sorted(map(view.name_of, await self._roll_calls[entry].restarted())))
-        if names:
-            del self._ready_s[entry]
-        return names and f"the partitions are compared again, because {names} may have restarted"
+        restarted = await self._roll_calls[entry].restarted()
+        if not restarted or _are_spare(view, restarted):
+            return ""
+        del self._ready_s[entry]
+        names = ", ".join(sorted(map(view.name_of, restarted)))
+        return f"the partitions are compared again, because {names} may have restarted"
 
     def _why_outdated(self, entry: RegionEntry) -> str:
         """Require new confirmations of all partitions if the first of them may be too old."""
@@ -155,6 +160,23 @@ class RegionLifecycle:
         assert self._ready_s.keys() | self._fresh_s.keys() <= self._roll_calls.keys()
         assert all(entry.state not in (ACTIVE, REMOVED) for entry in self._roll_calls)
         assert all(fresh_s > FRESH_S for fresh_s in self._fresh_s.values())
+
+
+def _are_spare(view: ClusterView, nodes: Collection[bytes]) -> bool:
+    """Return whether the confirmations hold even if ``nodes`` have lost their disks since.
+
+    Each sender has confirmed that a majority had its records at the same time, so a minority can
+    bootstrap from the rest. Without this exception, one node with a flaky link or in a crash loop
+    would block the change for ever. A leaving region can spare no node, because all have to reply.
+    """
+    if view.level < LEVEL_WITH_ROLL_CALLS or not all(node in view.nodes for node in nodes):
+        return False
+    for region, count in Counter(view.nodes[node].region for node in nodes).items():
+        replicas = len(view.placement_in(region).preference_list(0).primaries)
+        is_staying = view.regions.is_open(region) or view.regions[region].state == FILLING
+        if not is_staying or replicas - count < majority(replicas):
+            return False
+    return True
 
 
 def _open_regions(view: ClusterView) -> list[str]:

@@ -169,6 +169,29 @@ async def test_a_region_stays_if_its_heir_loses_a_disk_just_after_confirming(
     assert len(await contents(eu.bucket("b"))) == 24
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("flaky", "rounds_min"), [(["eu"], 1), (["eu", "eu"], 2), (["us"], 2)])
+@in_regions(**QUIET)
+async def test_a_removal_starts_again_only_for_broken_links_that_it_cannot_spare(
+    sim, eu, us, monkeypatch, flaky, rounds_min
+):
+    first = min(sim.numbers_in("eu"), key=lambda k: sim.nodes[k].view.me)
+    node, restarted, rounds = sim.nodes[first], RollCall.restarted, []
+    others = {region: iter(set(sim.numbers_in(region)) - {first}) for region in ("eu", "us")}
+    addresses = [node.view.address_of(sim.nodes[next(others[each])].view.me) for each in flaky]
+
+    async def break_links_once(self):
+        rounds.append(self)
+        for address in addresses if len(rounds) == 1 else ():
+            node.links.link_to(address).connection.reset()
+        return await restarted(self)
+
+    monkeypatch.setattr(RollCall, "restarted", break_links_once)
+    await eu.admin.remove_region("us")
+    await eventually(lambda: not node.view.remote)
+    assert min(len(rounds), 2) == rounds_min
+
+
 @LOSSES
 @in_regions({"eu": 3}, **QUIET)
 async def test_raising_tokens_fails_if_a_replica_has_lost_its_promise(sim, eu, monkeypatch, loss):
