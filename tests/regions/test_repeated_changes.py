@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from backups import back_up, restore
+from dyn_cli.data.buckets import _check_exists
 from dynamo_py import DELETE, PermissionDenied, QuorumNotMet, SomeFailed
 from dynamo_py.backup.format import Scope
 from dynamo_py.client.arguments import access_of
@@ -275,3 +276,15 @@ def test_a_repeated_delete_waits_for_a_quorum_within_its_region_too():
             assert not (await sim.store.bucket(name).get("k", node="n3")).exists
 
     Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+@in_regions(**SMALL)
+async def test_the_drop_command_calls_a_bucket_empty_only_when_every_region_agrees(sim, eu, us):
+    await eu.admin.set_bucket("shop/", w="everywhere")
+    await eu.bucket("shop/carts").put("k", b"v")
+    sim.cut("us")
+    with pytest.raises(QuorumNotMet, match="region us"):
+        await eu.admin.drop_bucket("shop/carts")
+    with pytest.raises(QuorumNotMet, match="region us"):
+        await _check_exists(eu, "shop/carts")

@@ -147,12 +147,18 @@ async def _check_exists(store: Store, bucket: str) -> None:
 
     import trio
 
+    from dynamo_py.client.routing.everywhere import confirm_prefix
+    from dynamo_py.wire.keys import bucket_prefix
+
     properties = await store.admin.buckets()
     known = {name for name, each in properties.items() if any(asdict(each).values())}
     if bucket in known:
         return
     async for _ in store.bucket(bucket).scan():
         return
+    inherited = properties.get(bucket[: bucket.find("/") + 1])
+    if inherited and inherited.w == "everywhere":  # A failed drop may have emptied only one region.
+        await confirm_prefix(store.low_level.requests, bucket_prefix(bucket))
     with trio.move_on_after(SUGGEST_S):
         known.update(await store.admin.bucket_names())
     nearest = difflib.get_close_matches(bucket, sorted(known), n=1)
