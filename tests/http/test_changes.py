@@ -240,6 +240,15 @@ def test_an_event_source_gets_an_error_status_only_if_it_should_give_up(node, mo
     assert (response.status, event["event"], event["data"]["retryable"]) == (200, "error", True)
 
 
+def test_an_event_source_that_has_to_reconnect_is_told_its_last_id_again(node, monkeypatch):
+    cursor = node.store.bucket("b").changes("now").cursor
+    monkeypatch.setattr(event_streams, "STREAMS_MAX", 0)
+    browser = {"Accept": "text/event-stream", "Last-Event-ID": cursor}
+    with get(node, "/buckets/b/changes?cursor=now", browser) as response:
+        (event,) = events(response)
+    assert (event["event"], event["id"]) == ("error", cursor)
+
+
 def test_a_binary_key_can_be_told_from_the_text_of_its_escapes(node):
     node.store.bucket("b").overwrite_many({b"\xff": b"binary", rb"\xff": b"text"})
     with get(node, "/buckets/b/changes?follow=false") as response:

@@ -63,11 +63,14 @@ def is_event_source(request: HttpRequest) -> bool:
     return request.method == "GET" and request.headers.get("accept") == "text/event-stream"
 
 
-def reconnect_response(error: DynamoError | HttpError) -> HttpResponse:
+def reconnect_response(error: DynamoError | HttpError, request: HttpRequest) -> HttpResponse:
     """Return a temporary error as an event, because ``EventSource`` never retries after a 503."""
     if isinstance(error, HttpError):
         error = NodeUnavailable(error.text, outcome="not_applied")
-    return HttpResponse(200, error_event(error), _HEADERS)
+    # By the HTML standard, an event without an id at the start of a stream resets the last id.
+    last_id = request.headers.get("last-event-id")
+    id_line = b"id: %b\n" % last_id.encode("latin-1") if last_id else b""
+    return HttpResponse(200, id_line + error_event(error), _HEADERS)
 
 
 def event_response(events: AsyncIterator[bytes]) -> HttpResponse:

@@ -294,5 +294,5 @@ def _response_to(error: Exception, request: HttpRequest) -> HttpResponse:
     if response.status >= 500 and isinstance(error, DynamoError):
         log_request("request failed", request, status=response.status, reason=error.message)
     if response.status == 503 and is_event_source(request):
-        return reconnect_response(error)
+        return reconnect_response(error, request)
     return response
