@@ -157,6 +157,12 @@ class Background:
     def _is_empty(self) -> bool:
         return self._copies.is_empty() and self._handover.is_empty()
 
+    def _may_skip_transfers(self) -> bool:
+        # Without a transfer, a log and its readers wait until all of its primaries are up.
+        view, log = self._view(), self._copies.change_log
+        could_wait = log.may_have_readers and len(view.local_up) < len(view.local_nodes)
+        return self._is_empty() and not could_wait
+
     def _may_leave(self) -> bool:
         return self._is_empty() and not self._copies.change_log.coverage
 
@@ -171,7 +177,7 @@ class Background:
             self.target_ring,
             self.anti_entropy,
             in_sync_replicas,
-            is_empty=self._is_empty,
+            is_empty=self._may_skip_transfers,
             on_replaced=self._on_replaced,
         )
         logs = self._departing_logs

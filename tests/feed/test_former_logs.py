@@ -181,6 +181,24 @@ async def test_nodes_without_records_hand_their_logs_over_before_they_leave(sim,
     assert await changes_since(bucket, cursor) == values
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["join", "leave"])
+@simulated(4, partitions=16)
+async def test_nodes_without_records_move_their_logs_while_a_member_is_down(sim, bucket, change):
+    cursor = await cursor_now(bucket)
+    sim.crash(2)
+    await sim.wait_converged()
+    before = sim.nodes[1].view.ring.owners
+    if change == "join":
+        sim.add()
+    else:
+        await sim.store.admin.leave("n4")
+    await until(lambda: sim.nodes[1].view.ring.owners != before)
+    await hand_over(sim)
+    values = await fill(bucket, KEYS)
+    assert await changes_since(bucket, cursor) == values
+
+
 @simulated(1, replicas=1)
 async def test_a_failed_confirmation_does_not_cost_a_receiver_its_log(sim, bucket, monkeypatch):
     cursor = await cursor_now(bucket)

@@ -16,7 +16,7 @@ Otherwise it has to bootstrap first (`Bootstrap`).
 Tokens whose copies finish at about the same time are transferred in one batch, because each new
 ring makes all nodes recompute their placement at the same moment, which clients notice. A failed
 batch is split in half and retried. If this node stores no data, its tokens are transferred
-immediately.
+immediately, unless a member is down and readers may need this node's change logs.
 
 The new table entry is the only state that is stored. After a restart, the transfer resumes with the
 data that has already been copied. docs/design/ownership-transfer.md explains why each step is safe.
@@ -102,7 +102,7 @@ class TransferSender:
         is_empty: Callable[[], bool],
         on_replaced: Callable[[int], None],
     ) -> None:
-        """``is_empty`` returns whether this node has no record, hint or Paxos promise to hand over.
+        """``is_empty`` returns whether this node has nothing that needs a transfer.
 
         ``on_replaced`` is called with a partition when another node has replaced this node as its
         primary, and has received all of this node's data for it.
