@@ -16,7 +16,7 @@ async def _drop_leftovers(giver: bytes, partition: int) -> bool:
     return False
 
 
-async def _check_leftovers(partition: int, before_drop: Any) -> None:
+async def _check_leftovers(partition: int) -> None:
     pass
 
 

@@ -7,6 +7,7 @@ import trio
 
 from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.replica.commits import commit
+from dynamo_py.storage.engine import Space
 from dynamo_py.strong.coordinator import SETTLE_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Put, Quorum
@@ -144,5 +145,31 @@ def test_a_returning_primary_drops_a_proposal_that_its_successor_has_lost():
         sim.restart(former)
         await eventually(lambda: sim.nodes[1].view.is_primary(partition, giver.view.me))
         await assert_stays(sim, key, b"open")
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_a_bootstrapping_replica_keeps_a_chosen_proposal_until_it_has_the_record():
+    async def main(sim):
+        orders, key = sim.store.bucket(ORDERS), "1"
+        partition, (first, holder, missing) = partition_of(sim, key), primaries_of(sim, key)
+        await orders.put(key, b"open")
+        await sim.wait_converged()
+        sim.network.block([(f"n{first}", f"n{missing}")])
+        await orders.overwrite(key, b"paid")
+        assert sim.nodes[holder].proposals.holds_any(partition)
+        sim.crash(holder, lose="all")
+        status = Space.META, partition, b"complete"
+        assert sim.host(holder).disk.corrupt_row(sim.host(holder).database, status)
+        sim.restart(holder)
+        await eventually(lambda: holder in sim.nodes, poll_s=0.001)
+        await eventually(lambda: not sim.nodes[holder].proposals.holds_any(partition), poll_s=1e-4)
+        sim.crash(first)
+        sim.host(first).disk.wipe()
+        sim.restart(first)
+        await trio.sleep(5)  # The blocked link would otherwise still deliver the proposal.
+        sim.heal()
+        await assert_stays(sim, key, b"paid")
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)

@@ -352,15 +352,10 @@ class Bootstrap:
 
     async def _check_leftovers(self) -> set[int]:
         """Drop old proposals that the primaries lack. Return the partitions to try again."""
-
-        def repeat_primaries(partition: int) -> None:
-            primaries = self._view().preference_list(partition).primaries
-            self._wait_for(partition, (*primaries, *self._in_sync_replicas.sources(partition)))
-
         failed = set()
         for partition in list(self._in_sync_replicas.incomplete()):
             try:
-                await self._proposals.check_leftovers(partition, repeat_primaries)
+                await self._proposals.check_leftovers(partition)
             except DynamoError as error:
                 log.debug("proposals not checked", partition=partition, reason=error.message)
                 failed.add(partition)
