@@ -9,7 +9,8 @@ is behind. So each strong value that looks expired is read with a get. There are
 - The get finds a value. The page then shows that value, if necessary as if it were about to expire.
 
 The get may find a newer value than the page. The page's value may then have expired long ago, so
-the page shows the newer value. A cut cannot do that, and omits the key instead.
+the page shows the newer value. A cut cannot do that, and omits the key instead. So does a page
+outside the home region, because a later page could be older than the result of the get.
 
 The gets can take much longer than the page itself. If time runs short, the page ends early.
 
@@ -99,9 +100,8 @@ async def decide_expiries(
                 if is_home:
                     expiries.undecided.add(key)
             elif found.record and (values := decode_outline(found.record).values(found.now_ms)):
-                if not is_cut:
-                    # Outside the home, a later page could be older than the result of the get.
-                    expiries.alive[key] = found.record if is_home else own
+                if is_home and not is_cut:
+                    expiries.alive[key] = found.record
                 elif values[0].dot in (each.dot for each in decode_outline(own).siblings):
                     expiries.alive[key] = own
     return expiries

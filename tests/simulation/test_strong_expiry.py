@@ -8,7 +8,7 @@ from itertools import combinations
 import pytest
 import trio
 
-from backups import add_increment, back_up
+from backups import add_increment, back_up, restoration, restore
 from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.chains.merging import MergedChain
 from dynamo_py.backup.places import Folder
@@ -241,3 +241,54 @@ async def test_a_feed_outside_the_home_asks_the_home_unless_it_is_cut_off(sim, e
     assert not await is_missing_in_feed(seats, hold)
     sim.cut("us")
     assert await is_missing_in_feed(seats, hold)
+
+
+@pytest.mark.slow
+@in_regions(partitions=1)
+async def test_a_region_that_is_behind_does_not_revive_an_expired_value(sim, eu, us):
+    seats = await seats_with_index(sim)
+    await seats.put(KEY, HOLD, ttl=TTL_S)
+    await caught_up(sim)
+    sim.cut("us")
+    await trio.sleep(TTL_S)
+    await seats.put(KEY, "sold", if_absent=True)
+    sim.heal()
+    far = us.bucket(SEATS, codec="json")
+    assert await in_feed(far) == []
+    await caught_up(sim)
+    assert await in_feed(far) == ["sold"]
+
+
+@pytest.mark.parametrize("is_ahead", [False, True])
+def test_a_restore_leaves_the_expiry_to_the_coordinator_of_the_key(is_ahead, tmp_path):
+    async def main(sim):
+        seats, coordinator = await seats_with_index(sim), coordinator_in(sim)
+        await seats.put(KEY, HOLD, ttl=TTL_S if is_ahead else None)
+        await back_up(place := Folder(tmp_path / "backup"), sim.store)
+        if not is_ahead:
+            await seats.overwrite(KEY, "newer", ttl=TTL_S)
+        await jump(sim, {coordinator} if is_ahead else set(sim.nodes) - {coordinator}, SKEW_S)
+        sim.network.block([("admin", f"n{coordinator}")])
+        async with sim.client("admin") as admin:
+            assert await restore(place, admin) == 0
+        assert (await seats.get(KEY)).one() == (None if is_ahead else "newer")
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_a_merge_keeps_a_new_value_that_has_expired_only_on_the_restoring_node(tmp_path):
+    async def main(sim):
+        seats, coordinator = await seats_with_index(sim), coordinator_in(sim)
+        await seats.put(KEY, "older")
+        await back_up(place := Folder(tmp_path / "backup"), sim.store)
+        await seats.delete(KEY)
+        sim.network.block([("admin", f"n{coordinator}")])
+        async with sim.client("admin") as admin, restoration(place, admin) as run:
+            await run.survey()
+            hold = await seats.put(KEY, HOLD, if_absent=True, ttl=TTL_S)
+            await jump(sim, set(sim.nodes) - {coordinator}, SKEW_S)
+            await run.write()
+        assert (await seats.get(KEY)).one() == HOLD
+        await seats.put(KEY, "sold", context=hold)
+
+    Simulation(nodes=3, partitions=4).run(main)

@@ -107,8 +107,8 @@ class Restorer:
         quorum = Quorum()
         gets = [Get(each.key, quorum, message.ring) for each in saved.values()]
         found = await self._coordinator.get_all(gets, deadline=deadline)
-        now_ms = self._wall_ms()
-        now = timestamp_at(now_ms)
+        own_ms = self._wall_ms()
+        now = timestamp_at(own_ms)
         outcomes: dict[int, int | DynamoError] = {}
         writes: dict[int, tuple[bytes, Write]] = {}
         for (number, each), fetched in zip(saved.items(), found, strict=True):
@@ -116,6 +116,8 @@ class Restorer:
                 outcomes[number] = fetched
                 continue
             record = EMPTY if fetched.record is None else decode_record(fetched.record)
+            # Only the clock of its coordinator decides whether a strong value has expired.
+            now_ms = fetched.now_ms if is_strong(each.key) else own_ms
             wanted = _unexpired(each.values, now_ms)
             kept = self._status_if_kept(each, wanted, record, message, now_ms)
             if kept is None:
