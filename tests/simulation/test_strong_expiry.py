@@ -259,6 +259,7 @@ async def test_a_region_that_is_behind_does_not_revive_an_expired_value(sim, eu,
     assert await in_feed(far) == ["sold"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_ahead", [False, True])
 def test_a_restore_leaves_the_expiry_to_the_coordinator_of_the_key(is_ahead, tmp_path):
     async def main(sim):
@@ -276,6 +277,7 @@ def test_a_restore_leaves_the_expiry_to_the_coordinator_of_the_key(is_ahead, tmp
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.slow
 def test_a_merge_keeps_a_new_value_that_has_expired_only_on_the_restoring_node(tmp_path):
     async def main(sim):
         seats, coordinator = await seats_with_index(sim), coordinator_in(sim)
