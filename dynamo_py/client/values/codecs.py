@@ -15,7 +15,7 @@ import msgspec
 
 from dynamo_py.causality.data_types import PATH_SEPARATOR, TypeState
 from dynamo_py.client.values.refused_values import reason_and_advice
-from dynamo_py.client.values.stored_forms import Form
+from dynamo_py.client.values.stored_forms import Form, keep_mark
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.value_types import V
@@ -40,8 +40,8 @@ class Codec(msgspec.Struct, frozen=True):
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
     keep_unknown: Callable[[bytes, Sequence[bytes]], bytes] | None = None
-    """Adds the fields that ``decode`` ignores in the values that an update replaces to the update's
-    encoded result. None if ``decode`` ignores nothing."""
+    """Adds the fields and the mark that ``decode`` ignores in the values that an update replaces to
+    the update's encoded result. None if ``decode`` ignores nothing."""
     model: object = None
     """The type of the values, if this is the codec of a typed bucket."""
     are_same: Callable[[Any, Any], bool] = operator.eq
@@ -183,7 +183,7 @@ def _from_cbor(data: bytes) -> Any:
 RAW = Codec("raw", _only_bytes, lambda data: data)
 _CODECS = {
     "raw": RAW,
-    "json": Codec("json", _to_json, _from_json),
+    "json": Codec("json", _to_json, _from_json, keep_mark),
     "cbor": Codec("cbor", _to_cbor, _from_cbor),
 }
 

@@ -29,7 +29,8 @@ from dynamo_py.client.values.constraints import (
     BrokenConstraint,
     with_constraints,
 )
-from dynamo_py.client.values.exact_numbers import load_pydantic_1, parse_exactly
+from dynamo_py.client.values.differences import are_alike
+from dynamo_py.client.values.exact_numbers import load_pydantic_1
 from dynamo_py.client.values.pydantic_models import dump_and_load
 from dynamo_py.client.values.shapes import (
     annotations_of,
@@ -39,12 +40,10 @@ from dynamo_py.client.values.shapes import (
     pydantic_decorators,
     shape_of,
 )
-from dynamo_py.client.values.stored_forms import (
-    Form,
-    kinds_with_forms,
-    marked_form,
-    predates_pydantic,
-)
+from dynamo_py.client.values.stored_forms import Form, kinds_with_forms, marked_form
+from dynamo_py.observability.log import get_logger
+
+log = get_logger(__name__)
 
 STORED_AS_TEXT = (
     PurePath,
@@ -82,7 +81,7 @@ class Converters:
                 self.own = _with_pydantic_rules(self.own, model)
         kinds = set() if is_pydantic_1(model) else kinds_with_forms(self._shape)
         self._has_forms = bytes in kinds or timedelta in kinds
-        self._has_text = bytes in kinds and self._form is Form.PYDANTIC
+        self._warns_of_base64 = bytes in kinds and self._form is Form.PYDANTIC
         # Both libraries read the durations of msgspec.
         is_marked = bytes in kinds or (timedelta in kinds and self._form is Form.PYDANTIC)
         self.mark = self._form if is_marked else None
@@ -91,14 +90,7 @@ class Converters:
 
     def form_of(self, data: bytes) -> Form | None:
         """Return the form of a stored value, or None if there is no reason to mark it."""
-        if (form := marked_form(data)) is not None:
-            return form
-        if self._has_text:
-            with suppress(Exception):  # The value is not JSON, or its bytes are not base64.
-                if predates_pydantic(self._shape, parse_exactly(data)):
-                    self.converter(Form.MSGSPEC).load(data)
-                    return Form.MSGSPEC
-        return self.mark
+        return marked_form(data) or self.mark
 
     def converter(self, form: Form | None) -> Converter:
         """Return the converter for a form. It writes no mark."""
@@ -110,9 +102,24 @@ class Converters:
 
     def loader(self) -> Callable[[bytes], Any]:
         """Return a function that reads a value in any form."""
-        if not self._has_forms:
-            return self.own.load
-        return lambda data: self.converter(self.form_of(data)).load(data)
+        return self._load if self._has_forms else self.own.load
+
+    def _load(self, data: bytes) -> Any:
+        form = marked_form(data)
+        value = self.converter(form).load(data)
+        if form is None and self._warns_of_base64:
+            self._warn_once_of_base64(data, value)
+        return value
+
+    def _warn_once_of_base64(self, data: bytes, value: Any) -> None:
+        with suppress(Exception):  # The bytes are not base64, or a validator rejects them.
+            if not are_alike(value, self.converter(Form.MSGSPEC).load(data)):
+                self._warns_of_base64 = False
+                log.warning(
+                    "bytes were read as text, which is wrong if release 0.4 wrote them before the"
+                    " class had a pydantic type: see 'Changing a model with bytes' in MODELS.md",
+                    model=repr(self._model),
+                )
 
 
 def _pydantic_converter(model: Any, form: Form) -> Converter:

@@ -16,7 +16,7 @@ from dynamo_py.client.values.codecs import Codec, refuse_coroutine
 from dynamo_py.client.values.converters import Converter, Converters, explain
 from dynamo_py.client.values.differences import are_alike, first_difference, opaque_states
 from dynamo_py.client.values.pickling import model_recipe, prepare_classes
-from dynamo_py.client.values.stored_forms import Form, with_mark
+from dynamo_py.client.values.stored_forms import Form, merged_form, with_mark
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 
@@ -100,7 +100,10 @@ class _Model:
         )
 
     def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
-        form, own = self._converters.form_of(replaced[-1]), self.mark
+        form_of, own = self._converters.form_of, self.mark
+        if len(set(map(form_of, replaced))) > 1:
+            replaced = list(filter(self._has_unknown_fields, replaced))
+        form = merged_form(map(form_of, replaced)) or own
         if form is own:
             return self._with_unknown_fields(data, replaced, own)
         # An unknown field may hold bytes, so a value that has any must keep its stored form.
@@ -113,6 +116,11 @@ class _Model:
             raise
         kept = self._with_unknown_fields(converted, replaced, form)
         return data if kept == converted else kept
+
+    def _has_unknown_fields(self, stored: bytes) -> bool:
+        form = self._converters.form_of(stored)
+        known = with_mark(self._converters.converter(form).dump(self.decode(stored)), form)
+        return self._with_unknown_fields(known, [stored], form) != known
 
     def _with_unknown_fields(
         self, data: bytes, replaced: Sequence[bytes], form: Form | None

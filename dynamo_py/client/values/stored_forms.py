@@ -7,23 +7,20 @@ years in pydantic's durations. A reader therefore has to know which library wrot
 The JSON itself cannot change, because clients of release 0.4 expect the form of their own library.
 The form is instead marked by two whitespace characters before the last bracket, which every JSON
 parser ignores. A client of release 0.4 drops the mark when it writes its own form.
+
+A value without a mark is read as release 0.4 reads it, in the form of the reader's own library.
+Its fields cannot show which library wrote it, because any program may have written them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from enum import Enum
-from functools import lru_cache
-from types import NoneType
-from typing import Any
 
-from dynamo_py.client.values.shapes import (
-    CLASSES_CACHED_MAX,
-    TypeShape,
-    is_from_pydantic,
-    is_plain_class,
-    is_typed_dict,
-    pydantic_decorators,
-)
+from dynamo_py.client.values.shapes import TypeShape, is_from_pydantic, is_plain_class
+from dynamo_py.observability.log import get_logger
+
+log = get_logger(__name__)
 
 
 class Form(Enum):
@@ -48,6 +45,19 @@ def with_mark(data: bytes, form: Form | None) -> bytes:
     return b"".join((data[:-1], form.value, data[-1:]))
 
 
+def merged_form(forms: Iterable[Form | None]) -> Form | None:
+    """Return the form for a value that takes fields from siblings with ``forms``, oldest first."""
+    known = [form for form in forms if form is not None]
+    if len(set(known)) > 1:
+        log.warning("siblings store bytes in different forms, which an update cannot convert")
+    return known[-1] if known else None
+
+
+def keep_mark(data: bytes, replaced: Sequence[bytes]) -> bytes:
+    """Mark the result of an update without a model, which has passed the stored strings on."""
+    return with_mark(data, merged_form(map(marked_form, replaced)))
+
+
 def kinds_with_forms(model: TypeShape) -> set[type | None]:
     """Return the classes in a model whose form a new field in a plain class could change."""
     found = [model]
@@ -58,47 +68,3 @@ def kinds_with_forms(model: TypeShape) -> set[type | None]:
             found += [each for each in inner if each not in found]
     kinds = {shape.kind for shape in found}
     return kinds if any(map(is_plain_class, kinds)) else set()
-
-
-def predates_pydantic(model: TypeShape, document: Any) -> bool:
-    """Return whether a document shows that it was written before the model had pydantic types.
-
-    That is so if each pydantic type belongs to a dataclass field which the document lacks, because
-    pydantic writes all fields. An unknown field may have had a pydantic type, so it leaves doubt.
-    """
-    return _has_pydantic_type(model) and _lacks_pydantic_fields(model, document)
-
-
-def _lacks_pydantic_fields(shape: TypeShape, document: Any) -> bool:
-    if not _has_pydantic_type(shape):
-        return True
-    inner_types = [each for each in shape.options if each.kind is not NoneType]
-    if any(map(is_from_pydantic, (shape.kind, *shape.metadata))) or len(inner_types) > 1:
-        return False
-    if inner_types:
-        return _lacks_pydantic_fields(inner_types[0], document)
-    if shape.items:
-        elements = list(shape.elements(document))
-        has_all_types = set(filter(_has_pydantic_type, shape.items)) <= {e for e, _ in elements}
-        return has_all_types and all(_lacks_pydantic_fields(*each) for each in elements)
-    if not isinstance(document, dict) or document.keys() - {f.attribute for f, _ in shape.fields}:
-        return False
-    return all(
-        _lacks_pydantic_fields(inner, document[field.attribute])
-        if field.attribute in document
-        else bool(field.stored) and _writes_all_fields(shape.kind)
-        for field, inner in shape.fields
-        if _has_pydantic_type(inner)
-    )
-
-
-@lru_cache(CLASSES_CACHED_MAX)
-def _writes_all_fields(kind: Any) -> bool:
-    decorators = (type(each).__name__ for each in pydantic_decorators(kind).values())
-    return not is_typed_dict(kind) and "ModelSerializerDecoratorInfo" not in decorators
-
-
-@lru_cache(CLASSES_CACHED_MAX)
-def _has_pydantic_type(shape: TypeShape) -> bool:
-    parts = (part for each in shape.all_shapes() for part in (each.kind, *each.metadata))
-    return any(map(is_from_pydantic, parts))

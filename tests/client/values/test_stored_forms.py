@@ -17,6 +17,7 @@ import pytest
 from dynamo_py import InvalidRequest
 from dynamo_py.client.values.field_types import declared_types
 from dynamo_py.client.values.models import model_codec
+from dynamo_py.sync import open_node
 
 pydantic = pytest.importorskip("pydantic")
 TypedDict = pytest.importorskip("typing_extensions").TypedDict
@@ -79,7 +80,9 @@ def test_a_field_has_the_json_that_release_0_4_wrote_and_reads(kind, value):
         codec, stored_by_0_4 = model_codec(model), dump(model(value))
         assert json.loads(codec.encode(model(value))) == json.loads(stored_by_0_4)
         assert codec.decode(stored_by_0_4) == model(value)
-    assert model_codec(mixed).decode(msgspec.json.encode(plain(value))) == mixed(value)
+    codec, stored_by_0_4 = model_codec(plain), msgspec.json.encode(plain(value))
+    rewritten = codec.keep_unknown(codec.encode(plain(value)), [stored_by_0_4])
+    assert model_codec(mixed).decode(rewritten) == mixed(value)
 
 
 @dataclass
@@ -166,8 +169,48 @@ def test_bytes_are_read_alike_if_the_value_does_not_show_the_new_field(old, new,
     assert read_as(old, values[new], new) == values[old]
 
 
-def test_the_text_of_release_0_4_is_read_after_its_pydantic_field_was_replaced():
-    assert model_codec(User).decode(b'{"salt":"abcd","page":null}') == User(b"abcd")
+@pytest.mark.parametrize("others", ["", ',"page":null', ',"site":null'])
+def test_a_value_without_a_mark_is_read_as_in_release_0_4_whatever_fields_it_has(others):
+    assert model_codec(User).decode(f'{{"salt":"abcd"{others}}}'.encode()) == User(b"abcd")
+
+
+def test_text_that_may_be_the_base64_of_an_older_class_causes_one_warning(caplog):
+    model = make_dataclass("Model", [("salt", bytes), ("site", Site, None)])
+    codec = model_codec(model)
+    codec.decode(codec.encode(model(b"abcd")))
+    codec.decode(b'{"salt":"no base64!"}')
+    assert not caplog.records
+    for _ in range(2):
+        assert codec.decode(b'{"salt":"YWJjZA=="}') == model(b"YWJjZA==")
+    assert caplog.text.count("bytes were read as text") == 1
+
+
+@pytest.mark.parametrize("writer", [OldUser, User])
+def test_an_update_without_a_model_keeps_the_meaning_of_bytes(writer):
+    with open_node(None) as node:
+        node.store.bucket("users", model=writer).overwrite("ann", writer(b"abcd"))
+        node.store.bucket("users", codec="json").update("ann", lambda user: user | {"age": 1})
+        for reader in (OldUser, User):
+            assert node.store.bucket("users", model=reader).get("ann").one() == reader(b"abcd")
+
+
+@pytest.mark.parametrize("writer_fields", [[], [("site", Site, None)]])
+@pytest.mark.parametrize("updater", [OldUser, User])
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_merge_keeps_the_form_of_the_sibling_with_unknown_bytes(writer_fields, updater, order):
+    writer = make_dataclass("Model", [("salt", bytes), ("token", bytes), *writer_fields])
+    codec, value = model_codec(updater), writer(b"wxyz", b"abcd")
+    data = codec.encode(updater(b"wxyz"))
+    merged = codec.keep_unknown(data, [model_codec(writer).encode(value), data][::order])
+    assert model_codec(writer).decode(merged) == value
+
+
+def test_a_merge_of_unknown_fields_in_both_forms_causes_a_warning(caplog):
+    codec = model_codec(OldUser)
+    siblings = [b'{"salt":"","a":"abcd"\t }', b'{"salt":"","b":"abcd" \t}']
+    merged = codec.keep_unknown(codec.encode(OldUser(b"")), siblings)
+    assert merged == b'{"salt":"","b":"abcd","a":"abcd" \t}'
+    assert "different forms" in caplog.text
 
 
 @pytest.mark.parametrize("writer_fields", [[], [("site", Site, None)]])
