@@ -2,60 +2,47 @@
 
 Arrow gives a product as many digits as both factors have together, and fails if the type has no
 room for them. A narrow type therefore allows arithmetic, but may not hold a value that was not
-sampled. ``decimal256`` has room for both, but Polars and DuckDB cannot read it.
+sampled. ``decimal256`` has more room, but Polars and DuckDB cannot read it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
-from dynamo_py.client.parts.columns import DECIMAL_DIGITS_MAX, pyarrow
-
-Sizing = Callable[[int, int], Any]
-"""Returns a type for decimals with the given number of digits before and after the point."""
+from dynamo_py.client.parts.columns import pyarrow
 
 PLACES = 9
 """Number of digits after the point, unless the sample needs more or leaves no room."""
 DIGITS_128_MAX = 38
-"""Maximum precision of Arrow's ``decimal128``."""
-FACTOR_DIGITS_MAX = 18
+"""Maximum precision of Arrow's ``decimal128``, and the precision that release 0.4 always used."""
+NARROW_DIGITS_128 = 18
 """Maximum precision of a ``decimal128`` that can be multiplied by an ``int64``."""
-USUAL_WHOLE_DIGITS = 18
-"""Number of digits before the point with which a ``decimal256`` allows ``price * count * rate``."""
-LARGE_WHOLE_DIGITS = 28
-"""Number of digits before the point with which a ``decimal256`` still allows ``price * rate``."""
-SPARE_DIGITS_MIN = 6
-"""Minimum number of digits that `USUAL_WHOLE_DIGITS` must have beyond those of the sample."""
+NARROW_DIGITS_256 = 27
+"""Maximum precision of a ``decimal256`` that allows ``price * count * rate``."""
 
 
-def for_engines(whole: int, places: int) -> Any:
-    """Return a type for Dask and Ray, which compute with pyarrow."""
-    is_usual = whole + SPARE_DIGITS_MIN <= USUAL_WHOLE_DIGITS
-    whole = max(whole, USUAL_WHOLE_DIGITS if is_usual else LARGE_WHOLE_DIGITS)
-    places = max(places, PLACES)
-    return pyarrow.decimal256(min(whole + places, DECIMAL_DIGITS_MAX), places)
+class Sizing(NamedTuple):
+    """The facts that decide the type, apart from the digits in the sample."""
 
+    is_for_engine: bool
+    """Whether the reader is Dask or Ray, which compute with pyarrow and so can use 256 bits."""
+    has_seen_all_keys: bool = False
+    """Whether the sample is the whole bucket. Only then is a narrow type safe."""
 
-def for_sample(whole: int, places: int) -> Any:
-    """Return a type for any program, with all possible room for the values outside the sample."""
-    if whole + places > DIGITS_128_MAX:
-        return pyarrow.decimal256(whole + places, places)
-    return pyarrow.decimal128(DIGITS_128_MAX, max(places, min(PLACES, DIGITS_128_MAX - whole)))
-
-
-def for_all_values(whole: int, places: int) -> Any:
-    """Return a type for any program, with room for arithmetic if the values allow that."""
-    if whole + places > FACTOR_DIGITS_MAX:
-        return for_sample(whole, places)
-    places = max(places, min(PLACES, FACTOR_DIGITS_MAX - whole))
-    return pyarrow.decimal128(FACTOR_DIGITS_MAX, places)
+    def type_for(self, whole: int, places: int) -> Any:
+        """Return a type for decimals with these numbers of digits before and after the point."""
+        narrow = NARROW_DIGITS_256 if self.is_for_engine else NARROW_DIGITS_128
+        is_narrow = self.has_seen_all_keys and whole + places <= narrow
+        digits = narrow if is_narrow else max(DIGITS_128_MAX, whole + places)
+        has_256_bits = self.is_for_engine or digits > DIGITS_128_MAX
+        decimal = pyarrow.decimal256 if has_256_bits else pyarrow.decimal128
+        return decimal(digits, max(places, min(PLACES, digits - whole)))
 
 
 def sized(kind: Any, sizing: Sizing) -> Any:
     """Return the inferred type ``kind`` with ``sizing`` applied to each decimal in it."""
     if pyarrow.types.is_decimal(kind):
-        return sizing(kind.precision - kind.scale, kind.scale)
+        return sizing.type_for(kind.precision - kind.scale, kind.scale)
     if pyarrow.types.is_map(kind):
         return pyarrow.map_(sized(kind.key_type, sizing), sized(kind.item_type, sizing))
     if pyarrow.types.is_list(kind):

@@ -67,7 +67,7 @@ def infer_schema(
     declared = renaming.declared_columns()
     declared.pop(key, None)
     found = {key: SCALARS[str], **declared}
-    sizing, count = decimals.for_engines if is_for_engine else decimals.for_sample, 0
+    sizing, count = decimals.Sizing(is_for_engine), 0
     for chunk in chunks:
         rows, count = _Rows(chunk, key, renaming), count + len(chunk)
         if bytes in map(type, rows.keys):
@@ -78,8 +78,8 @@ def infer_schema(
                 found[name] = known if name in given else widened(known, rows.column(name))
                 kind = given[name] if name in given else decimals.sized(found[name], sizing)
                 rows.array(pyarrow.field(name, kind))  # Fail before any worker starts.
-    if not is_for_engine and count and (sample is None or count < sample):
-        sizing = decimals.for_all_values
+    if count and (sample is None or count < sample):
+        sizing = decimals.Sizing(is_for_engine, has_seen_all_keys=True)
     inferred = {name: decimals.sized(kind, sizing) for name, kind in found.items()}
     return _selected(pyarrow.schema(inferred | given), columns)
 

@@ -172,9 +172,9 @@ def test_a_column_that_the_model_lacks_is_null_unless_it_names_a_property(store,
         part.schema(types={"area": "int8"})
 
 
-def engine_table(bucket):
+def engine_table(bucket, sample=None):
     (part,) = bucket.parts(1)
-    schema = schema_of(part, None, None, "key", None, is_for_engine=True)
+    schema = schema_of(part, None, None, "key", sample, is_for_engine=True)
     return pa.Table.from_batches(part.batches(schema))
 
 
@@ -203,6 +203,16 @@ def test_an_engine_can_multiply_a_price_by_a_count_and_a_rate(bucket):
     found = engine_table(bucket)
     gross = multiply(multiply(found["price"], found["count"]), found["rate"])
     assert gross.to_pylist() == [Decimal("22.61")]
+
+
+@pytest.mark.parametrize("large", ["1E+18", "-" + "9" * 29 + "." + "9" * 9])
+def test_an_engine_reads_every_unsampled_decimal_that_release_0_4_read(bucket, large):
+    multiply = pytest.importorskip("pyarrow.compute").multiply
+    bucket.overwrite_many({key: {"price": Decimal("9.50"), "count": 1} for key in "abc"})
+    *_, last = bucket.parts(1)[0]
+    bucket.overwrite(last.key, {"price": Decimal(large), "count": 1})
+    found = engine_table(bucket, sample=1)
+    assert multiply(found["price"], found["count"]).to_pylist() == [9.5, 9.5, Decimal(large)]
 
 
 def test_the_decimals_of_a_part_have_128_bits_and_room_for_values_outside_the_sample(bucket):
