@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import date, time
+from decimal import Decimal
 from typing import Any
 
 try:
     import dask.dataframe
     import pandas
+    from dask.dataframe.extensions import make_scalar
 except ImportError as error:
     raise ImportError("this module needs Dask: pip install 'dask[dataframe]'") from error
 
@@ -20,6 +23,9 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 
 __all__ = ["read_bucket", "write_bucket"]
+
+# Dask cannot plan a reduction such as ``frame.price.sum()`` without an example of its result.
+make_scalar.register((Decimal, date, time), lambda example: example)
 
 
 def read_bucket(

@@ -9,7 +9,7 @@ import signal
 import sys
 from collections import Counter
 from contextlib import ExitStack, suppress
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import partial
 from tempfile import TemporaryDirectory
@@ -258,6 +258,14 @@ def test_decimals_can_be_multiplied_and_summed(engine, store):
         sums, name = data.assign(total=data.price * data.n).groupby("city").total.sum(), "total"
     engine.write_bucket(sums, totals, key="city", value=name)
     assert stored(totals) == {"Oslo": Decimal("28.50")}
+
+
+def test_columns_of_decimals_and_dates_can_be_reduced_on_dask(on_dask, store):
+    bucket = store.bucket("reduced", codec="cbor")
+    bucket.overwrite_many({f"{n}": {"price": Decimal(n), "day": date(2026, 1, n)} for n in (1, 2)})
+    frame = on_dask.read_bucket(bucket, 4)
+    assert (frame.price * frame.price).sum().compute() == 5
+    assert frame.day.max().compute() == date(2026, 1, 2)
 
 
 def test_the_tensors_of_ray_keep_their_shape_on_ray(on_ray, store):
