@@ -24,7 +24,8 @@ regions. Each round starts when the previous round has been answered:
     Collect      the holders    purge or trim the records that are still unchanged
 
 `TombstoneCollector.blocked` reports what is holding up the collection. docs/design/tombstones.md
-shows step by step why a deleted value cannot come back afterwards.
+shows step by step why a deleted value cannot come back afterwards. That argument holds for any
+number of concurrent collectors, so any primary may collect the keys that are overdue.
 """
 
 from __future__ import annotations

@@ -303,7 +303,11 @@ class Sweeps:
 
     def _pages(self, kind: bytes, partition: int, sweep: _Sweep, before: _Sweep) -> Iterator[_Page]:
         """Read the entries that are due and their records, a page at a time."""
-        for within in self._ranges(kind):
+        ranges = self._ranges(kind)
+        if kind == DELETED and not _is_collector(self._view(), partition):
+            # Keys that the collector is about to purge would hide the keys that it has missed.
+            ranges = [until(each, self._overdue_until_ms()) for each in PURGED_KINDS]
+        for within in ranges:
             start: bytes | None = b""
             while start is not None:
                 records, start = self._due.read_records(
@@ -385,13 +389,17 @@ class Sweeps:
                 while not due.count_next(partition, kind, self._wall_ms(), COUNTED_ROWS):
                     await trio.lowlevel.checkpoint()
 
+    def _overdue_until_ms(self) -> int:
+        """Return the time of the latest entries that should have been purged by now."""
+        # The oldest entry is looked up only at each count, and a sweep starts only at a poll.
+        delay_s = self._interval_s(DELETED) + (COUNT_POLLS + 1) * self._poll_s
+        return self._wall_ms() - self._due.after_ms - int(delay_s * 1000)
+
     def _overdue_s(self, partition: int) -> float:
         oldest_ms = self._due.oldest_ms(partition)
         if oldest_ms is None:
             return 0.0
-        waited_s = (self._wall_ms() - oldest_ms - self._due.after_ms) / 1000
-        # The oldest entry is looked up only at each count, and a sweep starts only at a poll.
-        return max(0.0, waited_s - self._interval_s(DELETED) - (COUNT_POLLS + 1) * self._poll_s)
+        return max(0.0, (self._overdue_until_ms() - oldest_ms) / 1000)
 
     def overdue_s(self) -> float:
         """Return how long ago the oldest deleted or expired key should have been purged, or 0."""

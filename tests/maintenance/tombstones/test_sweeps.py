@@ -156,17 +156,19 @@ def test_a_backlog_in_one_partition_does_not_delay_the_other_partitions(monkeypa
     Simulation(1, 3, partitions=64, forget_after_s=5).run(main)
 
 
-@alone
-async def test_a_batch_of_large_values_is_limited_by_its_size(sim, bucket, monkeypatch):
-    monkeypatch.setattr(sweeps, "KEYS_MAX", 100)
+def test_a_batch_of_large_values_is_limited_by_its_size(monkeypatch):
     monkeypatch.setattr(sweeps, "BATCH_BYTES_MAX", 2500)
-    node_sweeps, batches = sim.nodes[1].background.tombstone_collector.sweeps, []
-    collect = node_sweeps._collect
-    node_sweeps._collect = lambda *batch: batches.append(len(batch[1])) or collect(*batch)
-    values = {f"group/{number}": bytes(1000) for number in range(12)}
-    await sim.store.bucket("sorted/large").overwrite_many(values, ttl=5)
-    await until_stored(sim, 0)
-    assert max(batches) == 3
+
+    async def main(sim):
+        node_sweeps, batches = sim.nodes[1].background.tombstone_collector.sweeps, []
+        collect = node_sweeps._collect
+        node_sweeps._collect = lambda *batch: batches.append(len(batch[1])) or collect(*batch)
+        values = {f"group/{number}": bytes(1000) for number in range(12)}
+        await sim.store.bucket("sorted/large").overwrite_many(values, ttl=5)
+        await until_stored(sim, 0)
+        assert max(batches) == 3
+
+    Simulation(1, 1, replicas=1, partitions=8, forget_after_s=AFTER_S).run(main)
 
 
 # --- the backlog -------------------------------------------------------------------------------
@@ -388,3 +390,20 @@ async def test_other_replicas_purge_the_keys_whose_entries_the_collector_has_los
     lost = [RowChange(*address, None) for address in entries(sim.host(1))]
     await commit(sim.nodes[1].committer, lost)
     await until_stored(sim, 0)
+
+
+@pytest.mark.slow
+@three
+async def test_steady_deletes_do_not_hide_expired_keys_that_the_collector_has_lost(sim, bucket):
+    grouped = sim.store.bucket("sorted/b", codec="json")
+    await write(grouped, "group/expiring", 5, ttl=5)
+    await trio.sleep(1)
+    [partition] = {each[1] for each in records(sim.host(1))}
+    [k] = [k for k, node in sim.nodes.items() if sweeps._is_collector(node.view, partition)]
+    await commit(sim.nodes[k].committer, [RowChange(*each, None) for each in entries(sim.host(k))])
+    for number in range(120):
+        await grouped.overwrite(f"group/deleted{number}", 0)
+        await grouped.delete(f"group/deleted{number}")
+        await trio.sleep(0.25)
+    assert not [each for each in records(sim.host(k)) if b"expiring" in each[2]]
+    assert metric(sim, "tombstones_overdue_seconds") == [0] * 3
