@@ -70,8 +70,8 @@ from dynamo_py.client.siblings import (
     resolver_from,
     without_unreadable_losers,
 )
-from dynamo_py.client.updates.deletes import needs_tombstone
-from dynamo_py.client.updates.expiry import change_expiry, expiry_change, ttl_of
+from dynamo_py.client.updates.deletes import confirm_deletion
+from dynamo_py.client.updates.expiry import change_expiry, expiry_change, has_expired_value, ttl_of
 from dynamo_py.client.updates.update import Target, Update, wait_for_abandoned
 from dynamo_py.client.updates.update_queue import UpdateQueues
 from dynamo_py.client.values.codecs import (
@@ -535,11 +535,13 @@ class Bucket(Generic[V]):
             reply = await self._read_record(key, left())
             found = self._undecoded(key, reply)
             if not found.exists:
-                if needs_tombstone(reply, quorum, self._properties()):
+                if has_expired_value(reply):  # A replica that is cut off may have extended it.
                     await self._write(key, None, found.context.data, quorum, left())
                 else:
-                    routing_key = self._key(key)
-                    await confirm_key(self._requests, routing_key, quorum.answers, timeout_s=left())
+                    routing_key, properties = self._key(key), self._properties()
+                    await confirm_deletion(
+                        self._requests, routing_key, reply, quorum, properties, timeout_s=left()
+                    )
                 return nothing_deleted(found)
             context = found
         return await self._write(key, None, context_bytes(context), quorum, left())

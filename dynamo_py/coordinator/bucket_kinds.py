@@ -32,6 +32,8 @@ def check_put(put: Put, view: ClusterView) -> None:
         )
     if put.data_type and (put.data_type not in (*DATA_TYPES, END, EXPIRE) or put.value is None):
         raise InvalidRequest(f"{put.data_type!r} is no data type: {', '.join(DATA_TYPES)}")
+    if put.repeats_delete and put.value is not None:
+        raise InvalidRequest("a put that repeats a delete cannot have a value")
     if put.data_type == EXPIRE:
         check_expire(put, view)
     if put.fields or put.data_type:

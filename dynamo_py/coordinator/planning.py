@@ -157,6 +157,7 @@ class BatchPlanner:
             put.attempt > 0 and _is_in_lane(put, view),
             put.bounds,
             put.expiry_seen,
+            put.repeats_delete,
         )
         return PutRequest(number, partition, put.key, write, put.quorum)
 

@@ -91,6 +91,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """The limits for the new value of a counter in a strong bucket."""
     expiry_seen: int | None = None
     """If set, a change of the expiry time after this timestamp overrides ``expires_ms``."""
+    repeats_delete: bool = False
+    """Whether this delete only replicates the deletion that ``context`` covers once more."""
 
     @property
     def value_fields(self) -> dict[str, bytes]:
@@ -202,6 +204,8 @@ class RecordMaker:
         elif held.has_write(write.write_id):
             record = held
             sibling = held.sibling_of(write.write_id)
+        elif write.repeats_delete:
+            record, sibling = self._with_deletion(key, held, seen, write), None
         else:
             if write.if_unchanged and (held.siblings_surviving(seen) or self._revives(held, write)):
                 raise self._condition_failed(held, write)
@@ -250,6 +254,17 @@ class RecordMaker:
         check_expiry_change(held, seen, timestamp, now_ms)
         return with_new_expiry(held, timestamp, write.expires_ms, now_ms)
 
+    def _with_deletion(self, key: bytes, held: Record, seen: Context, write: Write) -> Record:
+        """Return ``held`` with the deletion that a client has read, which keeps its age.
+
+        A newer tombstone would hide a concurrent value under last-write-wins, and a key that is
+        deleted regularly would never be purged.
+        """
+        if held.vector.descends(seen.vector):
+            return held
+        dot, timestamp = self.minter.mint(key, held.vector), later(0, seen.timestamp)
+        return held.update(seen, Sibling(dot, None, timestamp, write.write_id, write.retried, 0))
+
     def _updated(
         self, key: bytes, held: Record, context: Context, write: Write
     ) -> tuple[Record, Sibling]:
@@ -287,6 +302,8 @@ class RecordMaker:
         """
         sent, write_id = write.context, write.write_id
         if sent == b"" or write.retried or write.fields or write.data_type or write.siblings:
+            return None
+        if write.repeats_delete:
             return None
         if len(copy) < LARGE_VALUE_BYTES:
             held, may_be_applied = decode_record(copy), copy.find(write_id) >= 0

@@ -53,6 +53,7 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_BOUNDS,
     LEVEL_WITH_CONDITIONS,
     LEVEL_WITH_EXPIRE,
+    LEVEL_WITH_REPEATED_DELETES,
     LEVEL_WITH_SORTED,
     LEVEL_WITH_STRONG,
     RELEASES,
@@ -150,6 +151,8 @@ def _missing_feature(level: int, message: Message) -> str:
             return "counters with a minimum or a maximum"
         case Put() if level < LEVEL_WITH_EXPIRE and message.data_type == EXPIRE:
             return "expire"
+        case Put() if level < LEVEL_WITH_REPEATED_DELETES and message.repeats_delete:
+            return "repeated deletes"
         case Find() if level < LEVEL_WITH_CONDITIONS and message.conditions:
             return "queries for nested fields, compound indexes, times or decimals"
         case Get() | Put() | GetCopy():

@@ -74,6 +74,8 @@ LEVEL_WITH_FORMER_LOGS = 4
 """The first level at which a former primary keeps its change log until the primaries have it."""
 LEVEL_WITH_ROLL_CALLS = 4
 """The first level at which a node's catching up with another region ends with a roll call."""
+LEVEL_WITH_REPEATED_DELETES = 4
+"""The first level at which a node can replicate a deletion again without making it newer."""
 UNKNOWN_LEVEL = -1
 """The placeholder level for a member that has not been up since this node started."""
 

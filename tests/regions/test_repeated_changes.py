@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from backups import back_up, restore
 from dyn_cli.data.buckets import _check_exists
@@ -19,6 +20,7 @@ from dynamo_py.regions.service import RegionService
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.client.backups import SAME, RestoreMany, SavedKey, SavedValue
+from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_REGIONS
 from simulated_regions import caught_up, eventually, in_regions, run_at_level
 
@@ -276,6 +278,69 @@ def test_a_repeated_delete_waits_for_a_quorum_within_its_region_too():
             assert not (await sim.store.bucket(name).get("k", node="n3")).exists
 
     Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+@in_regions(**SMALL)
+async def test_a_repeated_delete_does_not_hide_a_concurrent_value(sim, eu, us):
+    calls = {
+        "delete": lambda b: b.delete("k"),
+        "update": lambda b: b.update("k", lambda value: DELETE),
+        "http": lambda b: over_http(sim, "delete_object", b),
+    }
+    for name in calls:
+        await eu.admin.set_bucket(name, w="all", resolver="last_write_wins")
+        await eu.bucket(name).put("k", b"old")
+        await eu.bucket(name).delete("k", w="everywhere")
+    sim.cut("us")
+    for name, call in calls.items():
+        await us.bucket(name).put("k", b"new")
+        await trio.sleep(1)
+        deleted = await eu.bucket(name).get("k")
+        await call(eu.bucket(name))
+        # An unchanged record keeps its age, so it is purged however often it is deleted.
+        assert (await eu.bucket(name).get("k")).context == deleted.context
+    sim.heal()
+    await caught_up(sim)
+    for name in calls:
+        assert (await eu.bucket(name).get("k")).values == (b"new",)
+
+
+@pytest.mark.slow
+@in_regions(**SMALL)
+async def test_a_coordinator_that_has_missed_a_delete_keeps_its_time(sim, eu, us):
+    await eu.admin.set_bucket("b", resolver="last_write_wins")
+    for key in ("kept", "gone"):
+        await eu.bucket("b").put(key, b"old", w="everywhere")
+    sim.cut("us")
+    deleted = {key: await eu.bucket("b").delete(key) for key in ("kept", "gone")}
+    await trio.sleep(1)
+    await eu.bucket("b").put("kept", b"new")
+    await trio.sleep(1)
+    requests = us.low_level.requests
+    for key, done in deleted.items():
+        put = Put(b"b\0" + key.encode(), None, done.context.data, b"", 0, Quorum(), 0)
+        await requests.writes.put(requests.ask, replace(put, repeats_delete=True), 5)
+        assert not (await us.bucket("b").get(key)).exists
+    sim.heal()
+    await caught_up(sim)
+    assert (await us.bucket("b").get("kept")).values == (b"new",)
+    assert not (await us.bucket("b").get("gone")).exists
+
+
+@pytest.mark.slow
+def test_a_node_of_release_0_4_is_not_asked_to_repeat_a_delete():
+    async def main(sim):
+        bucket = sim.store.bucket("b")
+        await bucket.put("k", b"v", w="all")
+        await bucket.delete("k", w="all")
+        deleted = await bucket.get("k")
+        await run_at_level(sim, LEVEL_WITH_REGIONS)
+        await bucket.delete("k", w="all")
+        await over_http(sim, "delete_object", bucket, w="all")
+        assert (await bucket.get("k")).context == deleted.context
+
+    Simulation(nodes=2, replicas=2, partitions=4).run(main)
 
 
 @pytest.mark.slow

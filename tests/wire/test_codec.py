@@ -168,6 +168,7 @@ def test_fields_missing_at_the_end_have_their_defaults():
         expires_ms=None,
         bounds=None,
         expiry_seen=None,
+        repeats_delete=False,
     )
 
 

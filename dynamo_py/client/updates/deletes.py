@@ -1,23 +1,49 @@
-"""Decides whether a delete that has found no value has to write a tombstone all the same."""
+"""Keeps the promise of a write quorum for a delete that has found the key deleted already.
+
+The tombstone may come from a delete that has missed its quorum, so finding it does not prove that
+the quorum has it. The call then has the same deletion replicated again (`Put.repeats_delete`).
+"""
 
 from __future__ import annotations
 
-from dynamo_py.client.updates.expiry import has_expired_value
-from dynamo_py.wire.client.buckets import BucketProperties
-from dynamo_py.wire.client.values import EVERYWHERE, Fetched, Quorum
+from contextlib import suppress
+
+from dynamo_py.causality import decode_outline, encode_context
+from dynamo_py.client.routing.everywhere import confirm_key
+from dynamo_py.client.routing.requests import Requests
+from dynamo_py.errors import ProtocolError
+from dynamo_py.wire.client.buckets import BucketProperties, is_strong
+from dynamo_py.wire.client.values import EVERYWHERE, Fetched, Put, Quorum
 
 _MET_OTHERWISE = (0, 1, EVERYWHERE)
-"""Quorums that need no new tombstone. The read has found one replica with the old tombstone, and
-`dynamo_py.client.routing.everywhere` waits for the regions. Without a quorum, deleting a deleted
-key stays as cheap as a read, because caches do that all the time."""
+"""Values of W that need no repetition. The read has found one replica with the tombstone, and
+`confirm_key` waits for the regions. Without a quorum, deleting a deleted key stays as cheap as a
+read, because caches do that all the time."""
 
 
-def needs_tombstone(found: Fetched, quorum: Quorum, bucket: BucketProperties) -> bool:
-    """Return whether to write, given the read without a value, and the quorums that apply.
+def must_repeat(key: bytes, found: Fetched, quorum: Quorum, bucket: BucketProperties) -> bool:
+    """Return whether the deletion that a read has found must be replicated again."""
+    has_quorum = (quorum.answers or bucket.w) not in _MET_OTHERWISE or any(
+        (quorum.durable, quorum.primaries, bucket.dw, bucket.pw)
+    )
+    return has_quorum and found.record is not None and not is_strong(key)
 
-    A replica that is cut off may have extended an expired value. And an existing tombstone may come
-    from a delete that has missed its quorum, so finding it does not prove that the quorum has it.
-    """
-    counts = quorum.answers or bucket.w, quorum.durable or bucket.dw, quorum.primaries or bucket.pw
-    has_quorum = any(count not in _MET_OTHERWISE for count in counts)
-    return (has_quorum and found.record is not None) or has_expired_value(found)
+
+async def confirm_deletion(
+    requests: Requests,
+    key: bytes,
+    found: Fetched,
+    quorum: Quorum,
+    bucket: BucketProperties,
+    *,
+    timeout_s: float,
+) -> None:
+    """Wait until the quorum has the state of the routing key that ``found`` shows as deleted."""
+    if not must_repeat(key, found, quorum, bucket):
+        await confirm_key(requests, key, quorum.answers, timeout_s=timeout_s)
+        return
+    assert found.record is not None
+    context = encode_context(decode_outline(found.record).context())
+    put = Put(key, None, context, b"", 0, quorum, requests.ring_digest, repeats_delete=True)
+    with suppress(ProtocolError):  # No node that answers runs release 0.5 yet.
+        await requests.writes.put(requests.ask, put, timeout_s)

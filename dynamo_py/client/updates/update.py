@@ -29,12 +29,11 @@ from dynamo_py.client.results import (
     nothing_deleted,
     updated,
 )
-from dynamo_py.client.routing.everywhere import confirm_key
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
-from dynamo_py.client.updates.deletes import needs_tombstone
-from dynamo_py.client.updates.expiry import expiry_timestamp_in, ttl_of
+from dynamo_py.client.updates.deletes import confirm_deletion
+from dynamo_py.client.updates.expiry import expiry_timestamp_in, has_expired_value, ttl_of
 from dynamo_py.client.updates.update_queue import (
     STALL_S,
     Draft,
@@ -147,7 +146,7 @@ class Update:
         self._value: Any = None
         """The value in this update's latest draft."""
         self._deletes_nothing = False
-        """Whether this update's latest draft deletes a key that has no value."""
+        """Whether this update's latest draft deletes only values that have already expired."""
         self._context_read: bytes | None = None
         """The context of this update's latest read."""
 
@@ -178,8 +177,11 @@ class Update:
             ticket.queue.leave(ticket)
             raise
         if unwritten is not None:
-            await confirm_key(self._requests, self._target.routing_key, 0, timeout_s=self._left())
-            return unwritten
+            key, properties = self._target.routing_key, self._target.properties
+            await confirm_deletion(
+                self._requests, key, unwritten, wire.Quorum(), properties, timeout_s=self._left()
+            )
+            return nothing_deleted(self._target.undecoded(self._target.key, unwritten))
         done = self._result()
         if not ticket.has_changed or self._deletes_nothing:
             return replace(done, acked=(), hinted=(), siblings_count=0, primaries=0)
@@ -218,8 +220,8 @@ class Update:
             if ticket.step is NextStep.WAIT:
                 ticket.queue.skip_stalled()
 
-    async def _take_turn(self) -> Stored | None:
-        """Apply the user's function. Return a result only if the update ends without a write."""
+    async def _take_turn(self) -> wire.Fetched | None:
+        """Apply the user's function. Return the read only if the update ends without a write."""
         ticket = self._ticket
         queue = ticket.queue
         current = queue.round
@@ -241,7 +243,7 @@ class Update:
                 changed = self._change_stored(found, current.read)
                 if changed is None:
                     queue.leave(ticket)
-                    return nothing_deleted(found)
+                    return current.read
             else:
                 changed = self._change_draft(draft)
         finally:
@@ -283,8 +285,7 @@ class Update:
             raise strong.siblings_from_before(found.key, len(found.siblings))
         value = _checked(self._change(resolved(found, self._resolve)))
         self._deletes_nothing = value is DELETE and not found.exists
-        properties = self._target.properties
-        if self._deletes_nothing and not needs_tombstone(read, wire.Quorum(), properties):
+        if self._deletes_nothing and not has_expired_value(read):
             return None
         # If the key is unchanged after a rejection, this read has confirmed the value. The node
         # that writes may have missed an `expire`, or its clock may be ahead.

@@ -10,13 +10,15 @@ import trio
 
 from dynamo_py.causality import decode_context
 from dynamo_py.client.updates.backoff import pause_s_max
-from dynamo_py.client.updates.deletes import needs_tombstone
+from dynamo_py.client.updates.deletes import must_repeat
+from dynamo_py.client.updates.expiry import has_expired_value
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
     DynamoError,
     InvalidRequest,
+    ProtocolError,
     WrongState,
 )
 from dynamo_py.http.protocol.exchange import (
@@ -253,8 +255,11 @@ class Objects(Resource):
                 return
             if is_delete and not found.values:
                 properties = self.node.view.buckets.properties_of_key(key)
-                if needs_tombstone(reply, write_quorum(request.query), properties):
+                if has_expired_value(reply):  # A replica that is cut off may have extended it.
                     await write(found.context)
+                elif must_repeat(key, reply, write_quorum(request.query), properties):
+                    with suppress(ProtocolError):  # The key's primary runs an older release.
+                        await self.put(request, key, None, found.context, repeats_delete=True)
                 raise await self.not_found(request, key)
             with suppress(ConditionFailed):
                 await write(found.context if is_delete or is_strong(key) else b"")

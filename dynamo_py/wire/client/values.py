@@ -95,7 +95,7 @@ class Stored(Message, frozen=True):
     needs=write_of("key"),
     about_keys=AboutKeys("key", writes=True, is_aged=True),
     nodes_ask=True,
-    fields_before=(10, 12, 14),
+    fields_before=(10, 12, 14, 17),
 )
 class Put(Request[Stored], frozen=True):
     """Write a value to a key, or delete the key.
@@ -166,6 +166,9 @@ class Put(Request[Stored], frozen=True):
 
     With ``if_unchanged``, the highest number (2**64 - 1) makes the put fail if the key holds an
     expired value. Nodes before release 0.5 do not check that."""
+    repeats_delete: bool = False
+    """Whether this delete only brings the deletion that ``context`` covers to the quorum. The key
+    keeps the time of that deletion, so a concurrent value survives even under last-write-wins."""
 
     @property
     def is_decided(self) -> bool:
