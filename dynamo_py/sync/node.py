@@ -14,7 +14,7 @@ from dynamo_py.client.backends.blocking_sockets import Connect
 from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
-from dynamo_py.client.routing.requests import PAUSE_S, ClosedLinks
+from dynamo_py.client.routing.requests import PAUSE_S, RING_S, ClosedLinks
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
@@ -90,6 +90,8 @@ class _OwnNode(_OneNode):
 
 
 class _SharedRequests(RequestsToOwner, _OneNode):
+    _inherited_ring_s = RING_S  # The fork itself may have caused a takeover.
+
     def __init__(self, directory: SharedDirectory) -> None:
         self._directory = directory
         _OneNode.__init__(self, directory.address, directory.connect, None)

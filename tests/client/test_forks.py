@@ -233,7 +233,7 @@ def test_a_child_uses_the_properties_that_changed_while_its_parent_was_idle(
         from dynamo_py.client.backends import on_threads
         from dynamo_py.sync import connect, open_node
 
-        on_threads.INHERITED_RING_S = 60
+        on_threads.ThreadedRequests._inherited_ring_s = 60
         store = {opened}
         users = store.bucket("users")
 

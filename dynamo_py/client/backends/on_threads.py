@@ -57,8 +57,6 @@ T = TypeVar("T")
 CONNECTING_S = 30.0
 """Timeout for reaching the first node. A node accepts or rejects a connection within `CONNECT_S`
 plus `HANDSHAKE_S`, but resolving its name may take longer."""
-INHERITED_RING_S = 1.0
-"""Maximum time for which the first call in a forked child waits for the current ring."""
 
 OTHERS_S = 0.25
 """How long `connect` waits for its threads that connect to other nodes, once one node has replied.
@@ -83,6 +81,9 @@ class _Wakeup:
 
 class ThreadedRequests(RemoteRequests):
     """Sends the requests of any number of threads. `run` executes a call, and `close` ends all."""
+
+    _inherited_ring_s = 1.0
+    """Maximum time for which the first call in a forked child waits for the current ring."""
 
     def __init__(
         self,
@@ -305,7 +306,7 @@ class ThreadedRequests(RemoteRequests):
         """
         with closing(task):
             try:
-                await self._fetch_ring(INHERITED_RING_S)
+                await self._fetch_ring(self._inherited_ring_s)
             except DynamoError:
                 self._on_stale_ring()
             self._has_inherited_ring = False
