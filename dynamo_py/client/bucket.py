@@ -6,7 +6,7 @@ The same classes serve a cluster and an embedded node, because `Requests` hides 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from copy import copy
 from datetime import timedelta
 from functools import partial
@@ -90,6 +90,7 @@ from dynamo_py.errors import (
     InvalidRequest,
     SomeFailed,
     UnreadableValue,
+    WrongState,
     after_earlier_step,
     with_final_outcome,
 )
@@ -1083,14 +1084,15 @@ class Bucket(Generic[V]):
         by_key, left = cast(Mapping[Key, Any], values), Countdown(self._requests, timeout)
 
         codec = self._current_codec()
-        found = await self._overwrite_each(by_key, ttl, left)
-        rejected = {
-            key: by_key[key]
-            for key, each in found.items()
-            if isinstance(each, InvalidRequest) and each.outcome == "not_applied"
-        }
-        if rejected and await self._has_new_codec(codec, left):
-            found |= await self._overwrite_each(rejected, ttl, left)
+        with _writing_many(self._requests):
+            found = await self._overwrite_each(by_key, ttl, left)
+            rejected = {
+                key: by_key[key]
+                for key, each in found.items()
+                if isinstance(each, InvalidRequest) and each.outcome == "not_applied"
+            }
+            if rejected and await self._has_new_codec(codec, left):
+                found |= await self._overwrite_each(rejected, ttl, left)
         return _all_stored({key: found[key] for key in by_key})
 
     async def _overwrite_each(
@@ -1156,7 +1158,9 @@ class Bucket(Generic[V]):
         async def delete(key: Key) -> Stored:
             return await self.delete(key, timeout=left())
 
-        deleted = _all_stored(await self._for_each(await _listed(keys, timeout), delete))
+        listed = await _listed(keys, timeout)
+        with _writing_many(self._requests):
+            deleted = _all_stored(await self._for_each(listed, delete))
         # A scan of this bucket omits the keys that an earlier call has deleted.
         if isinstance(keys, Scanned) and (prefix := prefix_of(keys)).startswith(self._prefix):
             timeout_s = PREFIX_S if timeout is None else left()
@@ -1256,6 +1260,16 @@ async def _listed(keys: Iterable[Key] | Scanned, timeout_s: float | None) -> lis
         except TypeError:
             raise InvalidRequest(f"keys: each is str or bytes, not {type(key).__name__}") from None
     return list(distinct)
+
+
+@contextmanager
+def _writing_many(requests: Requests) -> Iterator[None]:
+    """Report the outcome ``"unknown"`` if the store is closed in the middle of a bulk write."""
+    was_closed = requests.is_closed
+    try:
+        yield
+    except WrongState as error:
+        raise (error if was_closed else after_earlier_step(error)) from None
 
 
 def _all_stored(found: dict[Key, Stored | DynamoError]) -> dict[Key, Stored]:

@@ -13,7 +13,7 @@ from dyn_cli.framework import connection
 from dyn_cli.framework.options import Settings
 from dyn_cli.main import run as run_command
 from dynamo_py import DynamoError, Overloaded, PermissionDenied, WrongState, open_node, sync
-from dynamo_py.client.bucket import Store
+from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.coordinator.get import GetCoordinator
 from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.server.admin import fencing_requests, region_requests
@@ -116,6 +116,25 @@ def test_a_bulk_call_is_not_applied_only_if_it_has_written_no_key():
             assert (error.outcome, error.errors[""].outcome) == ("unknown", "not_applied")
 
     Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["overwrite_many", "delete_many"])
+def test_a_bulk_call_is_unknown_if_its_store_is_closed_meanwhile(node, monkeypatch, call):
+    values, write = {f"k{number}": b"v" for number in range(200)}, Bucket._write
+
+    async def close_and_write(self, key, *arguments, **options):
+        if key == "k150":
+            store.close()
+        return await write(self, key, *arguments, **options)
+
+    monkeypatch.setattr(Bucket, "_write", close_and_write)
+    with sync.connect(node.addresses["client"]) as store:
+        bucket = store.bucket(f"strong/{call}")
+        for outcome in ("unknown", "not_applied"):
+            with pytest.raises(WrongState, match="closed") as caught:
+                getattr(bucket, call)(values)
+            assert caught.value.outcome == outcome
 
 
 def refuse(*arguments):
