@@ -323,17 +323,13 @@ class Proposals:
         if self._obsolete:
             self._submit([], _ignore)
 
-    def drop(self, partition: int, keys: Iterable[bytes] | None = None) -> None:
-        """Delete a partition's proposals for ``keys``, or for all keys.
-
-        The partition's promise is kept, so that it never decreases.
-        """
+    def drop(self, partition: int) -> None:
+        """Delete a partition's proposals. Keep its promise, so that the promise never decreases."""
         proposals = self._acceptors[partition].proposals
-        if dropped := list(proposals if keys is None else keys):
-            rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in dropped]
+        if proposals:
+            rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in proposals]
             self._store.submit(rows, _ignore)
-            for key in dropped:
-                del proposals[key]
+            proposals.clear()
 
     def _check(self) -> None:
         self.floor._check()

@@ -16,18 +16,11 @@ async def _drop_leftovers(giver: bytes, partition: int) -> bool:
     return False
 
 
-async def _check_leftovers(partition: int) -> None:
-    pass
-
-
 NO_PROPOSALS = cast(
     Any,
     SimpleNamespace(
         take_over=_take_over,
         drop_leftovers=_drop_leftovers,
-        mark_leftovers=lambda partition: None,
-        check_leftovers=_check_leftovers,
-        among=lambda keys, partition: [],
         holds_any=lambda partition: False,
         promised=lambda partition: Promise(),
         drop=lambda partition: None,

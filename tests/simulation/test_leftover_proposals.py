@@ -1,4 +1,4 @@
-"""A proposal on a node that is no primary never takes effect after a get has contradicted it."""
+"""Leftover proposals do not contradict a get, and cleaning them up loses no acknowledged write."""
 
 from __future__ import annotations
 
@@ -27,6 +27,12 @@ def primaries_of(sim, key):
     return [int(view.name_of(node)[1:]) for node in view.route(partition_of(sim, key)).primaries]
 
 
+def start_put(node, key, value):
+    """Send ``node`` a put that no client retries or cancels."""
+    put = Put(routing_key(ORDERS, key), value, b"", bytes(16), 0, Quorum(), 0, replaces_all=True)
+    node.requests.take_request(put, timeout_s=1, user=None, on_reply=lambda reply: None)
+
+
 async def hide_proposal(sim, key):
     """Leave a put of ``key`` only on its last primary, and return that node's number."""
     first, *others, last = primaries_of(sim, key)
@@ -37,8 +43,7 @@ async def hide_proposal(sim, key):
     await commit(sim.nodes[first].committer, (), durable=True)  # Only the put is to be lost.
     sim.host(first).disk_delays_s.append(5)
     sim.network.block([(f"n{first}", f"n{other}") for other in others])
-    put = Put(routing_key(ORDERS, key), b"paid", b"", bytes(16), 0, Quorum(), 0, replaces_all=True)
-    sim.nodes[first].requests.take_request(put, timeout_s=1, user=None, on_reply=lambda reply: None)
+    start_put(sim.nodes[first], key, b"paid")
     await eventually(lambda: sim.nodes[last].proposals.holds_any(partition), poll_s=0.001)
     sim.host(first).crash(lose="all", silently=True)
     sim.host(first).disk_delays_s.clear()
@@ -121,35 +126,6 @@ def test_a_new_primary_drops_a_proposal_from_an_abandoned_transfer():
 
 
 @pytest.mark.slow
-def test_a_returning_primary_drops_a_proposal_that_its_successor_has_lost():
-    async def main(sim):
-        orders, key = sim.store.bucket(ORDERS), "3"
-        await orders.put(key, b"open")
-        sim.add(is_staged=True)
-        await eventually(lambda: 4 in sim.nodes and sim.nodes[1].view.named("n4"))
-        former, partition = await hide_proposal(sim, key), partition_of(sim, key)
-        giver = sim.nodes[former]
-        await sim.store.admin.join("n4")
-        await eventually(lambda: not giver.view.is_primary(partition, giver.view.me), poll_s=0.001)
-        await eventually(lambda: former not in primaries_of(sim, key), poll_s=0.001)
-        assert giver.proposals.holds_any(partition)
-        sim.crash(former)
-        sim.crash(4)
-        sim.host(4).disk.wipe()
-        sim.restart(4)
-        await trio.sleep(15)
-        assert (await orders.get(key)).one() == b"open"
-        sim.crash(4)
-        await trio.sleep(15)
-        await sim.store.admin.remove("n4", force=True)
-        sim.restart(former)
-        await eventually(lambda: sim.nodes[1].view.is_primary(partition, giver.view.me))
-        await assert_stays(sim, key, b"open")
-
-    Simulation(nodes=3, partitions=PARTITIONS).run(main)
-
-
-@pytest.mark.slow
 def test_a_bootstrapping_replica_keeps_a_chosen_proposal_until_it_has_the_record():
     async def main(sim):
         orders, key = sim.store.bucket(ORDERS), "1"
@@ -171,5 +147,45 @@ def test_a_bootstrapping_replica_keeps_a_chosen_proposal_until_it_has_the_record
         await trio.sleep(5)  # The blocked link would otherwise still deliver the proposal.
         sim.heal()
         await assert_stays(sim, key, b"paid")
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_a_bootstrapping_replica_keeps_an_unchosen_proposal_that_replaced_a_chosen_one():
+    async def main(sim):
+        orders, key = sim.store.bucket(ORDERS), "1"
+        partition, (first, holder, missing) = partition_of(sim, key), primaries_of(sim, key)
+
+        def proposed():
+            return sim.nodes[holder].proposals.page(partition, b"")[0]
+
+        await orders.put(key, b"open")
+        await sim.wait_converged()
+        sim.network.block([(f"n{first}", f"n{missing}")])
+        await orders.overwrite(key, b"paid")
+        chosen = proposed()
+        assert chosen
+        sim.host(first).disk_delays_s.extend([5, 5])
+        start_put(sim.nodes[first], key, b"sent")
+        await eventually(lambda: proposed() != chosen, poll_s=1e-4)
+        sim.host(first).crash(lose="all", silently=True)
+        sim.host(first).disk_delays_s.clear()
+        await commit(sim.nodes[holder].committer, (), durable=True)
+        sim.crash(holder, lose="all")
+        sim.restart(first)
+        await trio.sleep(1)
+        status = Space.META, partition, b"complete"
+        assert sim.host(holder).disk.corrupt_row(sim.host(holder).database, status)
+        sim.restart(holder)
+        await eventually(lambda: holder in sim.nodes, poll_s=0.001)
+        await eventually(lambda: not proposed(), poll_s=1e-4)
+        sim.crash(first)
+        sim.host(first).disk.wipe()
+        sim.restart(first)
+        await trio.sleep(5)
+        sim.heal()
+        await sim.wait_converged()
+        assert (await orders.get(key)).one() in (b"paid", b"sent")
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)

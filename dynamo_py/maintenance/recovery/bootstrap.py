@@ -209,11 +209,8 @@ class Bootstrap:
             primaries = view.preference_list(partition).primaries
             if view.me in primaries and not self._in_sync_replicas.is_held(partition):
                 self._start(partition, primaries)
-        for partition in self._in_sync_replicas.incomplete():
-            self._proposals.mark_leftovers(partition)
 
     def _start(self, partition: int, holders: tuple[bytes, ...]) -> None:
-        self._proposals.mark_leftovers(partition)
         self._wait_for(partition, holders)
         self._anti_entropy.tree_builder.trees.mark_dirty(partition)
 
@@ -336,12 +333,10 @@ class Bootstrap:
     async def _bootstrap_from(self, source: bytes) -> None:
         """Run an exchange with ``source`` for each partition that still needs it as a source."""
         await self._refill.check_source(source)
-        unchecked = await self._check_leftovers()
         wanted = {
             partition: sources
             for partition in self._in_sync_replicas.incomplete()
             if source in (sources := self._in_sync_replicas.sources(partition))
-            and partition not in unchecked
         }
 
         async def record(partitions: list[int]) -> None:
@@ -349,17 +344,6 @@ class Bootstrap:
             await self._record_exchanged(source, {p: wanted[p] for p in partitions})
 
         await self.fetch(source, wanted, record)
-
-    async def _check_leftovers(self) -> set[int]:
-        """Drop old proposals that the primaries lack. Return the partitions to try again."""
-        failed = set()
-        for partition in list(self._in_sync_replicas.incomplete()):
-            try:
-                await self._proposals.check_leftovers(partition)
-            except DynamoError as error:
-                log.debug("proposals not checked", partition=partition, reason=error.message)
-                failed.add(partition)
-        return failed
 
     async def fetch(
         self,

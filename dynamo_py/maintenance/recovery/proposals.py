@@ -12,8 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from dynamo_py.causality.codec import number_of
-from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import NodeUnavailable
@@ -25,7 +23,6 @@ from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
 from dynamo_py.wire.peer.ballots import AskPromise, GetBallots
-from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets
 
 
 class ProposalHandover:
@@ -40,8 +37,6 @@ class ProposalHandover:
         self._handed_over: dict[int, Promise] = {}
         """For each partition, this node's promise that the primaries are known to have taken
         over."""
-        self._leftovers: dict[int, set[tuple[bytes, bytes]]] = {}
-        """The keys and records of the proposals that each replica had before its bootstrap."""
 
     def holds_any(self, partition: int) -> bool:
         """Return whether this node has proposals or a promise that the primaries may lack.
@@ -87,79 +82,17 @@ class ProposalHandover:
         view = self._view()
         if view.is_primary(partition, view.me):
             return False
-        own = self._held(partition)
-        if own:
-            own -= (await self._held_by(giver, partition, view))[0]
-        if not own & self._held(partition):
+        own = {(key, each.record) for key, each in self._proposals.among(KeyRange(), partition)}
+        start: bytes | None = b""
+        while own and start is not None:
+            request = AskPromise(partition, view.placement.digest(partition), 0, view.me, start)
+            page = await ask(self._peers, view, giver, request)
+            own.difference_update(page.proposals)
+            start = page.next_start
+        if not any(self._proposals.is_undecided(partition, key) for key, _ in own):
             return False
         await self.drop(partition)
         return True
-
-    def mark_leftovers(self, partition: int) -> None:
-        """Remember the proposals of a replica that starts to bootstrap, for `check_leftovers`."""
-        self._leftovers[partition] = self._held(partition)
-
-    async def check_leftovers(self, partition: int) -> None:
-        """Drop the marked proposals that are newer than everything on the other primaries.
-
-        Such a proposal may be left from an earlier time as a primary, and a get may already have
-        shown that it was not applied. The other primaries must all be in sync, because only then
-        does one of them have each chosen proposal, or a later record. Raises `DynamoError` if a
-        primary that is up does not answer.
-        """
-        view, marked = self._view(), self._leftovers.get(partition)
-        if not (marked and view.is_primary(partition, view.me)):
-            return
-        if is_handing_over(view.regions[view.region].current):
-            return  # Only this node and the former primary may have a chosen proposal.
-        others = [node for node in view.route(partition).primaries if node != view.me]
-        if not (others and all(map(view.is_up, others))):
-            return
-        unchosen = set(marked)
-        for node in others:
-            newest = await self._newest_on(node, partition, view, {key for key, _ in unchosen})
-            if newest is None:
-                return
-            unchosen = {(key, own) for key, own in unchosen if number_of(own) > newest[key]}
-        if self._view().placement.digest(partition) != view.placement.digest(partition):
-            raise NodeUnavailable("the ring is changing")
-        self._proposals.drop(partition, sorted(key for key, _ in unchosen & self._held(partition)))
-        del self._leftovers[partition]
-
-    async def _newest_on(
-        self, node: bytes, partition: int, view: ClusterView, keys: Collection[bytes]
-    ) -> dict[bytes, int] | None:
-        """Return each key's highest record number on ``node``, or None unless it is in sync."""
-        # Proposals come first, because one of them may become a regular record meanwhile.
-        held, is_in_sync = await self._held_by(node, partition, view)
-        if not is_in_sync:
-            return None
-        proposed, digest = dict(held), view.placement.digest(partition)
-        gets, newest = [ReplicaGet(partition, key, digest) for key in sorted(keys)], {}
-        while gets:
-            reply = await ask(self._peers, view, node, ReplicaGets(gets))
-            for get, found in zip(gets, reply.records, strict=False):
-                if found is None or not found.complete:
-                    return None
-                newest[get.key] = max(number_of(found.record), number_of(proposed.get(get.key)))
-            gets = gets[len(reply.records) :]
-        return newest
-
-    def _held(self, partition: int) -> set[tuple[bytes, bytes]]:
-        return {(key, each.record) for key, each in self._proposals.among(KeyRange(), partition)}
-
-    async def _held_by(
-        self, node: bytes, partition: int, view: ClusterView
-    ) -> tuple[set[tuple[bytes, bytes]], bool]:
-        """Return the keys and records of the proposals on ``node``, and whether it is in sync."""
-        held, is_in_sync = set[tuple[bytes, bytes]](), True
-        start: bytes | None = b""
-        while start is not None:
-            request = AskPromise(partition, view.placement.digest(partition), 0, view.me, start)
-            page = await ask(self._peers, view, node, request)
-            held.update(page.proposals)
-            start, is_in_sync = page.next_start, is_in_sync and page.complete
-        return held, is_in_sync
 
     async def take_over(self, source: bytes, partitions: Collection[int]) -> Collection[int]:
         """Copy the promises and proposals of ``partitions`` from ``source``.
