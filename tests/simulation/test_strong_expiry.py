@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import combinations
 
 import pytest
@@ -13,7 +13,8 @@ from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.chains.merging import MergedChain
 from dynamo_py.backup.places import Folder
 from dynamo_py.coordinator.strong_expiry import decide_expiries
-from dynamo_py.errors import ConditionFailed
+from dynamo_py.errors import ConditionFailed, NodeUnavailable
+from dynamo_py.regions.relay import Relay
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from feeds import read_all
@@ -243,20 +244,43 @@ async def test_a_feed_outside_the_home_asks_the_home_unless_it_is_cut_off(sim, e
     assert await is_missing_in_feed(seats, hold)
 
 
+@contextmanager
+def replication_stopped():
+    """Keep the other regions behind. Unlike a cut, this lets their gets reach the home."""
+
+    def refuse(*args, **named):
+        raise NodeUnavailable("replication is stopped")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Relay, "store", refuse)
+        yield
+
+
 @pytest.mark.slow
 @in_regions(partitions=1)
 async def test_a_region_that_is_behind_does_not_revive_an_expired_value(sim, eu, us):
-    seats = await seats_with_index(sim)
+    seats, far = await seats_with_index(sim), us.bucket(SEATS, codec="json")
     await seats.put(KEY, HOLD, ttl=TTL_S)
     await caught_up(sim)
-    sim.cut("us")
-    await trio.sleep(TTL_S)
-    await seats.put(KEY, "sold", if_absent=True)
-    sim.heal()
-    far = us.bucket(SEATS, codec="json")
-    assert await in_feed(far) == []
+    with replication_stopped():
+        await trio.sleep(TTL_S)
+        await seats.put(KEY, "sold", if_absent=True)
+        assert (await far.get(KEY)).one() == "sold"
+        assert await in_feed(far) == []
     await caught_up(sim)
     assert await in_feed(far) == ["sold"]
+
+
+@pytest.mark.slow
+@in_regions(partitions=1)
+async def test_a_region_that_is_behind_shows_a_value_whose_expiry_was_postponed(sim, eu, us):
+    seats, far = await seats_with_index(sim), us.bucket(SEATS, codec="json")
+    await seats.put(KEY, HOLD, ttl=TTL_S)
+    await caught_up(sim)
+    with replication_stopped():
+        assert await seats.expire(KEY, 1000)
+        await trio.sleep(TTL_S)
+        assert await in_feed(far) == [HOLD]
 
 
 @pytest.mark.slow
