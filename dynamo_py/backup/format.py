@@ -344,7 +344,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
 
 
 def _saved_fields(sibling: Sibling) -> dict[str, bytes]:
-    stamp, fields = sibling.expiry_stamp, sibling.value_fields
+    stamp, fields = sibling.original_stamp, sibling.value_fields
     return fields | {EXPIRY_FIELD: stamp.encode()} if stamp.is_change else fields
 
 

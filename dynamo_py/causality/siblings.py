@@ -79,6 +79,9 @@ TYPE_FIELD = "type"
 EXPIRY_FIELD = ":expiry"
 """Name of the sibling field that stores the `ExpiryStamp`. Nodes ignore it in a client's write,
 unless the write restores a backup."""
+DORMANT = b"\0"
+"""Suffix of a *dormant* stamp, which only backups and restores read. In a merge, it counts as no
+stamp, also on nodes of release 0.4. See `with_dormant_stamp`."""
 IF_NOT_EXPIRED = TIMESTAMP_MAX
 """The ``expiry_seen`` of a put that sets a new TTL, and is derived from the value that it replaces.
 No stamp is later, so no `expire` overrides the TTL. The put fails if that value has expired."""
@@ -102,7 +105,10 @@ NO_STAMP = ExpiryStamp(0, is_change=False)
 
 def stamp_in(fields: Mapping[str, bytes]) -> ExpiryStamp:
     """Return the stamp in a value's named fields, or `NO_STAMP` if there is no valid stamp."""
-    stamp = fields.get(EXPIRY_FIELD, b"")
+    return _decode_stamp(fields.get(EXPIRY_FIELD, b""))
+
+
+def _decode_stamp(stamp: bytes) -> ExpiryStamp:
     if len(stamp) != TIMESTAMP_BYTES + 1:
         return NO_STAMP
     return ExpiryStamp(timestamp_of(stamp), is_change=bool(stamp[-1]))
@@ -111,6 +117,12 @@ def stamp_in(fields: Mapping[str, bytes]) -> ExpiryStamp:
 def last_expire(stamps: Iterable[ExpiryStamp]) -> int:
     """Return the timestamp of the latest `expire` among ``stamps``, or 0 if there is none."""
     return max((each.timestamp for each in stamps if each.is_change), default=0)
+
+
+def is_expire_after(timestamp: int, written: int, other_expire: int) -> bool:
+    """Return whether an `expire` at ``timestamp`` is later than a write and another `expire`."""
+    # Stamps and writes take their counters from different clocks, so compare only milliseconds.
+    return milliseconds(timestamp) > milliseconds(written) and timestamp > other_expire
 
 
 class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -145,6 +157,11 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         return NO_STAMP
 
     @property
+    def original_stamp(self) -> ExpiryStamp:
+        """The stamp that backups save and restores compare, which may be a dormant stamp."""
+        return NO_STAMP
+
+    @property
     def value_fields(self) -> dict[str, bytes]:
         """The named fields that belong to the value, which excludes the expiry stamp."""
         return {}
@@ -169,6 +186,11 @@ class SiblingWithFields(Sibling, frozen=True, array_like=True, forbid_unknown_fi
     def expiry_stamp(self) -> ExpiryStamp:
         """See `Sibling.expiry_stamp`."""
         return stamp_in(dict(self.fields))
+
+    @property
+    def original_stamp(self) -> ExpiryStamp:
+        """See `Sibling.original_stamp`."""
+        return _decode_stamp(dict(self.fields).get(EXPIRY_FIELD, b"")[: TIMESTAMP_BYTES + 1])
 
     @property
     def value_fields(self) -> dict[str, bytes]:
@@ -477,6 +499,12 @@ def with_expiry(sibling: Sibling, expires_ms: int, stamp: ExpiryStamp) -> Siblin
     """Return a copy of ``sibling`` with another expiry time and its stamp."""
     changed = msgspec.structs.replace(sibling, expires_ms=expires_ms)
     return with_fields(changed, {**sibling.value_fields, EXPIRY_FIELD: stamp.encode()})
+
+
+def with_dormant_stamp(sibling: Sibling) -> Sibling:
+    """Return a copy of ``sibling`` that takes no expiry time from other versions in a merge."""
+    dormant = sibling.expiry_stamp.encode() + DORMANT
+    return with_fields(sibling, {**sibling.value_fields, EXPIRY_FIELD: dormant})
 
 
 def without_stamp(sibling: Sibling) -> Sibling:

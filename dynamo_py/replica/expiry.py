@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from dynamo_py.causality import Context, Record, Sibling, encode_record, later
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.hlc import TIMESTAMP_MAX, milliseconds
-from dynamo_py.causality.siblings import NO_STAMP, ExpiryStamp, last_expire, with_expiry
+from dynamo_py.causality.siblings import NO_STAMP, ExpiryStamp, with_dormant_stamp, with_expiry
 from dynamo_py.causality.visibility import live_values
+from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.errors import ConditionFailed, InvalidRequest
 
 FIRST_STAMP = ExpiryStamp(1, is_change=False)
@@ -72,8 +73,8 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
     raise ConditionFailed(reason, record=record, now_ms=now_ms)
 
 
-def expiry_changed_since(held: Record, seen: Context, timestamp: int) -> int | None:
-    """Return the expiry time that ``held`` got after a client read it, or None if it got none.
+def expiry_changed_since(held: Record, seen: Context, timestamp: int) -> Sibling | None:
+    """Return the sibling of ``held`` that got an expiry time after a client's read, or None.
 
     ``seen`` is the context of that read, and ``timestamp`` is its `Record.expiry_timestamp`.
     """
@@ -82,7 +83,7 @@ def expiry_changed_since(held: Record, seen: Context, timestamp: int) -> int | N
     latest = max(held.siblings, key=_by_stamp, default=None)
     if latest is None or latest.expiry_stamp.timestamp <= timestamp:
         return None
-    return latest.expires_ms
+    return latest
 
 
 def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
@@ -97,10 +98,10 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     if not data_type:
         return new
     if new.expiry_stamp.is_change:
-        # A restored CRDT brings its stamp. It must win against the versions that it replaces.
-        replaced = last_expire(each.expiry_stamp for each in held.siblings)
-        timestamp = later(new.expiry_stamp.timestamp, replaced)
-        return with_expiry(new, new.expires_ms, ExpiryStamp(timestamp, is_change=True))
+        # A restored CRDT brings its stamp, and must win against the versions that it replaces.
+        # Raising the stamp would make a later restore mistake it for a recent `expire`.
+        is_latest = all(NO_STAMP < each.expiry_stamp < new.expiry_stamp for each in held.siblings)
+        return new if is_latest else with_dormant_stamp(new)
     if not (held.siblings or new.expires_ms):
         return with_expiry(new, new.expires_ms, FIRST_STAMP)
     stamps = [
@@ -108,6 +109,8 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
         for each in held.values(now_ms)
         if each.expires_ms == new.expires_ms and data_type_of(each) == data_type
     ]
+    if original_timestamp_of(new.write_id):  # The backup knows of no `expire`.
+        stamps = [each for each in stamps if not each.is_change]
     if stamps:
         return with_expiry(new, new.expires_ms, max(stamps))
     timestamp = later(new.timestamp, held.expiry_timestamp())
@@ -122,7 +125,7 @@ def _check_timestamp(held: Record, timestamp: int) -> None:
 
 
 def _stamp_to_inherit(sibling: Sibling) -> ExpiryStamp:
-    """Return a CRDT's stamp, or the time of its write if an older release has written it."""
+    """Return a CRDT's stamp, or the time of its write if it has none or a dormant stamp."""
     stamp = sibling.expiry_stamp
     return ExpiryStamp(sibling.timestamp, is_change=False) if stamp == NO_STAMP else stamp
 

@@ -416,8 +416,19 @@ def with_current_expiry(write: Write, held: Record, seen: Context) -> Write:
     """If ``write`` should keep the key's expiry time, return it with any change that it missed."""
     if write.expiry_seen is None:
         return write
-    expires_ms = expiry_changed_since(held, seen, write.expiry_seen)
-    return write if expires_ms is None else msgspec.structs.replace(write, expires_ms=expires_ms)
+    latest = expiry_changed_since(held, seen, write.expiry_seen)
+    return write if latest is None else _with_expiry_of(latest, write)
+
+
+def _with_expiry_of(source: Sibling, write: Write) -> Write:
+    """Return ``write`` and its extra siblings with the expiry time of ``source``."""
+    fields = write.fields
+    if original_timestamp_of(write.write_id):  # Later restores compare the stamp.
+        fields = {**fields, EXPIRY_FIELD: source.expiry_stamp.encode()}
+    others = tuple(_with_expiry_of(source, each) for each in write.siblings)
+    return msgspec.structs.replace(
+        write, expires_ms=source.expires_ms, fields=fields, siblings=others
+    )
 
 
 def _write_to_new_key(write: Write, dot: Dot, timestamp: int) -> Written:

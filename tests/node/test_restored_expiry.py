@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import random
 from itertools import permutations
+from typing import NamedTuple
 
 import pytest
+import trio
 
 from backups import add_increment, back_up, restoration, restore, survey
 from dyn_cli.files.saved import saved_key
@@ -17,12 +20,15 @@ from dynamo_py.causality import (
     Dot,
     Record,
     Sibling,
+    decode_record,
     encode_record,
     vector_of,
     with_fields,
 )
 from dynamo_py.causality.data_types import Operation, TypeState, decode_state, encode_state
+from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.keys import split_routing_key
 
 HOUR_S = 3600
 KEYS = ("value", "counter")
@@ -90,8 +96,9 @@ async def test_the_last_expire_wins_in_any_order_of_merges(store, tmp_path, name
 
 
 @both_kinds
-@pytest.mark.parametrize("is_after_survey", [False, True])
-def test_a_newer_value_from_a_backup_takes_an_even_later_expire(tmp_path, name, is_after_survey):
+@pytest.mark.slow
+@pytest.mark.parametrize("when", ["before survey", "after survey", "after read"])
+def test_a_newer_value_from_a_backup_takes_an_even_later_expire(tmp_path, monkeypatch, name, when):
     old, new = Folder(tmp_path / "old"), Folder(tmp_path / "new")
 
     async def main(sim: Simulation) -> None:
@@ -100,16 +107,138 @@ def test_a_newer_value_from_a_backup_takes_an_even_later_expire(tmp_path, name, 
             await write(bucket)
             await back_up(place, store)
         await restore(old, store, replaces=True)
-        if not is_after_survey:
+        if when == "before survey":
             await expire(bucket, None)
         async with restoration(new, store) as run:
             await run.survey()
-            if is_after_survey:
+            if when == "after survey":
                 await expire(bucket, None)
+            elif when == "after read":
+                read = Coordinator.get_all
+
+                async def read_and_expire(self, gets, **options):
+                    found = await read(self, gets, **options)
+                    for get in gets:
+                        await bucket.expire(split_routing_key(get.key)[1], None)
+                    return found
+
+                monkeypatch.setattr(Coordinator, "get_all", read_and_expire)
             await run.write()
             assert run.differences(await run.verify()) == {}
         assert await hours_left(bucket) == {None}
         assert await bucket.counter("counter").value() == 2
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+class Model(NamedTuple):
+    """The state of a key. Times are the numbers of steps."""
+
+    value: object = None
+    written_at: int = 0
+    hours: int | None = None
+    expire_at: int = 0
+
+    def merged(self, other: Model) -> Model:
+        """The later write gives the value, and the later write or `expire` the expiry time."""
+        newer = max(self, other, key=lambda each: each.written_at)
+        last = max(self, other, key=lambda each: max(each.written_at, each.expire_at))
+        return newer._replace(hours=last.hours, expire_at=last.expire_at)
+
+    def replaced(self, other: Model) -> Model:
+        """A restore leaves a key alone if it is already equal to the backup."""
+        return self.merged(other) if self[:3] == other[:3] else other
+
+
+async def written(bucket, key: str, old: Model, step: int) -> Model:
+    if key == "counter":
+        await bucket.counter(key).add(step, ttl=None if old.value else step * HOUR_S)
+        return Model((old.value or 0) + step, step, old.hours if old.value else step)
+    if key == "set":
+        await bucket.set_of(key).add(str(step), ttl=step * HOUR_S)
+        return Model({*(old.value or ()), str(step)}, step, step)
+    await bucket.overwrite(key, bytes([step]), ttl=step * HOUR_S)
+    return Model(bytes([step]), step, step)
+
+
+def random_history(seed: int) -> str:
+    rng = random.Random(seed)
+    actions = ["write", "expire", "persist", "backup", "backup", "replace", "merge", "merge"]
+    steps = ["write", "backup"]
+    for action in rng.choices(actions, k=16):
+        is_restore = action in ("replace", "merge")
+        steps.append(f"{action}:{rng.randrange(steps.count('backup'))}" if is_restore else action)
+    return " ".join(steps)
+
+
+HISTORIES = [
+    "write expire backup write persist backup replace:0 merge:1",
+    "write expire backup persist backup replace:0 merge:1",
+    "write backup expire backup expire backup persist backup replace:2 merge:1 backup merge:3",
+    "write expire backup persist backup replace:0 backup replace:1 merge:2",
+    "write backup write backup replace:0 persist backup replace:1 merge:2",
+    "write persist write backup write expire backup persist replace:0 merge:1",
+    *map(random_history, range(2)),
+]
+
+
+@pytest.mark.slow
+@both_kinds
+@pytest.mark.parametrize("history", HISTORIES)
+def test_the_later_change_of_an_expiry_time_wins_in_any_history(tmp_path, name, history):
+    async def main(sim: Simulation) -> None:
+        store, bucket = sim.store, sim.store.bucket(name)
+        models, saved = dict.fromkeys(("value", "counter", "set"), Model()), []
+        for step, word in enumerate(history.split(), start=1):
+            await trio.sleep(0.01)
+            action, _, number = word.partition(":")
+            if action == "backup":
+                await back_up(Folder(tmp_path / str(len(saved))), store)
+                saved.append(dict(models))
+            elif number:
+                await restore(Folder(tmp_path / number), store, replaces=action == "replace")
+            for key, old in models.items():
+                if action == "write":
+                    models[key] = await written(bucket, key, old, step)
+                elif action in ("expire", "persist"):
+                    hours = step if action == "expire" else None
+                    assert await bucket.expire(key, hours and hours * HOUR_S)
+                    models[key] = old._replace(hours=hours, expire_at=step)
+                elif number:
+                    combined = old.replaced if action == "replace" else old.merged
+                    models[key] = combined(saved[int(number)][key])
+                value, ttl_s = (await bucket.get(key)).one(), await bucket.ttl(key)
+                expected = models[key].value, models[key].hours
+                assert (value, ttl_s and round(ttl_s / HOUR_S)) == expected, (step, word, key)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", ["nothing", "delete", "replace"])
+def test_a_stale_replica_does_not_bring_back_an_expire_that_a_replace_has_undone(tmp_path, before):
+    old, new = Folder(tmp_path / "old"), Folder(tmp_path / "new")
+
+    async def main(sim: Simulation) -> None:
+        store, bucket = sim.store, sim.store.bucket("plain")
+
+        async def read() -> Record:
+            return decode_record((await store.low_level.get(b"plain\0counter")).record)
+
+        await write(bucket)
+        await back_up(old, store)
+        await expire(bucket, None)
+        await back_up(new, store)
+        await expire(bucket, 2)
+        stale = await read()
+        if before == "delete":
+            await bucket.delete("counter")
+        elif before == "replace":
+            await restore(old, store, replaces=True)
+        await restore(new, store, replaces=True)
+        assert stale.merge(await read()).siblings[0].expires_ms == 0
+        await bucket.counter("counter").add(1)
+        assert stale.merge(await read()).siblings[0].expires_ms == 0
 
     Simulation(nodes=3, partitions=4).run(main)
 

@@ -22,7 +22,7 @@ from dynamo_py.backup.restore.expected import (
 )
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.causality import EMPTY, Record, decode_record, encode_context
-from dynamo_py.causality.siblings import last_expire
+from dynamo_py.causality.siblings import is_expire_after, last_expire
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.client.routing.requests import Requests, ask_for
@@ -246,14 +246,15 @@ def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
         for each in values
     ]
     written = max(each.original_timestamp for each in values)
-    held_expire = last_expire(each.expiry_stamp for each in values)
-    # If both sides have the same write, the later `expire` decides.
+    held_expire = last_expire(each.original_stamp for each in values)
+    # The later `expire` decides if both sides have the same write, or if it follows both writes.
     held_times, saved_times = (written, held_expire), (expected.timestamp, saved_expire)
     may_be_inexact = is_strong(expected.key) and held_expire <= saved_expire
     error_ms = STRONG_EXPIRY_ERROR_MS if may_be_inexact else 0
+    is_behind = held_times < saved_times or is_expire_after(saved_expire, *held_times)
     if found == wanted or _differ_only_in_inexact_expiry(found, wanted, error_ms):
-        return KeyStatus.SAME_BUT_OLDER if held_times < saved_times else KeyStatus.SAME
-    return KeyStatus.NEWER if held_times > saved_times else KeyStatus.OLDER
+        return KeyStatus.SAME_BUT_OLDER if is_behind else KeyStatus.SAME
+    return KeyStatus.OLDER if is_behind or held_times == saved_times else KeyStatus.NEWER
 
 
 def _differ_only_in_inexact_expiry(

@@ -10,8 +10,8 @@ This module implements the rules of ``dyn-cli restore``:
 Writes are ordered by their hybrid logical clock timestamps. Version vectors cannot be used, because
 they are trimmed, and no longer show which writes a month-old record has seen. A restored value
 counts as written at its original time. If both sides have the same write, the later `expire`
-decides. Without ``since``, a newer value from the backup also takes the expiry time from an even
-later `expire`.
+decides. Without ``since``, the newer value also takes the expiry time from an even later `expire`
+on the other side.
 
 A key is written in one step, with all its siblings, and only if no other client has written to it
 since it was read. Otherwise it is read again.
@@ -19,6 +19,7 @@ since it was read. Otherwise it is read again.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from hashlib import blake2b
 
 from msgspec.structs import replace
@@ -28,12 +29,12 @@ from dynamo_py.causality import (
     NOTHING_SEEN,
     Context,
     Record,
+    Sibling,
     decode_record,
     encode_context,
     timestamp_at,
 )
-from dynamo_py.causality.hlc import milliseconds
-from dynamo_py.causality.siblings import EXPIRY_FIELD, last_expire
+from dynamo_py.causality.siblings import EXPIRY_FIELD, ExpiryStamp, is_expire_after, last_expire
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
 from dynamo_py.cluster.maps.buckets import apply_write_defaults, is_last_write_wins
@@ -118,12 +119,16 @@ class Restorer:
             record = EMPTY if fetched.record is None else decode_record(fetched.record)
             # Only the clock of its coordinator decides whether a strong value has expired.
             now_ms = fetched.now_ms if is_strong(each.key) else own_ms
-            wanted = _unexpired(each.values, now_ms)
-            kept = self._status_if_kept(each, wanted, record, message, now_ms)
+            values = self._values_in(each.key, record, now_ms)
+            is_merge = not message.since and each.timestamp < ORIGINAL_TIMESTAMP_END
+            target = _merged(each, values, now_ms) if is_merge else each
+            wanted = _unexpired(target.values, now_ms)
+            kept = _status_if_kept(target, wanted, record, values, message)
             if kept is None:
-                write = _write(each, wanted, record, message, now)
-                if not message.since and each.timestamp < ORIGINAL_TIMESTAMP_END:
-                    write = _with_later_expiry(write, each, record, now_ms)
+                write = _write(target, wanted, record, message, now)
+                if is_merge and values:
+                    # Yield to an `expire` that arrives between the read and the write.
+                    write = replace(write, expiry_seen=record.expiry_timestamp())
                 writes[number] = each.key, write
             else:
                 outcomes[number] = kept
@@ -189,42 +194,45 @@ class Restorer:
         except DynamoError as error:
             return without_frames(error)
 
-    def _status_if_kept(
-        self,
-        saved: SavedKey,
-        wanted: list[SavedValue],
-        held: Record,
-        message: RestoreMany,
-        now_ms: int,
-    ) -> int | None:
-        """Return the status for a key that is left unchanged, or None to write ``wanted`` to it."""
-        if not wanted:
-            return EXPIRED
-        if held is EMPTY:
-            return ABSENT if message.is_trial else None
-        since, values = message.since, live_values(held, now_ms)
-        bucket = self._coordinator.view.buckets.properties_of_key(saved.key)
-        if not visible_values(held, now_ms, is_last_write_wins(bucket)):
-            values = ()  # A later delete hides these values from readers.
-        if message.is_once and held.has_write(_write_id(saved.write_id, saved.timestamp, 0)):
-            return RESTORED
-        if not values:
-            return ABSENT if message.is_trial else None
-        written = max(sibling.timestamp for sibling in values)
-        original = max(sibling.original_timestamp for sibling in values)
-        held_times = original, last_expire(sibling.expiry_stamp for sibling in values)
-        saved_times = saved.timestamp, last_saved_expire(wanted)
-        is_equal = list(map(saved_value, values)) == list(map(without_saved_stamp, wanted))
-        if written > since and is_equal:
-            # Rewrite equal values if they are dated earlier than in the backup. Otherwise, a backup
-            # from between the two times would win a later merge.
-            needs_its_time = held_times < saved_times and saved.timestamp < ORIGINAL_TIMESTAMP_END
-            return None if needs_its_time and not message.is_trial else SAME
-        if held_times > saved_times and (message.is_trial or not since):
-            return YOUNGER
-        if written > since > 0:
-            return YOUNGER
-        return OLDER if message.is_trial else None
+    def _values_in(self, key: bytes, held: Record, now_ms: int) -> Sequence[Sibling]:
+        """Return the live values of ``held``, or none if a later delete hides them from readers."""
+        bucket = self._coordinator.view.buckets.properties_of_key(key)
+        is_visible = visible_values(held, now_ms, is_last_write_wins(bucket))
+        return live_values(held, now_ms) if is_visible else ()
+
+
+def _status_if_kept(
+    saved: SavedKey,
+    wanted: list[SavedValue],
+    held: Record,
+    values: Sequence[Sibling],
+    message: RestoreMany,
+) -> int | None:
+    """Return the status for a key that is left unchanged, or None to write ``wanted`` to it."""
+    if not wanted:
+        return EXPIRED
+    if held is EMPTY:
+        return ABSENT if message.is_trial else None
+    since = message.since
+    if message.is_once and held.has_write(_write_id(saved.write_id, saved.timestamp, 0)):
+        return RESTORED
+    if not values:
+        return ABSENT if message.is_trial else None
+    written = max(sibling.timestamp for sibling in values)
+    original = max(sibling.original_timestamp for sibling in values)
+    held_times = original, last_expire(sibling.original_stamp for sibling in values)
+    saved_times = saved.timestamp, last_saved_expire(wanted)
+    is_equal = list(map(saved_value, values)) == list(map(without_saved_stamp, wanted))
+    if written > since and is_equal:
+        # Rewrite equal values if they are dated earlier than in the backup. Otherwise, a backup
+        # from between the two times would win a later merge.
+        needs_its_time = held_times < saved_times and saved.timestamp < ORIGINAL_TIMESTAMP_END
+        return None if needs_its_time and not message.is_trial else SAME
+    if held_times > saved_times and (message.is_trial or not since):
+        return YOUNGER
+    if written > since > 0:
+        return YOUNGER
+    return OLDER if message.is_trial else None
 
 
 def _write(
@@ -259,27 +267,31 @@ def _write(
     return writes[0] if len(writes) == 1 else replace(writes[0], siblings=tuple(writes[1:]))
 
 
-def _with_later_expiry(write: Write, saved: SavedKey, held: Record, now_ms: int) -> Write:
-    """Return ``write`` with the expiry time of an `expire` that is later than the saved values.
+def _merged(saved: SavedKey, values: Sequence[Sibling], now_ms: int) -> SavedKey:
+    """Return the state that a merge of ``saved`` should give a key that has these ``values``.
 
-    The result also yields to an `expire` that arrives between the read of ``held`` and the write.
+    This is ``saved``, unless one side has the newer write and the other an even later `expire`.
     """
-    values = live_values(held, now_ms)
-    if not values:
-        return write
-    write = replace(write, expiry_seen=held.expiry_timestamp())
-    latest = max(values, key=lambda sibling: last_expire([sibling.expiry_stamp]))
-    stamp = latest.expiry_stamp
-    # Stamps and writes take their counters from different clocks, so compare only milliseconds.
-    is_after_write = milliseconds(stamp.timestamp) > milliseconds(saved.timestamp)
-    if not (is_after_write and last_expire([stamp]) > last_saved_expire(saved.values)):
-        return write
+    wanted = _unexpired(saved.values, now_ms)
+    if not (values and wanted):
+        return saved
+    written = max(each.original_timestamp for each in values)
+    held = [_with_stamp(saved_value(each), each.original_stamp) for each in values]
+    sides = [(saved.timestamp, wanted), (written, held)]
+    (_, older), (timestamp, newer) = sorted(sides, key=lambda side: side[0])
+    expire = last_saved_expire(older)
+    if written == saved.timestamp or not is_expire_after(
+        expire, timestamp, last_saved_expire(newer)
+    ):
+        return saved
+    last = max(older, key=lambda each: last_saved_expire([each]))
+    stamp = ExpiryStamp(expire, is_change=True)
+    changed = [_with_stamp(each._replace(expires_ms=last.expires_ms), stamp) for each in newer]
+    return saved._replace(timestamp=timestamp, values=changed)
 
-    def changed(each: Write) -> Write:
-        fields = {**each.fields, EXPIRY_FIELD: stamp.encode()}
-        return replace(each, expires_ms=latest.expires_ms, fields=fields)
 
-    return replace(changed(write), siblings=tuple(map(changed, write.siblings)))
+def _with_stamp(value: SavedValue, stamp: ExpiryStamp) -> SavedValue:
+    return value._replace(fields={**value.fields, EXPIRY_FIELD: stamp.encode()})
 
 
 def _replacing_context(held: Record, since: int) -> Context:
