@@ -231,7 +231,10 @@ class RecordMaker:
 
     def _revives(self, held: Record, write: Write) -> bool:
         """Return whether ``write`` may be derived from a value that has expired since its read."""
-        return write.expiry_seen == IF_NOT_EXPIRED and held.has_expired_value(self._wall_ms())
+        if write.expiry_seen != IF_NOT_EXPIRED:
+            return False
+        # Without any sibling, the expired value may have been purged already.
+        return not held.siblings or held.has_expired_value(self._wall_ms())
 
     def _condition_failed(self, held: Record, write: Write) -> ConditionFailed:
         """Return the error for a conditional write that ``held`` rejects, and does not contain."""

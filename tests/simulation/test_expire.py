@@ -23,7 +23,7 @@ from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.final_state import hints_of
 from dynamo_py.wire.client.backups import saved_value
-from dynamo_py.wire.client.values import Put, Quorum, ScanPage
+from dynamo_py.wire.client.values import Get, Put, Quorum, ScanPage
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.keys import routing_key
 
@@ -497,3 +497,24 @@ def test_the_ttl_of_a_set_is_that_of_its_longest_lived_version() -> None:
         assert await sim.store.bucket("sessions").ttl("k") > HOUR_S / 2
 
     simulate(main, nodes=4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_an_update_with_a_ttl_does_not_revive_a_value_that_has_been_purged(nodes: int) -> None:
+    async def main(sim: Simulation) -> None:
+        store = Store(EmbeddedRequests(sim.nodes[1]))
+        ask, get = store._requests.ask, Get(routing_key("sessions", "k"), Quorum(), 0)
+
+        async def write_after_purge(message, *, timeout_s: float):
+            while isinstance(message, Put) and (await ask(get, timeout_s=5)).record:  # noqa: ASYNC110
+                await trio.sleep(10)
+            return await ask(message, timeout_s=5)
+
+        await on_node(sim, 1).overwrite("k", b"old", ttl=1)
+        store._requests.ask = write_after_purge
+        sessions = store.bucket("sessions")
+        await sessions.update("k", lambda old: (old or b"") + b"+", ttl=60, timeout=HOUR_S)
+        assert (await sessions.get("k")).one() == b"+"
+
+    simulate(main, nodes=nodes)

@@ -165,7 +165,7 @@ class Put(Request[Stored], frozen=True):
     the put replaces, the expiry time from that change overrides ``ttl_ms``.
 
     With ``if_unchanged``, the highest number (2**64 - 1) makes the put fail if the key holds an
-    expired value. Nodes before release 0.5 do not check that."""
+    expired value, or has no record. Nodes before release 0.5 do not check that."""
     repeats_delete: bool = False
     """Whether this delete only brings the deletion that ``context`` covers to the quorum. The key
     keeps the time of that deletion, so a concurrent value survives even under last-write-wins."""
