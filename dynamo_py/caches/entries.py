@@ -13,8 +13,8 @@ read. The call then reads the key again and retries.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import islice
 from types import MappingProxyType
@@ -23,7 +23,15 @@ from typing import Any, TypeVar
 from dynamo_py.caches.numbers import COUNTER, HeldValue, is_number
 from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality import decode_context
-from dynamo_py.causality.data_types import END, TYPE_FIELD, TypeState, data_type_of, encode_state
+from dynamo_py.causality.data_types import (
+    END,
+    TYPE_FIELD,
+    TypeState,
+    data_type_of,
+    encode_change,
+    encode_state,
+)
+from dynamo_py.client.data_types import addition
 from dynamo_py.client.properties import ttl_ms
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
 from dynamo_py.client.routing.requests import Countdown
@@ -32,6 +40,7 @@ from dynamo_py.client.values.codecs import RAW
 from dynamo_py.errors import (
     DynamoError,
     InvalidRequest,
+    NodeUnavailable,
     ProtocolError,
     QuorumNotMet,
     SomeFailed,
@@ -204,22 +213,35 @@ class CacheEntries:
         """
 
         def add(held: HeldValue) -> int:
-            winner, left = held.winner, ttl
-            if winner is None and must_exist:
-                raise KeyError(key)
-            if winner is not None:
-                # Pass the value's remaining TTL. If it has expired since the read, the new counter
-                # then gets an expiry time too.
-                left = held.ttl_of(winner)
-                if not held.is_counter:
-                    # With only a TTL, the rewrite would delay the expiry, or undo it.
-                    value, expires_ms = self._value_in(held, winner), winner.expires_ms or None
-                    if not is_number(value):
-                        total: int = value + amount
-                        self._put(key, held, total, left, if_unchanged=True, expires_ms=expires_ms)
-                        return total
-                    self._write(key, held, held.as_counter(value), left, expires_ms=expires_ms)
-            return self._bucket.counter(key).add(amount, ttl=left)
+            winner = held.winner
+            if winner is None:
+                if must_exist:
+                    raise KeyError(key)
+                with _not_repeated(key):
+                    return self._bucket.counter(key).add(amount, ttl=ttl)
+            # The stamp lets a `touch` since the read override the expiry time that was read.
+            left, seen = held.ttl_of(winner), held.record.expiry_timestamp()
+            if not held.is_counter:
+                # With only a TTL, the rewrite would delay the expiry, or undo it.
+                kept = {"expires_ms": winner.expires_ms or None, "expiry_seen": seen}
+                value = self._value_in(held, winner)
+                if not is_number(value):
+                    total: int = value + amount
+                    with _not_repeated(key):
+                        self._put(key, held, total, left, if_unchanged=True, **kept)
+                    return total
+                self._write(key, held, held.as_counter(value), left, **kept)
+            # Pass the remaining TTL. If the counter has expired since the read, the new counter
+            # then gets an expiry time too.
+            with _not_repeated(key):
+                return self._low_level.put(
+                    routing_key(self._bucket.name, key),
+                    encode_change(addition(amount)),
+                    b"",
+                    ttl_ms=ttl_ms(left),
+                    data_type=COUNTER,
+                    expiry_seen=seen if left else None,
+                ).amount
 
         return self._replace(key, add)
 
@@ -344,6 +366,21 @@ class CacheEntries:
         routing, context = routing_key(self._bucket.name, key), held.context if held else b""
         data = RAW.encode(value)
         return stored(self._low_level.put(routing, data, context, ttl_ms=ttl_ms(ttl), **options))
+
+
+@contextmanager
+def _not_repeated(key: str) -> Iterator[None]:
+    """Keep `CacheEntries._replace` from retrying an increment that may have been applied."""
+    try:
+        yield
+    except WrongState as error:
+        if error.outcome != "unknown":
+            raise
+        raise NodeUnavailable(
+            f"the node that was to increment {key!r} has not answered, and the key has changed"
+            " since: read it to see whether the increment was counted",
+            outcome="unknown",
+        ) from None
 
 
 def _newest(found: Fetched) -> Sibling | None:

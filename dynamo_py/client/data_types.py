@@ -117,7 +117,7 @@ class Counter:
         `DynamoError` whose ``outcome`` is ``"unknown"``, the addition may or may not have been
         counted. Raises `WrongState` if the key holds another type.
         """
-        change = Operation(amounts={"": _amount(amount)})
+        change = addition(amount)
         return (await self._key.change(change, ttl, timeout, _bounds(minimum, maximum))).amount
 
     async def value(self, *, timeout: float = TIMEOUT_S) -> int:
@@ -409,6 +409,11 @@ def _bounds(minimum: int | None, maximum: int | None) -> wire.CounterBounds | No
     low = None if minimum is None else _amount(minimum, "minimum")
     high = None if maximum is None else _amount(maximum, "maximum")
     return wire.CounterBounds(low, high)
+
+
+def addition(amount: int) -> Operation:
+    """Return the operation that adds ``amount`` to a counter, or raise `InvalidRequest`."""
+    return Operation(amounts={"": _amount(amount)})
 
 
 def _amount(amount: Any, name: str = "amount") -> int:

@@ -47,6 +47,7 @@ class LowLevelClient:
         if_absent: bool = False,
         if_unchanged: bool = False,
         expires_ms: int | None = None,
+        expiry_seen: int | None = None,
     ) -> messages.Stored:
         """Write to a routing key. `dynamo_py.wire.client.values.Put` describes the arguments."""
         if len(value) > VALUE_BYTES_MAX:
@@ -66,6 +67,7 @@ class LowLevelClient:
             data_type=data_type,
             if_unchanged=if_unchanged,
             expires_ms=expires_ms,
+            expiry_seen=expiry_seen,
         )
         return await requests.writes.put(requests.ask, message, TIMEOUT_S)
 

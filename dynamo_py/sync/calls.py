@@ -795,6 +795,7 @@ class LowLevelClient:
         if_absent: bool = False,
         if_unchanged: bool = False,
         expires_ms: int | None = None,
+        expiry_seen: int | None = None,
     ) -> messages.Stored:
         """Write to a routing key. `dynamo_py.wire.client.values.Put` describes the arguments."""
         return self._runner.run(
@@ -808,6 +809,7 @@ class LowLevelClient:
                 if_absent=if_absent,
                 if_unchanged=if_unchanged,
                 expires_ms=expires_ms,
+                expiry_seen=expiry_seen,
             )
         )
 

@@ -13,7 +13,14 @@ from dogpile.cache.api import NO_VALUE
 from dynamo_py.caches import cachelib, django, entries
 from dynamo_py.caches.entries import CacheEntries
 from dynamo_py.causality import decode_record
-from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet
+from dynamo_py.client.routing.writes import Writes
+from dynamo_py.errors import (
+    ConditionFailed,
+    DynamoError,
+    InvalidRequest,
+    NodeUnavailable,
+    QuorumNotMet,
+)
 from dynamo_py.replica.expiry import with_new_expiry
 from dynamo_py.wire.keys import routing_key
 
@@ -249,3 +256,38 @@ def test_a_cache_connects_when_it_is_first_used():
             cache.get("alice")
     with pytest.raises(InvalidRequest, match="address"):
         django.DynamoPyCache("", {}).get("alice")
+
+
+@pytest.mark.parametrize("number", [1.5, 7])
+@pytest.mark.parametrize("timeout", [1000, 0])
+@pytest.mark.parametrize("increments_before", [0, 1])
+def test_an_increment_keeps_the_expiry_time_of_a_concurrent_touch(
+    flask_cache, bucket, monkeypatch, number, timeout, increments_before
+):
+    def read_and_touch(self, name):
+        held = read(self, name)
+        monkeypatch.undo()
+        assert self.touch(name, timeout or None)
+        return held
+
+    read = CacheEntries._held
+    flask_cache.set_many({"n": number}, timeout=100)
+    for _ in range(increments_before):
+        flask_cache.inc("n")
+    monkeypatch.setattr(CacheEntries, "_held", read_and_touch)
+    assert flask_cache.inc("n") == number + increments_before + 1
+    assert bucket.ttl("n") == (pytest.approx(timeout, abs=100) if timeout else None)
+
+
+@pytest.mark.parametrize("number", [1.5, 7])
+def test_an_increment_is_not_repeated_if_it_may_have_been_applied(flask_cache, monkeypatch, number):
+    async def apply_but_reject_the_retry(self, *arguments, **options):
+        monkeypatch.undo()
+        await self.put(*arguments, **options)
+        raise ConditionFailed("the key has been written since it was read", outcome="unknown")
+
+    flask_cache.set("n", number)
+    monkeypatch.setattr(Writes, "put", apply_but_reject_the_retry)
+    with pytest.raises(DynamoError) as raised:
+        flask_cache.inc("n")
+    assert (raised.value.outcome, flask_cache.get("n")) == ("unknown", number + 1)
