@@ -16,7 +16,7 @@ from dynamo_py.maintenance.ownership_transfer.receiver import KEEP_S
 from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
 from dynamo_py.wire.levels import LEVEL_WITH_CHANGES
-from feeds import cursor_now, read_all
+from feeds import cursor_now, is_expired, read_all
 from simulated_feeds import fill, grow, rolling_restart, simulated, until
 
 KEYS = 24
@@ -215,6 +215,39 @@ async def test_a_failed_confirmation_does_not_cost_a_receiver_its_log(sim, bucke
     await grow(sim, 1)
     assert contested
     assert await changes_since(bucket, cursor) == values
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("down", [1, 2, 3])
+@simulated(3, partitions=16)
+async def test_an_outage_stays_in_one_log_if_a_receiver_displaces_an_unexpected_primary(
+    sim, bucket, monkeypatch, down
+):
+    cursor = await cursor_now(bucket)
+    sim.crash(down)
+    await trio.sleep(10)
+    await fill(bucket, KEYS)
+    _, cursor = await read_all(bucket, cursor)
+    read_at = max(node.copies.change_log.clock.now() for node in sim.nodes.values())
+    sim.restart(down)
+    await sim.wait_converged()
+    take_over = LogHandover.take_over
+
+    async def expect_to_replace_the_giver(self, partition, giver, *, replaces_giver):
+        await take_over(self, partition, giver, replaces_giver=True)
+
+    monkeypatch.setattr(LogHandover, "take_over", expect_to_replace_the_giver)
+    await grow(sim, 1)
+    await hand_over(sim)
+    logs = [node.copies.change_log for node in sim.nodes.values()]
+    outages = [
+        partition
+        for log in logs
+        for partition, coverage in log.coverage.items()
+        if any(start < read_at < end for start, end in log.downtimes_of(coverage))
+    ]
+    assert sorted(outages) == list(range(16))
+    assert not await is_expired(bucket, cursor)
 
 
 @simulated(2, replicas=1)

@@ -56,8 +56,8 @@ class OlderLogs(Protocol):
         """Add the older entries of ``source``, and return the resulting coverage."""
         ...
 
-    async def extend_in_transfer(self, partition: int, giver: bytes) -> None:
-        """Try to add the older entries of the partition's primaries other than ``giver``."""
+    async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
+        """Prepare to displace a primary other than ``giver``, with its entries if ``may_copy``."""
         ...
 
 
@@ -118,8 +118,8 @@ class LogHandover:
                     await self._continue_own(partition, giver)
             elif copied := await self._resume(partition, giver, trio.lowlevel.checkpoint):
                 await self._continue_copy(partition, copied)
-            if is_running or not replaces_giver:  # Another giver's transfer may win.
-                await self._older.extend_in_transfer(partition, giver)
+            may_copy = is_running or not replaces_giver  # Another giver's transfer may win.
+            await self._older.extend_in_transfer(partition, giver, may_copy=may_copy)
 
     def end(self, partition: int) -> None:
         """Drop the state of a transfer that has finished or was abandoned.

@@ -103,8 +103,12 @@ class DepartingLogs:
                 await flush(self._log)
             return own
 
-    async def extend_in_transfer(self, partition: int, giver: bytes) -> None:
-        """Try to extend the log from each other primary whose log is clearly longer."""
+    async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
+        """Note the other primaries' downtimes, and copy their clearly longer logs if ``may_copy``.
+
+        The downtimes are always needed, because a concurrent transfer can change which primary this
+        node displaces.
+        """
         view, own = self._anti_entropy.view(), self._log.coverage.get(partition)
         if own is None:
             return
@@ -116,7 +120,7 @@ class DepartingLogs:
             for node in sorted(others & view.up):
                 with suppress(DynamoError):
                     logs[node] = replace(await self._page(node, partition, now), entries=[])
-            for node in sorted(logs, key=lambda each: logs[each].start):
+            for node in sorted(logs, key=lambda each: logs[each].start) if may_copy else ():
                 own = self._log.coverage.get(partition)
                 if own and own.start - logs[node].start > GAIN_MIN * (now - own.start):
                     with suppress(DynamoError):

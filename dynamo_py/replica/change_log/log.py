@@ -141,6 +141,7 @@ class ChangeLog:
 
     def downtimes_of(self, coverage: Coverage) -> tuple[tuple[int, int], ...]:
         """Return the longest periods in which a partition's log had no running owner."""
+        self.clock.now()  # This ends the latest downtime.
         owned_since = max(coverage.start, coverage.taken_over)
         own = [(start, end) for start, end in self._downtimes if start >= owned_since]
         kept = [each for each in (*coverage.downtimes, *own) if each[1] > self.entries.trimmed]
