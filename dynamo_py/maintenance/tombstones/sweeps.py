@@ -12,9 +12,10 @@ delays a purge:
 The intervals let keys accumulate, because a batch of a hundred keys needs as many messages as one
 key. A partition without due entries is not read at all.
 
-Sweeps wait for the throttle, with one exception. The throttle could slow purging to less than the
-rate of new sessions, and the store would then grow for ever. So each key that will need purging
-earns `CREDIT_PER_KEY` credits, and a full batch may spend credits instead of waiting.
+A single node purges the first pages of each partition as soon as it starts. After that, sweeps wait
+for the throttle, with one exception. The throttle could slow purging to less than the rate of new
+sessions, and the store would then grow for ever. So each key that will need purging earns
+`CREDIT_PER_KEY` credits, and a full batch may spend credits instead of waiting.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ import math
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
 from typing import NamedTuple, TypeAlias
 
 import msgspec
@@ -31,6 +34,7 @@ import trio
 from dynamo_py.causality import Record
 from dynamo_py.cluster.cluster_clock import TOLERATED_MS
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import StorageError
 from dynamo_py.replica.tombstones.collection_candidates import gone_from_ms, written_ms
 from dynamo_py.replica.tombstones.due_entries import (
     DELETED,
@@ -65,6 +69,8 @@ COUNTED_ROWS = 200
 """Number of entries that are read at a time for that update."""
 STEP_PARTITIONS = 16
 """Number of partitions that are looked up in the index between two trio checkpoints."""
+SMALL_PAGE_PERMITS = 0.25
+"""Maximum cost of a page that is purged at a start without a trio checkpoint of its own."""
 BATCH_PERMITS = 4
 """Number of throttle permits for the rounds of one batch, in addition to reading its records."""
 CREDIT_PER_KEY = 2
@@ -172,11 +178,25 @@ class Sweeps:
         count = self._view().ring.partitions
         # Start at a random partition, so that short-lived processes eventually sweep all of them.
         first = self._random.randrange(count)
-        for number in range(count):
+        for number, partition in enumerate((*range(first, count), *range(first))):
             if not number % STEP_PARTITIONS:
                 await trio.lowlevel.checkpoint()
-            self._due.discover((first + number) % count)
+            self._due.discover(partition)
+            view = self._view()
+            is_alone = len(view.nodes) == 1 and _is_collector(view, partition)
+            if is_alone and partition in self._due.queues:
+                with suppress(StorageError):  # The sweeps will retry.
+                    await self._purge_first_pages(partition)
         self._due.is_discovered = True
+
+    async def _purge_first_pages(self, partition: int) -> None:
+        """Purge some keys without the throttle, because a process may end before any sweep runs."""
+        pages = self._pages(DELETED, partition, _Sweep(), _Sweep())
+        for page in islice(pages, len(PURGED_KINDS)):
+            if page.candidates:
+                await self._collect_batch(partition, page.candidates, _Sweep())
+            if page.permits > SMALL_PAGE_PERMITS:
+                await trio.lowlevel.checkpoint()
 
     async def _sweep_when_due(self, kind: bytes) -> None:
         """Queue each partition that needs a sweep behind the others that use the same watch."""

@@ -171,6 +171,20 @@ def test_a_batch_of_large_values_is_limited_by_its_size(monkeypatch):
     Simulation(1, 1, replicas=1, partitions=8, forget_after_s=AFTER_S).run(main)
 
 
+@alone
+async def test_a_single_node_purges_at_its_start_before_any_sweep(sim, bucket, monkeypatch):
+    await write(bucket, "live", 3, ttl=DAY_S)
+    await write(bucket, "expiring", 1, ttl=1)
+    await write(bucket, "deleted", 1)
+    await bucket.delete("deleted0", dw=1)
+    sim.crash(1)
+    await trio.sleep(2 * AFTER_S)
+    monkeypatch.setattr(sweeps.Sweeps, "_ready", lambda self, kind: [])
+    sim.restart(1)
+    await until_stored(sim, 3)
+    assert metric(sim, "tombstones_collected_total") == [2]
+
+
 # --- the backlog -------------------------------------------------------------------------------
 
 
