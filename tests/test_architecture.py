@@ -79,6 +79,7 @@ SAME_THING = {
 """What users get under the name that it has on the wire too, and the cache of each framework."""
 
 
+@pytest.mark.slow
 def test_a_name_means_one_class():
     files = [*(ROOT / "dynamo_py").rglob("*.py"), *(ROOT / "tools").rglob("*.py")]
     names = Counter(

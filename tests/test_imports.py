@@ -7,7 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 
+
+@pytest.mark.slow
 def test_programs_do_not_import_what_they_do_not_use() -> None:
     # To import trio takes as long as all else that a command does.
     program = """
@@ -26,6 +29,7 @@ print(sorted(unused & set(sys.modules)))
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.slow
 def test_a_node_loads_what_it_may_need_before_it_is_asked_for_it(tmp_path: Path) -> None:
     # Its files may be of another release by then.
     program = """

@@ -234,6 +234,7 @@ def findings() -> dict[Rule, str]:
     return {rule: "\n".join(lines) for rule, lines in found.items()}
 
 
+@pytest.mark.slow
 def test_the_clock_and_randomness_are_passed_in(findings: dict[Rule, str]) -> None:
     assert findings[hidden_inputs] == ""
 

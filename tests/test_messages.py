@@ -6,6 +6,8 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
 INSTALLED = ("dynamo_py", "tools/dyn_cli", "tools/shopping_cart", "ring", "gossip")
 
@@ -26,6 +28,7 @@ def texts(tree: ast.Module) -> Iterator[str]:
             yield node.value
 
 
+@pytest.mark.slow
 def test_no_message_points_to_a_page_that_is_not_installed():
     found = {
         f"{path.relative_to(ROOT)}: {text}"

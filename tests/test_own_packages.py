@@ -23,6 +23,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_first", [True, False], ids=["imported first", "imported last"])
 def test_a_program_imports_its_own_modules_of_these_names(tmp_path, is_first):
     names = ("ring", "gossip", "shopping_cart", "dyn_cli")

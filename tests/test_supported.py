@@ -23,6 +23,7 @@ def test_another_system_is_refused_in_one_line_that_says_what_is_needed(system, 
     assert ("Traceback" in done.stderr) == (use == "import dynamo_py")
 
 
+@pytest.mark.slow
 def test_a_node_with_an_older_sqlite_ends_at_its_start_and_names_both_versions(tmp_path):
     old = "import sqlite3; sqlite3.sqlite_version, sqlite3.sqlite_version_info = '3.7.17', (3, 7)"
     arguments = ["node", "run", "--name", "n", "--data", str(tmp_path / "data")]

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 HANGING = """
 import threading
 
@@ -43,6 +45,7 @@ async def test_afterwards():
 """
 
 
+@pytest.mark.slow
 def test_each_kind_of_hang_fails_only_its_own_test(tmp_path: Path) -> None:
     (tmp_path / "test_hanging.py").write_text(HANGING)
     plugins = ("-ptime_limit", "-ppytest_trio.plugin", "--disable-plugin-autoload")

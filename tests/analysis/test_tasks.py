@@ -32,6 +32,7 @@ def store(tmp_path_factory):
         yield store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["totals", "strong/totals"])
 def test_writing_a_table_twice_leaves_one_value_for_each_key(store, name):
     bucket = store.bucket(name)

@@ -22,6 +22,8 @@ from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from feeds import cursor_now, read_all
 
+pytestmark = pytest.mark.slow
+
 BUCKETS = ("plain", "strong/b", "sorted/b")
 
 

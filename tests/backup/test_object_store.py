@@ -14,6 +14,8 @@ from fsspec.implementations.local import LocalFileSystem
 from dynamo_py.backup.object_store import ObjectStore
 from dynamo_py.backup.places import read, write
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import os
 import threading

@@ -87,6 +87,7 @@ def test_dogpile_finds_the_backend_by_its_name(region, bucket):
     assert region.get_multi(["alice", "bob"]) == [{"visits": 1}, NO_VALUE]
 
 
+@pytest.mark.slow
 def test_no_addition_to_a_number_that_began_with_0_is_lost(django_cache, flask_cache, bucket):
     def count(_):
         for _ in range(ADDITIONS):
@@ -130,6 +131,7 @@ def test_who_adds_a_value_beside_another_client_is_told_that_readers_get_that(
     assert flask_cache.get("lock") == b"the other's"
 
 
+@pytest.mark.slow
 def test_clear_empties_the_bucket_of_the_cache_alone(flask_cache, store):
     other = cachelib.DynamoPyCache(store, bucket="another cache")
     other.set("alice", 1)

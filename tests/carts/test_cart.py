@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -69,6 +70,7 @@ def play(history: list[tuple]) -> tuple[list[Cart], list[Model]]:
     return carts, models
 
 
+@pytest.mark.slow
 @given(steps)
 def test_a_cart_has_the_same_contents_as_the_model(history):
     carts, models = play(history)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -39,6 +40,7 @@ def test_the_youngest_attempts_are_remembered(history):
     assert all(timestamp_of(old) <= timestamp_of(memory[0]) for old in forgotten)
 
 
+@pytest.mark.slow
 @given(histories, histories, histories)
 def test_the_memory_of_a_union_is_the_same_in_any_order_of_its_parts(one, two, three):
     together = youngest(one | two | three)

@@ -77,6 +77,7 @@ def packed(value: object, *, version: bytes = b"\x02") -> bytes:
     return version + msgspec.msgpack.encode(value)
 
 
+@pytest.mark.slow
 @given(records())
 def test_a_record_survives_encoding(record):
     record._check()
@@ -169,6 +170,7 @@ def test_empty_bytes_are_the_context_of_a_client_that_has_seen_nothing():
     assert decode_context(b"") == NOTHING_SEEN
 
 
+@pytest.mark.slow
 @given(records(), st.data())
 def test_a_truncated_record_is_refused(record, data):
     encoded = encode_record(record)

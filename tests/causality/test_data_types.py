@@ -44,6 +44,7 @@ def after(steps) -> list[TypeState]:
     return states
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_a_merge_is_commutative_associative_and_idempotent(steps):
     a, b, c = after(steps)
@@ -53,6 +54,7 @@ def test_a_merge_is_commutative_associative_and_idempotent(steps):
     assert decode_state(encode_state(a)) == a
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_a_counter_has_each_addition_once(steps):
     additions = [

@@ -58,6 +58,7 @@ def test_vectors_are_equal_bytes_exactly_if_their_sets_are_equal(some, others):
     assert (bytes_of(vector_of(some)) == bytes_of(vector_of(others))) == (some == others)
 
 
+@pytest.mark.slow
 @given(st.lists(sets, max_size=6), st.randoms(use_true_random=False))
 def test_the_bytes_of_a_vector_do_not_depend_on_the_order_of_merges(parts, random):
     whole = frozenset().union(*parts)

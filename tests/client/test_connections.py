@@ -203,6 +203,7 @@ CLIENTS[sys.argv[1]](main, *sys.argv[2:])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("client", "status"), [("threads", 0), ("trio", 1), ("asyncio", 1)])
 def test_a_forked_process_connects_by_itself_or_learns_that_it_has_to(client, status, cluster):
     command = [sys.executable, "-W", "ignore", "-c", FORKS, client, *cluster.addresses]

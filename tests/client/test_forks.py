@@ -71,6 +71,7 @@ def test_each_process_has_an_id_of_its_own(run):
     assert process_id() == process_id()
 
 
+@pytest.mark.slow
 def test_forked_processes_have_connections_of_their_own_and_a_forgotten_close_is_no_harm(
     run, address
 ):
@@ -120,6 +121,7 @@ def test_forked_processes_have_connections_of_their_own_and_a_forgotten_close_is
     assert run(program, address) == "the end\n"
 
 
+@pytest.mark.slow
 def test_a_child_that_ends_or_closes_the_store_leaves_the_connections_of_its_parent(run, address):
     program = """
         from dynamo_py.sync import connect
@@ -137,6 +139,7 @@ def test_a_child_that_ends_or_closes_the_store_leaves_the_connections_of_its_par
     assert run(program, address) == "the end\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("opened", "library"),
     [
@@ -176,6 +179,7 @@ def test_what_a_child_cannot_use_says_so(run, opened, library, tmp_path, address
     assert "in the process that this one was forked from" in said
 
 
+@pytest.mark.slow
 def test_a_forked_process_writes_strong_keys_in_a_lane_of_its_own(run, address):
     program = """
         from dynamo_py.causality import decode_context

@@ -107,6 +107,7 @@ async def test_a_program_that_asks_again_and_again_takes_over_as_well(store, oth
         pass
 
 
+@pytest.mark.slow
 async def test_of_many_who_take_over_one_succeeds(store, memory, autojump_clock):
     await hold_and_die(store)
     tokens = []

@@ -71,6 +71,7 @@ async def call(bucket, seed: int, cancelled_after) -> int:
     return ended
 
 
+@pytest.mark.slow
 def test_in_trio(cluster):
     ended = []
 
@@ -110,6 +111,7 @@ def test_in_asyncio(cluster):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_in_threads(cluster):
     ended = []
 

@@ -58,6 +58,7 @@ print(len(calls) > 40)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     [

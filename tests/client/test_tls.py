@@ -38,6 +38,7 @@ async def nothing(store) -> None:
     """For those who only connect."""
 
 
+@pytest.mark.slow
 def test_small_and_large_values_pass_whichever_way_the_authority_is_named(run, secure, files, name):
     large = os.urandom(5_000_000)
 

@@ -366,6 +366,7 @@ def machine_for(factory: Factory) -> type[RuleBasedStateMachine]:
     return EngineAgainstDictionary
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -237,6 +237,7 @@ def test_closing_ends_its_own_receive_each(run):
     run(check)
 
 
+@pytest.mark.slow
 def test_sending_waits_for_the_reader_and_loses_nothing(run):
     async def check(transport, own):
         _, ours, theirs = await connected(transport, own)

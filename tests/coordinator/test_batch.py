@@ -155,6 +155,7 @@ async def test_puts_end_at_their_deadline_while_the_disk_of_their_coordinator_ha
     assert told[0].acked == ("n1", "n2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_of", [put, lambda key, number: Get(key, Quorum(), 0)])
 async def test_a_batch_leaves_no_reference_cycles(world, key, request_of, autojump_clock):
     """A node looks for garbage among what is new alone, and seldom for the rest."""

@@ -57,6 +57,7 @@ async def test_the_keys_of_all_pages_come_once_and_in_order(world, autojump_cloc
     assert (page.keys, page.next_start) == ([b"a", b"b", b"c"], None)
 
 
+@pytest.mark.slow
 async def test_a_scan_leaves_no_reference_cycles(world, autojump_clock):
     """Pages are large, and a node's collector looks at each object once."""
     world[0].page = world[1].page = rows(world, [b"a"])
@@ -228,6 +229,7 @@ class TwoReplicas:
         on_reply(Page([(key, DEAD if key in dead else LIVE) for key in cut], next_start, []))
 
 
+@pytest.mark.slow
 @given(
     held=st.lists(
         st.sets(st.text("abc", min_size=1, max_size=3).map(str.encode)), min_size=2, max_size=2

@@ -11,6 +11,7 @@ from dynamo_py.testing import Simulation
 CLIENTS = 6
 
 
+@pytest.mark.slow
 def test_of_many_clients_at_once_one_gets_a_name():
     async def main(sim):
         winners: dict[str, list[int]] = {}
@@ -36,6 +37,7 @@ def test_of_many_clients_at_once_one_gets_a_name():
     Simulation(seed=1, nodes=4).run(main)
 
 
+@pytest.mark.slow
 def test_a_counter_gives_each_number_once_whichever_node_fails():
     async def main(sim):
         given = []

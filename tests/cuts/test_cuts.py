@@ -136,16 +136,19 @@ async def pairs_out_of_order(sim, *, uses_cut=True, kills=False):
     return wrong
 
 
+@pytest.mark.slow
 @simulated()
 async def test_pairs_are_in_order_with_skewed_clocks_and_a_killed_node(sim, bucket):
     assert await pairs_out_of_order(sim, kills=True) == 0
 
 
+@pytest.mark.slow
 @simulated()
 async def test_pairs_are_out_of_order_without_a_cut(sim, bucket):
     assert await pairs_out_of_order(sim, uses_cut=False) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pauses", [True, False])
 def test_a_late_snapshot_is_consistent_only_because_of_the_pause(pauses, monkeypatch):
     async def has_gap(sim):
@@ -170,6 +173,7 @@ def test_a_late_snapshot_is_consistent_only_because_of_the_pause(pauses, monkeyp
     assert Simulation(1, 5, partitions=8).run(has_gap) is not pauses
 
 
+@pytest.mark.slow
 @simulated(forget_after_s=5)
 async def test_a_renewed_cut_keeps_values_that_have_expired_or_been_purged(sim, bucket):
     values = await fill(bucket, 10, 1)
@@ -196,6 +200,7 @@ async def test_an_acknowledged_proposal_is_in_the_cut(sim, bucket):
             assert (await sweep(sim, cut.id, position))[:2] == (values, True)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cut_that_is_not_renewed_expires(sim, bucket):
     taken = await ask(sim, EVERYTHING)
@@ -218,6 +223,7 @@ async def test_beyond_the_byte_bound_only_the_largest_cut_is_lost(sim, bucket):
             assert await scan(sim, small.id) == (values, False)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_scan_frees_the_pages_before_the_one_that_it_may_retry(sim, bucket):
     await fill(bucket, 40, 1)
@@ -237,6 +243,7 @@ async def test_a_scan_frees_the_pages_before_the_one_that_it_may_retry(sim, buck
             assert not (await page(b"")).is_cut
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cut_survives_a_join_but_not_two_restarts(sim, bucket):
     values = await fill(bucket, 20, 1)
@@ -342,6 +349,7 @@ async def test_a_proposal_that_only_a_minority_has_accepted_is_not_in_the_cut(si
         assert await scan(sim, cut.id) == (await sweep(sim, cut.id))[:2] == ({"k": 1}, True)
 
 
+@pytest.mark.slow
 @simulated(1)
 async def test_pages_of_a_snapshot_match_a_copy_while_keys_come_and_go(sim, bucket):
     replica, random = sim.nodes[1].replica, Random(1)

@@ -13,6 +13,7 @@ from dynamo_py import aio, carts, sync
 PAGE = api_reference.TARGET.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_the_reference_is_written_from_the_docstrings():
     assert api_reference.written() == PAGE, "run python tools/api_reference.py"
 

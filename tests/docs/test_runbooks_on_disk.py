@@ -135,6 +135,7 @@ def in_background():
     return begin
 
 
+@pytest.mark.slow
 def test_a_cluster_serves_again_once_enough_nodes_are_started(pair, capsys, caplog, in_background):
     pair.stop("n1")
     assert run(["set", "k", "v"]) == 4
@@ -175,6 +176,7 @@ def test_a_node_starts_once_what_keeps_it_from_starting_is_gone(tmp_path):
             joined.store.bucket("b").put("k", b"v", w=2)
 
 
+@pytest.mark.slow
 def test_a_node_with_a_damaged_store_is_filled_by_the_others(pair, tmp_path, caplog):
     store = tmp_path / "n2" / "store.sqlite3"
     for content, said in (
@@ -200,6 +202,7 @@ def test_a_node_with_a_damaged_store_is_filled_by_the_others(pair, tmp_path, cap
     assert has_all(pair.start("n2"), "n2")
 
 
+@pytest.mark.slow
 def test_nodes_of_two_authorities_connect_once_each_knows_both(
     nodes, tmp_path, caplog, monkeypatch, in_background
 ):
@@ -245,6 +248,7 @@ def test_a_slow_request_over_http_is_explained(nodes, caplog, capsys, monkeypatc
     assert "slow request for this key" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_what_a_second_cluster_has_taken_is_copied_into_the_first_one(
     pair, tmp_path, caplog, monkeypatch, in_background
 ):

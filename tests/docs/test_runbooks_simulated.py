@@ -63,6 +63,7 @@ async def is_refused(bucket, key="refused"):
 # --- errors of a client -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_results_are_degraded_until_the_nodes_that_are_down_are_started():
     async def main(sim):
         bucket = sim.store.bucket("b")
@@ -144,6 +145,7 @@ def test_a_refused_change_of_a_strong_key_is_made_from_what_was_found():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_the_lock_of_a_program_that_has_died_is_taken_by_who_waits_longer_than_its_ttl():
     async def main(sim):
         async with sim.client("dies") as other:
@@ -159,6 +161,7 @@ def test_the_lock_of_a_program_that_has_died_is_taken_by_who_waits_longer_than_i
 # --- a node does not start ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_node_that_waits_for_a_seed_joins_once_it_has_the_right_one(caplog):
     caplog.set_level(logging.INFO)
 
@@ -266,6 +269,7 @@ def corrupt(host, space: Space) -> None:
         host.disk.corrupt_row(host.database, address)
 
 
+@pytest.mark.slow
 def test_a_damaged_record_is_repaired_from_the_other_nodes(caplog):
     async def main(sim):
         bucket, host = sim.store.bucket("b"), sim.host(3)
@@ -283,6 +287,7 @@ def test_a_damaged_record_is_repaired_from_the_other_nodes(caplog):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_node_gets_writes_whose_hints_were_damaged_from_the_other_replicas(caplog):
     async def main(sim):
         bucket = sim.store.bucket("b")
@@ -302,6 +307,7 @@ def test_a_node_gets_writes_whose_hints_were_damaged_from_the_other_replicas(cap
     simulate(main, nodes=4)
 
 
+@pytest.mark.slow
 def test_hints_are_taken_again_once_the_node_that_they_are_for_is_started():
     async def main(sim):
         bucket = sim.store.bucket("b")
@@ -327,6 +333,7 @@ def test_hints_are_taken_again_once_the_node_that_they_are_for_is_started():
     simulate(main, nodes=4, hint_bytes=1 << 20)
 
 
+@pytest.mark.slow
 def test_a_directory_that_is_too_old_waits_for_the_nodes_that_have_its_data(caplog):
     async def main(sim):
         bucket, host = sim.store.bucket("b"), sim.host(3)
@@ -352,6 +359,7 @@ def test_a_directory_that_is_too_old_waits_for_the_nodes_that_have_its_data(capl
     simulate(main, replicas=2, forget_after_s=1.0, exchange_interval_s=1.0)
 
 
+@pytest.mark.slow
 def test_a_node_whose_address_another_one_has_got_is_found_at_its_next_one(caplog):
     async def main(sim):
         host = sim.host(3)

@@ -177,6 +177,7 @@ def directory(tmp_path):
     shutil.rmtree(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "found",
     [

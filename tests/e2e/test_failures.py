@@ -42,6 +42,7 @@ def names(found: dynamo_py.Fetched) -> frozenset[str]:
     return frozenset(value.decode() for value in found.values)
 
 
+@pytest.mark.slow
 async def test_no_acknowledged_put_is_lost_while_each_node_in_turn_is_killed(cluster):
     history = History()
     counter = iter(range(PUTS))
@@ -102,6 +103,7 @@ async def wait_state(store: dynamo_py.Store, name: str, wanted: str) -> None:
             await trio.sleep(0.05)
 
 
+@pytest.mark.slow
 async def test_every_call_succeeds_with_a_dead_node_whose_death_and_return_are_noticed(cluster):
     async with dynamo_py.connect(*cluster.addresses[1:], **cluster.access) as store:
         bucket = store.bucket("killed")
@@ -122,6 +124,7 @@ async def test_every_call_succeeds_with_a_dead_node_whose_death_and_return_are_n
         await wait_state(store, "n1", "up")
 
 
+@pytest.mark.slow
 async def test_with_two_replicas_dead_a_put_raises_quorum_not_met_with_its_facts(cluster):
     async with dynamo_py.connect(cluster.addresses[0], **cluster.access) as store:
         bucket = store.bucket("quorum")

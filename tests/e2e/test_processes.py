@@ -17,6 +17,8 @@ import dynamo_py
 from dyn_cli.bench.servers import used
 from ports import free_ports
 
+pytestmark = pytest.mark.slow
+
 
 class Command:
     """`dyn-cli node run --processes 2`, and its nodes."""

@@ -38,6 +38,7 @@ async def as_writer(cluster, tmp_path):
     return run
 
 
+@pytest.mark.slow
 async def test_a_bucket_without_the_right_is_named_before_anything_is_done(
     cluster, as_writer, tmp_path
 ):

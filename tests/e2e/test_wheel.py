@@ -22,6 +22,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 TOPS = {"dynamo_py", "dyn_cli", "pytest_dynamo_py", "shopping_cart", "dynamo_py.pth"}
 """What the wheel puts among the packages of others."""

@@ -18,6 +18,8 @@ from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, is_expired, read_all
 from simulated_feeds import NO_REPAIR, fill, grow, roll_back_all, rolling_restart, simulated, until
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86_400
 KEYS = 12
 

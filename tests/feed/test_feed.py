@@ -19,6 +19,7 @@ def records_on(sim):
     return sum(node.committer.stats().records for node in sim.nodes.values())
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_a_feed_starts_with_the_existing_keys_and_resumes_with_the_changes(sim, bucket):
     values = await fill(bucket, 40)
@@ -32,6 +33,7 @@ async def test_a_feed_starts_with_the_existing_keys_and_resumes_with_the_changes
     assert sorted((await read_all(bucket, cursor))[0]) == [("k1", 1), ("k2", None)]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_reader_that_restarts_after_every_change_gets_each_key(sim, bucket):
     start = await cursor_now(bucket)
@@ -62,6 +64,7 @@ async def test_a_reader_that_has_caught_up_waits_and_is_woken_by_a_write(sim, bu
         assert sim.now - written_s < 0.1
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_a_write_that_arrives_late_as_a_hint_is_seen(sim, bucket):
     cursor = await cursor_now(bucket)
@@ -111,6 +114,7 @@ async def test_a_state_is_on_a_majority_before_it_is_shown(sim, bucket):
     assert sum(node.replica.get(partition, b"b\0k") == record for node in sim.nodes.values()) >= 2
 
 
+@pytest.mark.slow
 @simulated(forget_after_s=1)
 async def test_a_paused_reader_delays_no_collection_and_still_sees_deletes_and_expiries(
     sim, bucket
@@ -124,6 +128,7 @@ async def test_a_paused_reader_delays_no_collection_and_still_sees_deletes_and_e
     assert dict((await read_all(bucket, cursor))[0]) == {"deleted": None, "expired": None}
 
 
+@pytest.mark.slow
 @simulated(forget_after_s=1)
 async def test_a_cursor_survives_the_replacement_of_all_nodes(sim, bucket):
     await fill(bucket, 30)
@@ -143,6 +148,7 @@ async def test_a_cursor_survives_the_replacement_of_all_nodes(sim, bucket):
     assert sorted((await read_all(bucket, cursor))[0]) == sorted(expected.items())
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cursor_survives_a_crash_of_all_nodes(sim, bucket):
     cursor = await cursor_now(bucket)
@@ -157,6 +163,7 @@ async def test_a_cursor_survives_a_crash_of_all_nodes(sim, bucket):
     assert (await read_all(bucket, cursor))[0] == [("new", 1)]
 
 
+@pytest.mark.slow
 @simulated(5, partitions=16)
 async def test_partitions_without_a_majority_wait_while_the_others_continue(sim, bucket):
     start = await cursor_now(bucket)
@@ -182,6 +189,7 @@ async def test_partitions_without_a_majority_wait_while_the_others_continue(sim,
         assert seen | dict((await read_all(bucket, cursor))[0]) == values
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_a_group_needs_only_the_replicas_of_its_partition(sim, bucket):
     orders = sim.store.bucket("sorted/orders", codec="json")
@@ -203,6 +211,7 @@ async def test_strong_keys_and_data_types_are_seen_as_soon_as_they_are_acknowled
             assert seen == [("c", total)]
 
 
+@pytest.mark.slow
 @simulated(change_log_s=20)
 async def test_a_cursor_that_is_older_than_the_log_expires_at_the_first_request(sim, bucket):
     cursor = await cursor_now(bucket)

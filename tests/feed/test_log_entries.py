@@ -85,6 +85,7 @@ def test_a_batch_of_an_older_release_ends_all_coverage():
     assert not store.restart().coverage
 
 
+@pytest.mark.slow
 def test_an_entry_takes_at_most_its_key_and_ten_bytes_even_with_one_put_per_commit():
     rng, store = random.Random(1), started(range(256), first_time=2**57)
 

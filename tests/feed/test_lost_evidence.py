@@ -21,6 +21,7 @@ async def mark_restored(sim):
     await sim.store.low_level.requests.ask(ExpireCursors(b"b\0"), timeout_s=5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survivor", ["skipped", "rolled back"])
 @simulated()
 async def test_a_cursor_expires_if_the_only_complete_log_lacks_its_states(sim, bucket, survivor):
@@ -63,6 +64,7 @@ def test_a_skipped_node_does_not_become_a_witness_while_its_partition_waits():
         assert not Sweep(position).has_witness(0, [b"skipped"])
 
 
+@pytest.mark.slow
 @simulated(replicas=1)
 async def test_a_node_for_which_the_reader_has_waited_is_a_witness(sim, bucket):
     feed = bucket.changes(await cursor_now(bucket))
@@ -75,6 +77,7 @@ async def test_a_node_for_which_the_reader_has_waited_is_a_witness(sim, bucket):
     assert dict((await read_all(bucket, feed.cursor))[0]) == values
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_restore_is_remembered_after_all_nodes_are_replaced(sim, bucket):
     await fill(bucket, KEYS)
@@ -92,6 +95,7 @@ async def test_a_restore_is_remembered_after_all_nodes_are_replaced(sim, bucket)
         await read_all(bucket, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", ["wiped", "down"])
 @simulated()
 async def test_a_node_that_has_missed_a_restore_does_not_revive_a_cursor(sim, bucket, others):
@@ -124,6 +128,7 @@ async def test_a_restore_is_remembered_after_n_is_lowered(sim, bucket):
         await read_all(bucket, cursor, "g/")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("added", [0, 2])
 @pytest.mark.parametrize("is_caught_up", [False, True])
 @simulated()
@@ -174,6 +179,7 @@ async def poll_without(sim, down, bucket, cursors):
     await rolling_restart(sim, *down)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("paused", "down"), [(1, ()), (2, ()), (3, ()), (3, (1, 2))], ids=str)
 @simulated(partitions=16)
 async def test_a_join_keeps_the_evidence_of_a_majoritys_rollback(sim, bucket, paused, down):
@@ -199,6 +205,7 @@ async def test_a_join_keeps_the_evidence_of_a_majoritys_rollback(sim, bucket, pa
             await read_all(bucket, cursor, group)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", [(1,), (1, 4), (4, 5)], ids=str)
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 @simulated(partitions=16)
@@ -217,6 +224,7 @@ async def test_a_waiting_partition_remembers_its_last_read(sim, bucket, is_rolle
             await read_all(bucket, cursor, group)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skipped", [1, 2, 3])
 @simulated(partitions=16)
 async def test_nodes_that_join_together_do_not_inherit_the_same_outage(sim, bucket, skipped):

@@ -11,6 +11,8 @@ from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
 from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated
 
+pytestmark = pytest.mark.slow
+
 KEYS = 40
 
 

@@ -31,6 +31,7 @@ def test_the_example_in_the_readme_prints_what_it_should(monkeypatch, capsys):
     assert printed[-2:] == ["ada sees ben SUSPECT", "ada sees ben DOWN"]
 
 
+@pytest.mark.slow
 def test_the_example_imports_nothing_of_the_store():
     imports = example().split("agents:")[0]
     check = "import sys; print(*{name.split('.')[0] for name in sys.modules})"

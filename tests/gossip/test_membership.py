@@ -251,6 +251,7 @@ records = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(records, st.booleans(), st.integers(0, 3)), max_size=15))
 def test_the_changes_add_up_to_the_table_whatever_is_received(history):
     membership = make(members_max=4, queue_max=16, forget_after_s=2)

@@ -93,6 +93,7 @@ messages = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(messages)
 def test_a_decoded_message_equals_the_encoded_one(message):
     assert decode(encode(message)) == message
@@ -109,6 +110,7 @@ def test_random_bytes_are_refused(payload):
         decode(payload)
 
 
+@pytest.mark.slow
 @given(messages, st.data())
 def test_a_damaged_message_is_refused_or_still_valid(message, data):
     payload = bytearray(encode(message))

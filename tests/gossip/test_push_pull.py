@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -98,6 +99,7 @@ def test_a_small_table_is_not_cut_into_ranges():
     assert isinstance(first_answer(table_of(dict.fromkeys(range(32), 0))), RangeDigests)
 
 
+@pytest.mark.slow
 def test_the_ranges_of_the_largest_table_fit_into_one_message():
     table = MemberTable(ME, members_max=65_536)
     for number in range(65_535):

@@ -23,6 +23,7 @@ def is_payload_known(cluster, of: int) -> bool:
     return all(1 in cluster.seen(number, of).payloads for number in cluster.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [10, 50])
 def test_dissemination_time_grows_with_the_logarithm_of_the_nodes(simulation, nodes):
     cluster = quiet_cluster(simulation, seed=nodes, nodes=nodes)
@@ -41,6 +42,7 @@ def test_the_traffic_of_a_node_does_not_grow_with_the_cluster(simulation, nodes)
     assert (cluster.bytes_sent - before) / nodes / 20.0 < 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "loss", "seconds"), [(2, 0.05, 600.0), (3, 0.05, 600.0), (20, 0.1, 100.0)]
 )
@@ -137,6 +139,7 @@ def test_a_restarted_node_learns_the_version_of_its_last_payload(simulation):
         assert cluster.seen(number, 2).payloads == {1: Payload(1001, b"second life")}
 
 
+@pytest.mark.slow
 def test_the_halves_of_a_split_network_find_each_other_again(simulation):
     for seed in range(2):
         cluster = quiet_cluster(simulation, seed=seed, nodes=10)

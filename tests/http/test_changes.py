@@ -170,6 +170,7 @@ def stall(node, stack, count):
     wait_for_streams(node, lambda streams: all(each.blocked_s > 0.1 for each in streams))
 
 
+@pytest.mark.slow
 def test_a_stalled_stream_holds_less_than_half_a_megabyte(node):
     node.store.bucket("b").overwrite_many({str(n): b"v" * 8000 for n in range(1000)})
     with ExitStack() as stack:
@@ -180,6 +181,7 @@ def test_a_stalled_stream_holds_less_than_half_a_megabyte(node):
         assert tracemalloc.get_traced_memory()[0] < 10 * 500_000
 
 
+@pytest.mark.slow
 def test_stalled_streams_with_large_values_are_closed_beyond_the_limit(node, monkeypatch):
     monkeypatch.setattr(event_streams, "STALLED_S", 0.1)
     monkeypatch.setattr(server, "SWEEP_S", 0.05)

@@ -108,6 +108,7 @@ async def test_two_tasks_share_the_rate(nursery, autojump_clock):
     assert granted == [round(k / RATE_MIN, 3) for k in range(6)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knee", [60.0, 250.0])
 async def test_the_rate_settles_where_latency_begins_to_grow(nursery, knee, autojump_clock):
     throttle = Throttle()
@@ -137,6 +138,7 @@ async def test_background_work_gets_the_lowest_rate_however_slow_clients_are(
     assert foreground.rate(5) >= RATE_MIN * 0.9
 
 
+@pytest.mark.slow
 async def test_the_baseline_follows_a_foreground_that_became_slower_by_itself(
     nursery, autojump_clock
 ):
@@ -261,6 +263,7 @@ def test_the_baseline_is_learned_without_background_work():
     assert control.baseline_s == pytest.approx(0.010, rel=0.01)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+import pytest
 import trio
 import trio.testing
 from hypothesis import given, settings
@@ -102,6 +103,7 @@ class Run:
             await trio.lowlevel.checkpoint()
 
 
+@pytest.mark.slow
 def test_every_callback_is_called_exactly_once(new_pair):
     @given(steps)
     @settings(max_examples=150)

@@ -6,6 +6,7 @@ import gc
 import weakref
 from contextlib import asynccontextmanager
 
+import pytest
 import trio
 import trio.testing
 
@@ -82,6 +83,7 @@ async def test_many_frames_are_sent_before_the_pass_ends(new_answers, monkeypatc
         assert ours._outbound_bytes == 0
 
 
+@pytest.mark.slow
 async def test_what_the_socket_cannot_take_at_once_follows_in_order(new_answers):
     async with two_links() as (ours, _):
         answers = new_answers()

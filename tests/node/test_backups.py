@@ -24,6 +24,8 @@ from dynamo_py.wire.client.backups import (
     SavedValue,
 )
 
+pytestmark = pytest.mark.slow
+
 RELEASED = Path(__file__).parents[1] / "released"
 CENTURY_S = 100 * 365 * 24 * 3600
 KEYS = [f"key{number}" for number in range(60)]

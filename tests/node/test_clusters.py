@@ -27,6 +27,7 @@ async def test_a_single_node_founds_a_cluster_and_serves_requests(cluster):
         assert (await store.bucket(BUCKET).get("k")).values == (b"v",)
 
 
+@pytest.mark.slow
 async def test_new_nodes_get_their_share_of_tokens_and_copies_that_may_vote(cluster):
     await cluster.start_many(3)
     owned = [len(n.view.ring.tokens_of(n.view.me)) for n in cluster.nodes]
@@ -35,6 +36,7 @@ async def test_new_nodes_get_their_share_of_tokens_and_copies_that_may_vote(clus
         assert (len(node.in_sync_replicas.held()), node.in_sync_replicas.non_voting()) == (32, 0)
 
 
+@pytest.mark.slow
 async def test_a_value_that_is_put_at_one_node_is_read_at_another(cluster):
     await cluster.start_many(3)
     async with cluster.store_at("n1") as one, cluster.store_at("n3") as other:
@@ -47,6 +49,7 @@ async def test_a_value_that_is_put_at_one_node_is_read_at_another(cluster):
         assert not (await one.bucket(BUCKET).get("k")).exists
 
 
+@pytest.mark.slow
 async def test_there_are_as_many_replicas_as_members_up_to_n(cluster):
     await cluster.start("n1")
     assert cluster["n1"].view.ring.replicas_in_force == 1
@@ -57,6 +60,7 @@ async def test_there_are_as_many_replicas_as_members_up_to_n(cluster):
     assert all(len(primaries) == 3 for primaries in cluster.sets_of_primaries())
 
 
+@pytest.mark.slow
 async def test_nodes_that_are_started_at_the_same_time_all_join(cluster):
     await cluster.start("n1")
     async with trio.open_nursery() as nursery:
@@ -92,6 +96,7 @@ async def test_a_second_node_of_the_same_name_is_refused(cluster, tmp_path, capl
 # --- restarts and crashes -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_node_has_kept_its_data_after_a_restart(cluster):
     await cluster.start_many(3)
     keys = [f"k{number}" for number in range(50)]
@@ -114,6 +119,7 @@ async def test_a_node_has_kept_its_data_after_a_restart(cluster):
 # --- lost directories ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_node_that_lost_its_directory_gets_its_id_and_its_data_back(cluster, tmp_path):
     await cluster.start_many(3)
     keys = [f"k{number}" for number in range(30)]
@@ -150,6 +156,7 @@ async def end_of_restart(cluster, name: str) -> NodeRemoved | None:
     return cluster.runs[name].end
 
 
+@pytest.mark.slow
 async def test_a_removed_node_comes_back_only_as_a_new_one_on_an_empty_directory(
     cluster, tmp_path, caplog
 ):

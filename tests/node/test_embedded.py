@@ -38,6 +38,7 @@ async def test_an_embedded_node_keeps_its_data_between_runs(tmp_path):
         assert [key async for key in node.store.bucket("b").scan()] == ["k"]
 
 
+@pytest.mark.slow
 async def test_a_program_that_runs_again_and_again_leaves_its_keys_small(tmp_path):
     sizes, held = [], []
     for run in range(30):
@@ -100,6 +101,7 @@ async def test_the_body_may_be_cancelled(tmp_path):
         assert (await node.store.bucket("b").get("k")).values == (b"v",)
 
 
+@pytest.mark.slow
 async def test_a_directory_is_open_in_one_process_at_a_time(tmp_path):
     command = [sys.executable, "-c", HOLDER, str(tmp_path / "data")]
     async with trio.open_nursery() as nursery:

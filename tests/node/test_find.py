@@ -78,6 +78,7 @@ async def check(store, people) -> None:
     assert await find(store, "age", 30, 39) == older
 
 
+@pytest.mark.slow
 async def test_what_is_found_is_what_the_records_have(cluster):
     await cluster.start_many(3)
     people: dict = {}
@@ -99,6 +100,7 @@ async def test_what_is_found_is_what_the_records_have(cluster):
         await check(store, people)
 
 
+@pytest.mark.slow
 async def test_the_first_find_has_an_index_built_without_further_permits(cluster):
     await cluster.start_many(3)
     permits = trio.Semaphore(0)
@@ -116,6 +118,7 @@ async def test_the_first_find_has_an_index_built_without_further_permits(cluster
         await wait_indexed(cluster)
 
 
+@pytest.mark.slow
 async def test_nodes_that_join_have_the_entries_of_their_partitions(cluster):
     await cluster.start_many(1)
     people: dict = {}
@@ -294,6 +297,7 @@ def record_gets(node) -> list[bytes]:
     return keys
 
 
+@pytest.mark.slow
 async def test_records_that_come_with_entries_are_the_newest(cluster):
     await cluster.start_many(4)
     choice, newest = random.Random(1), {}
@@ -319,6 +323,7 @@ async def test_records_that_come_with_entries_are_the_newest(cluster):
             assert await found_at(node, city) == expected
 
 
+@pytest.mark.slow
 async def test_a_find_sees_the_deletes_that_only_its_coordinator_has(cluster):
     await cluster.start_many(4)
     async with cluster.store_at("n1") as store:
@@ -355,6 +360,7 @@ async def test_only_large_and_strong_records_need_gets(cluster, bucket, size_byt
         assert len(read) == gets
 
 
+@pytest.mark.slow
 async def test_a_spare_node_is_asked_only_if_another_node_fails(cluster, monkeypatch):
     monkeypatch.setattr(find_coordinator, "SPARE_S", math.inf)
     await cluster.start_many(3)

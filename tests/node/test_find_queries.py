@@ -170,6 +170,7 @@ def random_query(choice: random.Random, count: int):
     return asked, options, readings, lambda entry: entry[:at] == pinned and is_in(entry[at])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "entries_max", "oversized_max"), [(1, 1000, 256), (2, 12, 256), (3, 12, 1)]
 )

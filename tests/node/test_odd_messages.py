@@ -136,6 +136,7 @@ async def test_a_message_that_clients_do_not_send_is_refused(tmp_path):
             await embedded.node.requests.ask(Gossip(b"rumour"), timeout_s=5)
 
 
+@pytest.mark.slow
 async def test_no_message_meets_an_unexpected_error(tmp_path, caplog):
     draw = random.Random(SEED)
     async with dynamo_py.open_node(data_dir=tmp_path, name="n1", partitions=4) as embedded:

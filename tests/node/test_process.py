@@ -104,6 +104,7 @@ def test_a_signal_ends_a_process_at_once_that_still_reads_its_store():
     assert (done.returncode, done.stdout) == (0, "")
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_stop_ends_even_if_nobody_reads_what_it_is_doing():
     script = """if True:
         import signal, time

@@ -32,6 +32,7 @@ async def garbage_of(use):
     return {kind for kind in kinds if kind.startswith(PACKAGES)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["plain", "strong/b"])
 def test_reads_writes_and_feeds_leave_no_cycles(name):
     async def main(sim):
@@ -50,6 +51,7 @@ def test_reads_writes_and_feeds_leave_no_cycles(name):
     assert not Simulation(1, 3, partitions=8).run(main)
 
 
+@pytest.mark.slow
 def test_a_proposal_that_cannot_be_stored_leaves_no_cycles(monkeypatch):
     def accept(self, puts, on_commit):
         raise MemoryError

@@ -147,6 +147,7 @@ async def test_a_renamed_bucket_keeps_what_it_inherited(store, old, new, resolve
     assert bool(report.notes) == new.startswith("strong/")
 
 
+@pytest.mark.slow
 async def test_an_index_gets_its_codec_from_a_type_that_another_node_has_just_set(cluster):
     await cluster.start_many(3)
     saved = {}

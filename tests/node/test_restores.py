@@ -43,6 +43,7 @@ def test_only_restored_write_ids_have_an_original_time():
     assert original_timestamp_of(restored_write_id(12_345, 2**32 + 1)) == 12_345
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUCKETS)
 async def test_the_newest_backup_wins_in_any_order_of_merges(store, tmp_path, name):
     bucket, places = store.bucket(name), [Folder(tmp_path / day) for day in ("sun", "mon", "tue")]
@@ -60,6 +61,7 @@ async def test_the_newest_backup_wins_in_any_order_of_merges(store, tmp_path, na
     assert await restore(places[-1], store) == 0
 
 
+@pytest.mark.slow
 async def test_a_backup_of_restored_values_has_their_original_times(store, tmp_path):
     first, second = Folder(tmp_path / "first"), Folder(tmp_path / "second")
     await store.bucket("plain").put("key", b"value")
@@ -70,6 +72,7 @@ async def test_a_backup_of_restored_values_has_their_original_times(store, tmp_p
     assert list(rows_of(second, after.records[0])) == list(rows_of(first, before.records[0]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUCKETS)
 async def test_a_value_keeps_its_own_expiry_in_a_bucket_with_a_ttl(store, tmp_path, name):
     first, second = Folder(tmp_path / "first"), Folder(tmp_path / "second")
@@ -109,6 +112,7 @@ async def test_replace_also_replaces_values_that_a_wrong_clock_has_dated_ahead(s
     assert await contents(store, "plain") == {"key": (b"good",)}
 
 
+@pytest.mark.slow
 async def test_a_value_that_a_later_delete_hides_comes_back(store, tmp_path):
     place, bucket = Folder(tmp_path / "backup"), store.bucket("plain")
     seen = await bucket.put("key", b"first")
@@ -140,6 +144,7 @@ async def test_the_comparison_finds_keys_that_were_acknowledged_but_not_written(
         assert result.examples[KeyStatus.MISSING] == [b"plain\0b"]
 
 
+@pytest.mark.slow
 async def test_a_scan_and_single_reads_find_the_same_differences(make_cluster, tmp_path):
     cluster, place = make_cluster(partitions=2), Folder(tmp_path / "backup")
     await cluster.start("n1")
@@ -157,6 +162,7 @@ async def test_a_scan_and_single_reads_find_the_same_differences(make_cluster, t
             assert (await run.survey()).counts == by_key.counts == counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_an_interrupted_restore_ends_right_whatever_happens_in_between(
     store, tmp_path, monkeypatch, seed
@@ -182,6 +188,7 @@ async def test_an_interrupted_restore_ends_right_whatever_happens_in_between(
         assert await contents(store, name) == dict.fromkeys(keys, (b"good",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*BUCKETS, "no_siblings/carts"])
 async def test_replace_keeps_a_write_that_follows_the_survey(store, tmp_path, name):
     place, bucket = Folder(tmp_path / "backup"), store.bucket(name)
@@ -198,6 +205,7 @@ async def test_replace_keeps_a_write_that_follows_the_survey(store, tmp_path, na
         assert run.deleted == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUCKETS)
 async def test_a_write_after_a_restore_is_newer_although_the_old_clock_was_ahead(
     store, tmp_path, name

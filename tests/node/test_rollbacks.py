@@ -10,6 +10,8 @@ import pytest
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.wire.client.values import Get, Quorum
 
+pytestmark = pytest.mark.slow
+
 BUCKET = "bucket"
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from dynamo_py.causality import decode_record
 from dynamo_py.runtime.loop.real_clock import RealClock
+
+pytestmark = pytest.mark.slow
 
 BUCKET = "bucket"
 KEYS = [f"key{number}" for number in range(6)]

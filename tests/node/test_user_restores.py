@@ -51,6 +51,7 @@ async def restore(store, saved=SAVED, origin=OTHER_ID, *, is_everything=True, is
     return await apply_settings(requests, saved, manifest, selection, is_dry_run=is_dry_run)
 
 
+@pytest.mark.slow
 async def test_each_change_is_reported_and_in_the_audit_log_of_each_member(secure, tmp_path):
     await secure.cluster.start_many(2)
     async with secure.admin_at("n1") as store:
@@ -111,6 +112,7 @@ async def test_withdrawn_access_stays_withdrawn_for_clients_of_both_releases(sec
     assert not report.changes + report.failures
 
 
+@pytest.mark.slow
 async def test_a_node_without_a_majority_restores_no_user(secure, monkeypatch):
     monkeypatch.setattr(users, "TIMEOUT_S", 0.3)
     await secure.cluster.start_many(2)

@@ -23,6 +23,7 @@ def secure(make_cluster, tmp_path, monkeypatch) -> Secure:
     return Secure(make_cluster, tmp_path)
 
 
+@pytest.mark.slow
 async def test_a_change_is_in_force_on_all_nodes_and_on_those_that_join_later(secure):
     cluster = secure.cluster
     await cluster.start_many(2)
@@ -51,6 +52,7 @@ async def test_the_right_to_write_to_a_prefix_is_enough_to_queue_for_its_locks(s
             await store.lock("bob/job").__aenter__()
 
 
+@pytest.mark.slow
 async def test_a_node_that_was_away_does_not_bring_a_withdrawn_right_back(secure):
     cluster = secure.cluster
     await cluster.start_many(3)
@@ -65,6 +67,7 @@ async def test_a_node_that_was_away_does_not_bring_a_withdrawn_right_back(secure
     assert secure.may_write() == [False, False, False]
 
 
+@pytest.mark.slow
 async def test_a_node_without_a_certificate_brings_no_admin_into_a_cluster_on_its_conversion(
     secure,
 ):
@@ -95,6 +98,7 @@ async def test_a_role_that_is_removed_is_not_given_to_anybody_when_its_name_retu
     assert secure.may_write() == [False]
 
 
+@pytest.mark.slow
 async def test_a_revoked_certificate_ends_its_connections_and_opens_no_others(secure, monkeypatch):
     monkeypatch.setattr(node_security, "LOOK_S", 0.05)
     await secure.cluster.start("n1")
@@ -109,6 +113,7 @@ async def test_a_revoked_certificate_ends_its_connections_and_opens_no_others(se
             await store.admin.users()
 
 
+@pytest.mark.slow
 async def test_renewed_certificates_keep_requests_going_when_the_former_ones_expire(
     make_cluster, tmp_path, monkeypatch
 ):
@@ -136,6 +141,7 @@ async def test_renewed_certificates_keep_requests_going_when_the_former_ones_exp
             await wait_for_puts()
 
 
+@pytest.mark.slow
 async def test_nodes_get_names_of_their_own_one_after_the_other_while_requests_go_on(
     make_cluster, tmp_path, monkeypatch
 ):
@@ -159,6 +165,7 @@ async def test_nodes_get_names_of_their_own_one_after_the_other_while_requests_g
             await wait_for_puts()
 
 
+@pytest.mark.slow
 async def test_each_member_records_who_has_joined_and_who_has_changed_users(secure, tmp_path):
     cluster = secure.cluster
     await cluster.start_many(2)

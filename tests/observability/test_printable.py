@@ -22,6 +22,7 @@ def test_text_is_one_line_that_can_be_seen(text):
     assert text.isprintable() == (printable(text) == text)
 
 
+@pytest.mark.slow
 @given(st.recursive(ANY, lambda inner: st.dictionaries(ANY, inner)))
 def test_a_json_document_means_what_it_meant(document):
     shown = printable_json(json.dumps(document, ensure_ascii=False))

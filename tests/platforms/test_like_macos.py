@@ -94,6 +94,7 @@ assert files_max() > 256
 """
 
 
+@pytest.mark.slow
 def test_an_embedded_node_serves_all_three_clients_and_flushes_the_drive_cache(tmp_path):
     log = tmp_path / "syncs"
     assert python(tmp_path, "-c", EMBEDDED, SYNC_LOG=str(log)) == "kqueue\n"

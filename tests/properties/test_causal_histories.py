@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import permutations
 
+import pytest
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -39,6 +40,8 @@ from dynamo_py.causality import (
     vector_of,
 )
 from dynamo_py.causality import attempts as memory
+
+pytestmark = pytest.mark.slow
 
 # --- the oracle ---------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -39,6 +40,7 @@ class Replicas:
 choices = st.lists(st.integers(0, 2**16 - 1), min_size=2 * ROUNDS, max_size=2 * ROUNDS)
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(choices, st.integers(1, 3))
 def test_two_clients_that_read_before_each_of_100_writes_leave_at_most_2_siblings(order, number):

@@ -23,6 +23,7 @@ from simulated_regions import caught_up, contents, eventually, in_regions, run_a
 SMALL = {"eu": 1, "us": 1}
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_a_feed_shows_remote_writes_when_they_arrive(sim, eu, us):
     sim.cut("us")
@@ -56,6 +57,7 @@ async def test_a_cursor_is_valid_only_in_its_own_region(sim, eu, us):
             await read_all(again.bucket("b"), cursor)
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3, "us": 1})
 async def test_an_isolated_minority_backs_up_and_restores(sim, eu, us, place):
     await eu.bucket("strong/s").put("k", b"v")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from simulated_regions import caught_up, eventually, in_regions, lag_s, records_in
 
 
+@pytest.mark.slow
 @in_regions({"eu": 2, "us": 2}, replicas=2, exchange_interval_s=600)
 async def test_a_write_counts_towards_the_lag_after_its_coordinator_has_failed(sim, eu, us):
     await caught_up(sim)
@@ -22,6 +24,7 @@ async def test_a_write_counts_towards_the_lag_after_its_coordinator_has_failed(s
     await eventually(lambda: records_in(sim, "us") == 2 and not lag_s(sim.nodes[other]))
 
 
+@pytest.mark.slow
 @in_regions({"eu": 1, "us": 1}, replicas=1)
 async def test_a_full_region_does_not_fetch_the_same_record_continuously(sim, eu, us):
     sim.host(2).disk.fill(reserve_bytes=10**4)

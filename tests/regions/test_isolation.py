@@ -16,6 +16,8 @@ from dynamo_py.testing.machines.network import Pipe
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from simulated_regions import caught_up, eventually, in_regions
 
+pytestmark = pytest.mark.slow
+
 MINORITY = {"eu": 6, "us": 3}
 
 

@@ -13,6 +13,8 @@ from dynamo_py.errors import NodeRemoved
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from simulated_regions import eventually, in_regions
 
+pytestmark = pytest.mark.slow
+
 PAIRS = {"eu": 2, "us": 2}
 
 

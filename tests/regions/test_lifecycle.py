@@ -28,6 +28,7 @@ async def start_nodes(sim, region, count=3):
     await eventually(are_waiting)
 
 
+@pytest.mark.slow
 @in_regions({"main": 3})
 async def test_a_new_region_rejects_clients_until_it_has_the_data(sim, main):
     await fill(main)
@@ -55,6 +56,7 @@ async def test_too_few_nodes_are_named_together_with_a_misspelt_region(sim, eu):
     assert len(sim.nodes[1].view.nodes) == 3
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_a_region_leaves_only_after_the_others_have_its_writes(sim, eu, us):
     sim.cut("us")
@@ -68,6 +70,7 @@ async def test_a_region_leaves_only_after_the_others_have_its_writes(sim, eu, us
     assert await states(eu) == {"eu": "active"}
 
 
+@pytest.mark.slow
 @in_regions(forget_after_s=1)
 async def test_a_lost_region_is_removed_in_one_step_and_its_name_can_be_reused(sim, eu, us):
     await fill(eu)
@@ -85,6 +88,7 @@ async def test_a_lost_region_is_removed_in_one_step_and_its_name_can_be_reused(s
         assert await contents(again.bucket("b")) == VALUES
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_neither_the_home_nor_the_last_region_can_be_removed(sim, eu, us):
     with pytest.raises(WrongState, match="eu is the home"):
@@ -105,6 +109,7 @@ async def test_a_new_region_must_suit_the_quorums_of_the_buckets(sim, eu, replic
         await eu.admin.add_region("us", replicas=replicas)
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_a_region_cannot_start_to_leave_while_its_heir_is_down(sim, eu, us):
     sim.cut("us")
@@ -114,6 +119,7 @@ async def test_a_region_cannot_start_to_leave_while_its_heir_is_down(sim, eu, us
     assert not (await us.bucket("b").put("k", b"v")).degraded
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_a_leaving_region_stays_if_the_other_region_is_lost(sim, eu, us):
     await fill(eu)
@@ -130,6 +136,7 @@ async def test_a_leaving_region_stays_if_the_other_region_is_lost(sim, eu, us):
     assert (await us.bucket("strong/b").get("k")).one() == b"v"
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3})
 async def test_a_region_that_was_never_filled_cannot_stay_as_the_last(sim, eu):
     await fill(eu)
@@ -143,6 +150,7 @@ async def test_a_region_that_was_never_filled_cannot_stay_as_the_last(sim, eu):
             await us.admin.remove_region("eu", force=True)
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3})
 async def test_a_filling_region_causes_neither_scans_nor_lag_in_its_source(sim, eu, monkeypatch):
     await fill(eu)

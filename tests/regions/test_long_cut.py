@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from simulated_regions import caught_up, contents, eventually, in_regions, records_in
@@ -9,6 +10,7 @@ from simulated_regions import caught_up, contents, eventually, in_regions, recor
 DAY_S = 86_400
 
 
+@pytest.mark.slow
 @in_regions({"eu": 2, "us": 1}, replicas=1, forget_after_s=1)
 async def test_expiry_drops_indexes_and_sorted_buckets_agree_after_the_cut(sim, eu, us):
     await eu.admin.set_bucket("people", codec="json", index="city")

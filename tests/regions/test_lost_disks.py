@@ -8,6 +8,8 @@ import trio
 from dynamo_py.storage.engine import Space
 from simulated_regions import caught_up, contents, eventually, in_regions, records_in, states
 
+pytestmark = pytest.mark.slow
+
 
 async def collect_a_tombstone(sim, eu):
     """Copy the disks of ``us`` while a key exists. Then delete the key, and keep another."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.regions.missed_writes import EARLIER_S
 from dynamo_py.replica.change_log.entries import EntryStore, LogPage
 from simulated_regions import caught_up, contents, eventually, in_regions, records_in
+
+pytestmark = pytest.mark.slow
 
 KEYS = [f"k{number}" for number in range(2600)]
 

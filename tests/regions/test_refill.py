@@ -13,6 +13,8 @@ from dynamo_py.maintenance.recovery.refill import refilling
 from dynamo_py.storage.engine import Space
 from simulated_regions import caught_up, eventually, in_regions, records_in
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"k{at}" for at in range(16)]
 NO_CHECKS = {"exchange_interval_s": 3600}
 """Regular comparisons would soon hide a replica that is in sync too early."""

@@ -10,6 +10,8 @@ from dynamo_py.errors import InvalidRequest, QuorumNotMet, WrongState
 from dynamo_py.wire.region_entries import VersionedCount
 from tests.helpers.simulated_regions import contents, eventually, in_regions, records_in
 
+pytestmark = pytest.mark.slow
+
 KEYS = {f"k{i}": [b"v"] for i in range(20)}
 
 

@@ -16,6 +16,8 @@ from dynamo_py.regions.window import WINDOW_BYTES_FIRST
 from dynamo_py.testing.machines.network import Pipe
 from simulated_regions import caught_up, contents, eventually, in_regions, lag_s, records_in
 
+pytestmark = pytest.mark.slow
+
 
 @in_regions()
 async def test_a_put_is_answered_locally_and_reaches_the_other_region(sim, eu, us):

@@ -149,6 +149,7 @@ def seen_by_readers(state) -> dict[str, object]:
     return found | {f"set {n}": state.members(f"set {n}") for n in "ab"}
 
 
+@pytest.mark.slow
 @seeds
 def test_counters_sets_and_maps_of_a_node_that_is_alone_have_few_parts(programs, seed):
     keeping, alone = programs()

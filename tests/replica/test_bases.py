@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -56,6 +57,7 @@ def test_a_hint_is_no_base(node):
     assert put(node, 3).base == 0
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_replacing_by_base_gives_the_same_copies_as_merging(make_node, data):
     """Two coordinators write; others are told of some writes, in any order, with or without."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from copy import copy
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -34,6 +35,7 @@ def write_of(number: int, *, sees_all: bool = False) -> Write:
     return Write(context, b"value %d" % number, number.to_bytes(16, "big"), False, 0)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.lists(st.sampled_from(PLACES), min_size=1), st.booleans()), max_size=6),
 )

@@ -287,6 +287,7 @@ def test_one_sibling_too_many_is_refused_with_what_to_do(full):
     assert full.replica.get(P, KEY) == before
 
 
+@pytest.mark.slow
 def test_siblings_beyond_the_size_of_an_answer_are_refused(node):
     half = bytes(SIBLINGS_BYTES_MAX // 2)
     put(node, half, 1)
@@ -344,6 +345,7 @@ def test_a_write_that_the_store_refused_leaves_no_dot_to_be_used_twice(node):
 WRITERS = 3
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_copies_descend_from_earlier_ones_and_dots_are_unique(make_node, data):
     nodes = [make_node(seed) for seed in range(WRITERS)]

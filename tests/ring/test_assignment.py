@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -43,6 +44,7 @@ def test_clashing_tokens_are_those_of_the_definition(drawn: tuple[Assignment, li
     assert set(tokens_in(assignment.clashing(domains))) == in_a_pair
 
 
+@pytest.mark.slow
 @given(assignments(), st.data())
 def test_a_chain_gives_a_node_one_more_token_and_causes_no_clash(
     drawn: tuple[Assignment, list[int]], data: st.DataObject

@@ -135,6 +135,7 @@ TIGHT: Situation = (
 )
 
 
+@pytest.mark.slow
 @example(TIGHT)
 @given(situations())
 def test_a_claim_is_balanced_and_final_whatever_the_order_of_the_claimants(
@@ -165,6 +166,7 @@ print(digest.hexdigest())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", ["1", "2"])
 def test_a_claim_is_the_same_in_every_process_and_every_version(seed: str) -> None:
     # Each node computes the target by itself. If versions disagreed, a cluster that runs two of
@@ -223,6 +225,7 @@ def test_a_ring_of_few_tokens_grows_to_24_nodes_and_shrinks_to_one(size: int) ->
         owners = target
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.integers(6, 16), st.lists(st.booleans(), min_size=1, max_size=12))
 def test_any_sequence_of_joins_and_departures_leaves_no_clash(
@@ -242,6 +245,7 @@ def test_any_sequence_of_joins_and_departures_leaves_no_clash(
         owners = target
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.integers(6, 9), st.data())
 def test_a_claim_in_the_middle_of_a_change_wastes_hardly_a_move(
@@ -317,6 +321,7 @@ def test_nodes_of_a_small_cluster_hold_their_fair_share_of_replicas(count: int, 
         assert max(load.values()) <= 1.1 * size * 3 / count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "mostly", "from_five"), [(64, 1.1, 1.5), (1024, 1.02, 1.3)])
 def test_small_clusters_waste_few_moves(size: int, mostly: float, from_five: float) -> None:
     members, owners = [0], (node(0),) * size
@@ -375,6 +380,7 @@ def test_more_than_n_zones_are_kept_apart(zones: int) -> None:
             assert clashes(labels, 3) <= 2, count
 
 
+@pytest.mark.slow
 def test_with_n_zones_replicas_are_balanced_without_extra_moves() -> None:
     owners = claim([node(0)] * 256, equal(range(6), zones=3), 3)
     for count in range(7, 25):

@@ -70,6 +70,7 @@ def model(ring: Ring, partition: int) -> tuple[list[Node], list[Node], int]:
     return primaries, fallbacks + second_ones, farthest + 1
 
 
+@pytest.mark.slow
 @given(rings())
 def test_preference_lists_agree_with_the_model(ring: Ring) -> None:
     lists = PreferenceLists(ring)
@@ -102,6 +103,7 @@ def test_with_fewer_zones_than_replicas_the_next_nodes_are_primaries() -> None:
     assert preference_list(ring, 0).primaries == (A, B, C)
 
 
+@pytest.mark.slow
 @given(rings())
 def test_replicas_are_spread_over_zones_as_evenly_as_their_nodes_allow(ring: Ring) -> None:
     ring = replace(ring, spreads_over_zones=True)
@@ -112,6 +114,7 @@ def test_replicas_are_spread_over_zones_as_evenly_as_their_nodes_allow(ring: Rin
         assert all(counts[zone] >= max(counts.values()) - 1 for zone in with_room)
 
 
+@pytest.mark.slow
 @given(rings())
 def test_spreading_changes_no_list_that_keeps_its_primaries(ring: Ring) -> None:
     old, new = (PreferenceLists(replace(ring, spreads_over_zones=on)) for on in (False, True))
@@ -136,6 +139,7 @@ def test_a_partition_past_the_end_is_refused() -> None:
         preference_list(Ring((A, B), replicas=1), 2)
 
 
+@pytest.mark.slow
 @given(rings(), st.data())
 def test_the_lists_of_a_later_ring_are_right_and_equal_ones_stay_the_same_objects(
     ring: Ring, data: st.DataObject

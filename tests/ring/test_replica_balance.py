@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -50,6 +51,7 @@ def count_clashes(assignment: Assignment) -> int:
     return assignment.clashing(range(len(assignment.quotas))).bit_count()
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(situations(), st.data())
 def test_loads_agree_with_the_preference_lists_before_and_after_a_swap(
@@ -67,6 +69,7 @@ def test_loads_agree_with_the_preference_lists_before_and_after_a_swap(
     assert loads.by_node == loads_by_preference_lists(assignment, zones)
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(situations())
 def test_balancing_costs_no_moves_and_causes_no_clashes(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from itertools import product
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -37,6 +38,7 @@ def rings(draw):
     return draw(st.lists(owner, min_size=size, max_size=size)), domains, spacing
 
 
+@pytest.mark.slow
 @given(rings(), st.lists(st.integers(-900, 900), min_size=5, max_size=5))
 def test_no_assignment_that_keeps_the_anchor_is_cheaper(ring, prices):
     present, domains, spacing = ring

@@ -93,6 +93,7 @@ def test_a_large_value_is_sent_without_a_copy():
     assert len(body.before) + len(body.after) < 100
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.sampled_from(list(MESSAGES.values())), st.lists(st.floats(0, 1), max_size=4), st.data())
 def test_a_message_arrives_however_the_stream_is_cut(message, cuts, data):

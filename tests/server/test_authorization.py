@@ -354,6 +354,7 @@ def test_the_keys_of_requests_are_those_that_the_user_may_read():
     assert shown("ann", rights_of("reader of everything"), asked, answer) == answer
 
 
+@pytest.mark.slow
 async def test_no_answer_tells_more_than_its_reader_may_know(tmp_path):
     """Each user sends each request to a node. What begins with `in-` may be known with the rights
     that `MARKS` has."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from dynamo_py.server.admin.metrics import LEGACY_NAMES
@@ -49,6 +50,7 @@ def test_clients_get_the_same_ring_from_every_node():
     Simulation(seed=1, nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_explain_shows_what_each_node_holds_of_a_key_and_for_whom():
     async def main(sim: Simulation) -> None:
         view = sim.nodes[1].view

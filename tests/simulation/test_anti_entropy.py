@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from dyn_cli.cluster.in_sync import InSync
@@ -32,6 +33,7 @@ def rows_of(node: Node) -> dict[tuple[int, bytes], bytes]:
     return rows
 
 
+@pytest.mark.slow
 def test_lost_records_are_back_once_all_copies_are_reported_in_sync():
     async def main(sim: Simulation) -> None:
         for number in range(KEYS):

@@ -13,6 +13,8 @@ from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.keys import routing_key
 
+pytestmark = pytest.mark.slow
+
 BUCKET, KEY = "bucket", "k"
 ROUTING = routing_key(BUCKET, KEY)
 

@@ -67,6 +67,7 @@ async def lose_all_promises(sim: Simulation) -> None:
     assert not any(each(at).ballot for each in promised for at in range(PARTITIONS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_read_first", [False, True], ids=["put", "get and put"])
 @pytest.mark.parametrize(
     ("restarts", "skipped"),
@@ -99,6 +100,7 @@ def test_a_put_replaces_a_record_that_has_outlived_its_promises(
     simulate(main)
 
 
+@pytest.mark.slow
 def test_fencing_tokens_rise_after_a_cluster_without_records_has_moved() -> None:
     async def token(sim: Simulation, client: str) -> int:
         async with sim.client(client) as store, store.lock("job") as lease:
@@ -132,6 +134,7 @@ def test_a_context_that_saw_no_value_matches_exactly_when_there_is_no_value() ->
     simulate(main, forget_after_s=1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [2.5, 5.0])
 def test_throughput_recovers_after_a_distant_coordinator_was_paused(pause_s: float) -> None:
     """After the shorter pause, the node resumes while the others are still taking over."""
@@ -185,6 +188,7 @@ def test_a_node_takes_no_ballot_from_an_earlier_primary_that_is_coordinating() -
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.8, 1.4])
 def test_a_first_primary_with_very_slow_links_leaves_its_keys_to_the_others(delay_s: float) -> None:
     async def main(sim: Simulation) -> None:
@@ -221,6 +225,7 @@ def test_an_unused_partition_gets_a_coordinator_while_all_links_are_slow(nodes: 
     Simulation(nodes=nodes, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_reach_the_coordinator_gets_there_through_another_primary() -> None:
     async def main(sim: Simulation) -> None:
         view = sim.nodes[1].view
@@ -236,6 +241,7 @@ def test_a_node_that_cannot_reach_the_coordinator_gets_there_through_another_pri
     Simulation(nodes=4, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_a_slow_first_primary_forwards_its_own_calls_to_the_holder_of_the_ballot() -> None:
     """An embedded store, like the HTTP server, cannot turn to another node."""
 
@@ -251,6 +257,7 @@ def test_a_slow_first_primary_forwards_its_own_calls_to_the_holder_of_the_ballot
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delay_s", "timeout_s"), [(0.27, 5), (0.6, 30)])
 def test_own_calls_of_every_node_succeed_if_all_links_are_slow(delay_s, timeout_s) -> None:
     """Forwarding a call and one round of consensus take longer than `FORWARD_S` together."""
@@ -270,6 +277,7 @@ def test_own_calls_of_every_node_succeed_if_all_links_are_slow(delay_s, timeout_
     Simulation(nodes=4, partitions=8).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_known_as_slow", [False, True])
 def test_own_calls_stop_waiting_for_a_slow_coordinator_once_it_is_down(is_known_as_slow) -> None:
     async def main(sim: Simulation) -> None:
@@ -290,6 +298,7 @@ def test_own_calls_stop_waiting_for_a_slow_coordinator_once_it_is_down(is_known_
     Simulation(nodes=3, partitions=8).run(main)
 
 
+@pytest.mark.slow
 def test_a_distant_replica_causes_no_new_ballots() -> None:
     async def main(sim: Simulation) -> None:
         sim.slow(await coordinator_of(sim, LOCKS, "job") % 3 + 1, delay_s=FAR_S)

@@ -46,6 +46,7 @@ def test_bounds_are_inclusive_and_a_rejected_addition_changes_nothing() -> None:
     simulate(main)
 
 
+@pytest.mark.slow
 def test_200_buyers_get_exactly_the_stock_although_the_coordinator_crashes() -> None:
     async def main(sim: Simulation) -> None:
         view = sim.nodes[1].view

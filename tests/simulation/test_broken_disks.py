@@ -9,6 +9,8 @@ from dynamo_py.errors import DiskFull, DynamoError
 from dynamo_py.strong.coordinator import SETTLE_S
 from dynamo_py.testing import Simulation
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"k{number}" for number in range(24)]
 CALL_S = 0.5
 """How long a call may take: the node that refuses it answers at once."""

@@ -44,6 +44,7 @@ def copies(sim: Simulation, key: str) -> set[bytes | None]:
 # --- properties ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_properties_survive_restarts_and_reach_nodes_that_were_down_or_join_later():
     async def main(sim: Simulation) -> None:
         sim.crash(2)
@@ -62,6 +63,7 @@ def test_properties_survive_restarts_and_reach_nodes_that_were_down_or_join_late
     Simulation(seed=1, nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_buckets_without_properties_are_forgotten_once_all_members_know_of_them():
     def kept(sim: Simulation) -> list[int]:
         return [len(node.view.buckets.entries) for node in sim.nodes.values()]
@@ -169,6 +171,7 @@ def test_an_expired_value_is_deleted_for_every_reader_without_a_write():
     Simulation(seed=1, nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_put_replaces_an_expired_value():
     async def main(sim: Simulation) -> None:
         bucket = sim.store.bucket(BUCKET)
@@ -191,6 +194,7 @@ def test_a_put_replaces_an_expired_value():
     Simulation(seed=1, nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_replica_that_was_down_does_not_bring_back_what_an_expired_value_replaced():
     async def main(sim: Simulation) -> None:
         bucket = sim.store.bucket(BUCKET)

@@ -35,6 +35,7 @@ class Traffic:
             await trio.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_no_request_fails_and_no_write_is_lost_while_a_node_is_drained_cut_off_and_restarted():
     async def main(sim: Simulation) -> None:
         traffic = Traffic(sim.store)
@@ -77,6 +78,7 @@ def test_a_drained_node_refuses_clients_by_a_retryable_error_and_is_asked_last()
     Simulation(seed=1, nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_hints_are_handed_over_and_those_for_a_node_that_is_down_are_named_and_stay():
     async def main(sim: Simulation) -> None:
         sim.crash(1)

@@ -37,6 +37,7 @@ def names(sim: Simulation) -> list[str]:
     return sorted(seen.name for seen in sim.nodes[1].view.nodes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("lived_s", [0, 5])
 def test_a_node_that_has_joined_twice_takes_its_own_place(seed, lived_s):
@@ -63,6 +64,7 @@ def test_a_node_that_has_joined_twice_takes_its_own_place(seed, lived_s):
     Simulation(nodes=3, seed=seed, partitions=8).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_of_two_nodes_with_one_name_an_operator_names_one_by_its_id(seed):
     async def main(sim: Simulation) -> None:

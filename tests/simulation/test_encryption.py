@@ -26,6 +26,7 @@ from dynamo_py.wire.handshake import hello_from_client, hello_from_peer
 NODES = (1, 2, 3)
 
 
+@pytest.mark.slow
 def test_a_running_cluster_is_encrypted_node_by_node_without_a_failed_request():
     done = {"plain": 0, "encrypted": 0}
 
@@ -97,6 +98,7 @@ def sessions(tmp_path) -> dict[str, Callable[[], TlsSession]]:
     }
 
 
+@pytest.mark.slow
 def test_two_hundred_unauthenticated_connections_learn_nothing_and_are_closed_soon(tmp_path):
     certificates = sessions(tmp_path)
     begun = certificates["none"]()

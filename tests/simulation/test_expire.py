@@ -58,6 +58,7 @@ async def split_in_halves(sim: Simulation) -> None:
             await trio.sleep(0.2)
 
 
+@pytest.mark.slow
 @both_kinds
 def test_expire_extends_shortens_and_removes_a_ttl_but_revives_nothing(name: str) -> None:
     async def main(sim: Simulation) -> None:
@@ -85,6 +86,7 @@ def test_expire_extends_shortens_and_removes_a_ttl_but_revives_nothing(name: str
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("races", [60, pytest.param(1000, marks=pytest.mark.long)])
 @pytest.mark.parametrize("setup", ["healthy", "strong", "split"])
 def test_no_session_comes_back_after_a_race_with_its_delete(setup: str, races: int) -> None:
@@ -118,6 +120,7 @@ def test_no_session_comes_back_after_a_race_with_its_delete(setup: str, races: i
     simulate(main, nodes=4)
 
 
+@pytest.mark.slow
 def test_a_delete_covers_a_value_that_has_expired_only_on_its_side_of_a_split() -> None:
     async def main(sim: Simulation) -> None:
         left, right = on_node(sim, 1), on_node(sim, 3)
@@ -138,6 +141,7 @@ def test_a_delete_covers_a_value_that_has_expired_only_on_its_side_of_a_split() 
     simulate(main, nodes=4, forget_after_s=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", [1, 2, 3, 4])
 def test_dropping_a_bucket_covers_expired_values_but_does_not_count_them(through: int) -> None:
     async def main(sim: Simulation) -> None:
@@ -157,6 +161,7 @@ def test_dropping_a_bucket_covers_expired_values_but_does_not_count_them(through
     simulate(main, nodes=4)
 
 
+@pytest.mark.slow
 def test_the_later_change_wins_after_a_split_even_if_it_is_shorter() -> None:
     async def main(sim: Simulation) -> None:
         left, right = on_node(sim, 1), on_node(sim, 3)
@@ -188,6 +193,7 @@ def test_the_later_change_wins_after_a_split_even_if_it_is_shorter() -> None:
     simulate(main, nodes=4)
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("kind", ["update", "counter"])
 def test_constant_writes_that_keep_the_expiry_do_not_undo_an_expire(name: str, kind: str) -> None:
@@ -222,6 +228,7 @@ def test_constant_writes_that_keep_the_expiry_do_not_undo_an_expire(name: str, k
     simulate(main)
 
 
+@pytest.mark.slow
 def test_expire_succeeds_on_a_key_that_is_rewritten_within_every_round_trip() -> None:
     async def main(sim: Simulation) -> None:
         async def keep_writing() -> None:
@@ -319,6 +326,7 @@ def test_a_stamp_in_the_future_does_not_disable_later_calls() -> None:
     simulate(main)
 
 
+@pytest.mark.slow
 def test_an_extension_on_one_side_of_a_split_blocks_collection_on_the_other() -> None:
     async def main(sim: Simulation) -> None:
         left, right, keys = on_node(sim, 1), on_node(sim, 3), list("abcdefgh")
@@ -353,6 +361,7 @@ def test_all_siblings_get_the_expiry_unless_a_newer_delete_hides_them() -> None:
     simulate(main)
 
 
+@pytest.mark.slow
 @both_kinds
 def test_collection_follows_the_new_expiry_time(name: str) -> None:
     async def main(sim: Simulation) -> None:
@@ -392,6 +401,7 @@ def test_the_stamp_reaches_a_backup_but_neither_an_older_client_nor_a_copied_val
     simulate(main)
 
 
+@pytest.mark.slow
 def test_expire_is_rejected_while_a_member_runs_an_older_release() -> None:
     async def main(sim: Simulation) -> None:
         sim.crash(3)

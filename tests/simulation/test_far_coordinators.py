@@ -10,6 +10,8 @@ import trio
 from dynamo_py.net.links.latencies import STALE_S
 from dynamo_py.testing import Simulation
 
+pytestmark = pytest.mark.slow
+
 ZONES = {"n1": "a", "n2": "b", "n3": "c", "ca": "a", "cb": "b", "cc": "c"}
 CLIENTS = ("ca", "cb", "cc")
 

@@ -16,6 +16,8 @@ from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 
+pytestmark = pytest.mark.slow
+
 HIGH = 1000 << COUNT_BITS
 
 

@@ -16,6 +16,8 @@ from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.client.cluster import HintFigures
 from dynamo_py.wire.peer.membership import TableEntry
 
+pytestmark = pytest.mark.slow
+
 BUCKET = "bucket"
 AWAY = 4
 KEYS = [f"key{number}" for number in range(40)]

@@ -14,6 +14,8 @@ from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import CLIENT_PORT
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(2)
 
 

@@ -56,6 +56,7 @@ def test_a_find_during_the_build_misses_no_key() -> None:
     Simulation(nodes=3, partitions=16).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("older", [(1,), (1, 2)])
 def test_one_upgraded_node_answers_every_query(older) -> None:
     async def main(sim: Simulation) -> None:
@@ -109,6 +110,7 @@ def test_a_quoted_index_that_release_0_4_has_built_is_rebuilt(monkeypatch) -> No
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.slow
 def test_release_0_3_answers_the_queries_that_it_knows_and_rejects_the_others() -> None:
     async def main(sim: Simulation) -> None:
         bucket = await downgraded(sim, 1, 2, 3)

@@ -83,6 +83,7 @@ def test_a_restarted_node_times_the_lease_from_its_start(crash_after_s):
     simulate(main, nodes=1)
 
 
+@pytest.mark.slow
 def test_waiters_get_the_lock_in_the_order_of_their_arrival_across_a_failover():
     async def main(sim: Simulation) -> None:
         order = []
@@ -105,6 +106,7 @@ def test_waiters_get_the_lock_in_the_order_of_their_arrival_across_a_failover():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_busy_lock_passes_quickly_from_waiter_to_waiter():
     async def main(sim: Simulation) -> None:
         async def work() -> None:
@@ -120,6 +122,7 @@ def test_a_busy_lock_passes_quickly_from_waiter_to_waiter():
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [1, math.inf], ids=["timed out", "cancelled"])
 def test_a_waiter_that_gives_up_delays_nobody(wait_s):
     async def main(sim: Simulation) -> None:
@@ -131,6 +134,7 @@ def test_a_waiter_that_gives_up_delays_nobody(wait_s):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_dead_waiters_drop_out_of_the_queue_together():
     async def main(sim: Simulation) -> None:
         async with trio.open_nursery() as nursery, sim.client("dead") as dead:
@@ -147,6 +151,7 @@ def test_dead_waiters_drop_out_of_the_queue_together():
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_embedded", [False, True])
 def test_background_renewal_keeps_the_lock_until_the_body_ends(is_embedded):
     async def main(sim: Simulation) -> None:
@@ -161,6 +166,7 @@ def test_background_renewal_keeps_the_lock_until_the_body_ends(is_embedded):
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_taken", [False, True])
 def test_background_renewal_resumes_after_an_outage_unless_the_lock_was_taken(is_taken):
     async def main(sim: Simulation) -> None:
@@ -180,6 +186,7 @@ def test_background_renewal_resumes_after_an_outage_unless_the_lock_was_taken(is
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_slow_from_start", [False, True])
 def test_background_renewal_adapts_to_a_slow_network(is_slow_from_start):
     async def main(sim: Simulation) -> None:
@@ -197,6 +204,7 @@ def test_background_renewal_adapts_to_a_slow_network(is_slow_from_start):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_retried_renewal_fails_if_the_lock_was_taken_meanwhile():
     async def main(sim: Simulation) -> None:
         async with sim.client("holder") as store, trio.open_nursery() as nursery:
@@ -230,6 +238,7 @@ def test_release_0_3_can_read_a_claim():
     assert msgspec.json.decode(claim, type=Holder) == Holder("c0ffee", 30.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_expired", [False, True])
 def test_a_failed_release_is_an_error_only_if_the_lease_had_expired(has_expired: bool) -> None:
     """Otherwise a caller that retries on retryable errors would repeat finished work."""

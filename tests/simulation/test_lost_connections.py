@@ -12,6 +12,8 @@ from dynamo_py.net.links.link import SILENCE_STEP_S, SUSPECT_AFTER_S
 from dynamo_py.testing.faults import KINDS, FaultInjector
 from dynamo_py.testing.simulation import USER, Simulation
 
+pytestmark = pytest.mark.slow
+
 BACK_S = 2.0
 """How long after a cut has healed all must work together again."""
 

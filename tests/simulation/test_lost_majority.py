@@ -41,6 +41,7 @@ async def rescue(sim: Simulation, survivors: set[int]) -> None:
     await sim.wait_converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "survivors"), [(2, {1}), (3, {2}), (5, {2, 4})])
 def test_survivors_keep_what_they_hold_and_refuse_the_lost_nodes(nodes, survivors):
     async def main(sim: Simulation) -> None:
@@ -76,6 +77,7 @@ def test_survivors_keep_what_they_hold_and_refuse_the_lost_nodes(nodes, survivor
     Simulation(seed=1, nodes=nodes).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sides", [([2, 3], [1]), ([1, 2], [3]), ([1, 4], [2, 3])])
 def test_of_two_parts_that_have_removed_each_other_the_larger_goes_on(sides):
     async def main(sim: Simulation) -> None:

@@ -9,6 +9,7 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.testing import Simulation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_no_acknowledged_write_is_lost_with_a_machine_and_its_disks(seed):
     async def main(sim: Simulation) -> None:
@@ -37,6 +38,7 @@ def test_no_acknowledged_write_is_lost_with_a_machine_and_its_disks(seed):
     Simulation(seed=seed, nodes=6, processes=2).run(main)
 
 
+@pytest.mark.slow
 def test_replicas_spread_over_a_third_machine_when_it_joins():
     async def main(sim: Simulation) -> None:
         bucket = sim.store.bucket("bucket")

@@ -13,6 +13,8 @@ from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.members import Changed, ChangeMember, ClearChanges, CommitChanges
 from dynamo_py.wire.messages import Message
 
+pytestmark = pytest.mark.slow
+
 MOVED_S = 120.0
 
 

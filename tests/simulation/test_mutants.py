@@ -39,6 +39,7 @@ def test_every_planted_bug_has_a_reason() -> None:
     assert [mutant.name for mutant in load_all() if not has_reason(mutant)] == []
 
 
+@pytest.mark.slow
 def test_planted_bugs_use_only_names_that_exist() -> None:
     """After a rename, a bug could otherwise be found only because its own code crashes."""
     files = [

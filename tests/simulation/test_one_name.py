@@ -45,6 +45,7 @@ def found_by_one_name(seed: int, nodes: int, expect: int) -> list[str]:
     return sim.run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 5))
 @pytest.mark.parametrize(("nodes", "expect"), [(3, 3), (3, 2), (5, 3)])
 def test_nodes_that_share_one_name_found_one_cluster(seed, nodes, expect):

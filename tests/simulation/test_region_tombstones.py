@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from dynamo_py.wire.keys import routing_key
@@ -29,6 +30,7 @@ def roles(sim):
     raise AssertionError("the gateway collects every key")
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3, "us": 1}, forget_after_s=1)
 async def test_a_value_that_is_deleted_during_a_long_cut_stays_deleted(sim, eu, us):
     await eu.bucket("b").put("k", b"v", w="everywhere")
@@ -42,6 +44,7 @@ async def test_a_value_that_is_deleted_during_a_long_cut_stays_deleted(sim, eu, 
     await eventually(lambda: not holders(sim, "k"))
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3, "us": 1}, forget_after_s=0.2)
 async def test_a_gateway_does_not_pass_on_a_value_that_its_tombstone_covers(sim, eu, us):
     key, _, gateway, third = roles(sim)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 import trio
 
 from dynamo_py.testing.final_state import replicas_of
@@ -51,6 +52,7 @@ async def restart_all(sim: Simulation, level: int) -> None:
         await sim.wait_converged()
 
 
+@pytest.mark.slow
 def test_keys_from_before_are_moved_once_every_node_is_upgraded(monkeypatch, caplog):
     async def main(sim: Simulation) -> None:
         await restart_all(sim, LEVEL_WITH_SORTED - 1)
@@ -80,6 +82,7 @@ def test_keys_from_before_are_moved_once_every_node_is_upgraded(monkeypatch, cap
     assert "sorted/orders" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_node_that_was_down_brings_no_deleted_key_back(monkeypatch):
     async def main(sim: Simulation) -> None:
         orders = sim.store.bucket("sorted/orders")

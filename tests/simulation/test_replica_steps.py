@@ -17,6 +17,7 @@ from dynamo_py.testing.workloads.keys import numbered
 PARTITIONS = 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "last"), [(1, 3), (5, 3)])
 def test_no_quorum_misses_a_write_while_some_replicas_lag(first, last):
     for seed in (1, 2, 3):  # In some schedules, repair is fast enough to hide a fault.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from dynamo_py.causality import decode_record
@@ -12,6 +13,7 @@ from dynamo_py.wire.keys import routing_key
 RESTARTS = 24
 
 
+@pytest.mark.slow
 def test_a_key_that_is_written_all_the_time_stays_small_while_nodes_restart():
     async def main(sim: Simulation) -> None:
         routing = routing_key("jobs", "last run")

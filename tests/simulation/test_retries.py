@@ -111,6 +111,7 @@ def test_each_addition_counts_once_although_its_coordinator_crashes(is_embedded:
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_retried_addition_gets_its_first_answer_after_many_other_additions() -> None:
     async def main(sim: Simulation) -> None:
         counter = sim.store.bucket(SHOP).counter("orders")
@@ -124,6 +125,7 @@ def test_a_retried_addition_gets_its_first_answer_after_many_other_additions() -
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_retry_that_a_cut_off_node_has_kept_does_not_undo_a_delete() -> None:
     """In an ordinary bucket, both sides of a split store one attempt of the same put."""
 
@@ -176,6 +178,7 @@ late_cases = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @late_cases
 @pytest.mark.usefixtures("unmeasured_delays")
 def test_a_refused_put_is_not_applied_when_its_first_attempt_arrives(ahead_ms, is_embedded) -> None:
@@ -194,6 +197,7 @@ def test_a_refused_put_is_not_applied_when_its_first_attempt_arrives(ahead_ms, i
     simulate(main)
 
 
+@pytest.mark.slow
 @late_cases
 @pytest.mark.usefixtures("unmeasured_delays")
 def test_a_put_that_the_next_get_does_not_show_is_never_applied(ahead_ms, is_embedded) -> None:
@@ -212,6 +216,7 @@ def test_a_put_that_the_next_get_does_not_show_is_never_applied(ahead_ms, is_emb
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_node_with_a_correct_clock_refuses_a_put_whose_client_has_given_up() -> None:
     """That client sends nothing more, so no receipt makes its put void."""
 
@@ -253,6 +258,7 @@ async def replace_nodes(sim: Simulation) -> None:
     await replace_all_nodes(testbed.Testbed(sim, random.Random(1), lambda text: None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [keep_nodes, restart_nodes, replace_nodes])
 def test_a_retried_put_is_refused_after_the_tombstone_of_its_key_was_collected(change) -> None:
     async def main(sim: Simulation) -> None:
@@ -268,6 +274,7 @@ def test_a_retried_put_is_refused_after_the_tombstone_of_its_key_was_collected(c
     simulate(main, forget_after_s=1.0)
 
 
+@pytest.mark.slow
 def test_a_retried_addition_is_refused_after_its_receipt_was_collected() -> None:
     async def main(sim: Simulation) -> None:
         counter = sim.store.bucket(SHOP).counter("orders")

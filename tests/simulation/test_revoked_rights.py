@@ -14,6 +14,8 @@ from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.locks import LOCKS
 
+pytestmark = pytest.mark.slow
+
 SHOP = "strong/shop"
 SPREAD_S = 0.5
 """Virtual time in which a change of rights reaches every running node."""

@@ -90,6 +90,7 @@ def test_a_conditional_retry_has_an_unknown_outcome_after_the_record_was_trimmed
     standalone(forget_after_s=FORGET_AFTER_S).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["power", "rollback"])
 def test_a_former_single_node_does_not_repeat_the_change_of_another_node(loss) -> None:
     async def main(sim: Simulation) -> None:

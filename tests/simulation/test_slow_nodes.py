@@ -77,6 +77,7 @@ def passed_over(sim: Simulation) -> float:
     return sum(n.metrics()["reads_around_slow_total"] for n in sim.nodes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [slow_for_all, pytest.param(stop, marks=pytest.mark.long)])
 def test_gets_are_fast_again_once_a_slow_node_is_noticed(fault: Fault):
     async def main(sim: Simulation) -> None:

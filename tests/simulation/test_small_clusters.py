@@ -12,6 +12,8 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.errors import DynamoError
 from dynamo_py.testing import Simulation
 
+pytestmark = pytest.mark.slow
+
 SEATS = "strong/seats"
 PARTITIONS = 32
 

@@ -82,6 +82,7 @@ def test_no_expired_hold_comes_back_under_skewed_clocks():
     assert faults_of(StandardRun(1, duration_s=12.0, faults="skew,crash", workloads="holds"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [105, pytest.param(126, marks=pytest.mark.long)])
 def test_bulk_writes_and_backups_break_no_promise(seed):
     faults = "split,isolation,one-way,pause,memory,crash,slow,full,majorities"
@@ -119,6 +120,7 @@ def test_a_scenario_breaks_no_promise(name):
     assert faults_of(StandardRun(2, duration_s=8.0, faults=faults, workloads="strong"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "faults"), ALL_KINDS)
 def test_a_run_with_all_kinds_of_faults_breaks_no_promise(seed, faults):
     assert faults_of(StandardRun(seed, duration_s=12.0, faults=faults))
@@ -137,6 +139,7 @@ def test_overloaded_nodes_shed_load_and_keep_answering():
     assert not report.timeline[-1][1].endswith(" 0 were shed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["regions", pytest.param("replicas", marks=pytest.mark.long)])
 def test_a_run_with_a_changing_topology_breaks_no_promise(topology):
     report = run_standard(StandardRun(2, duration_s=10.0, topology=topology))

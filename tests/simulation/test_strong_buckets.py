@@ -142,6 +142,7 @@ def lose_first_answer(store: Store, meanwhile: Callable[[], Awaitable[object]]) 
     requests.ask = ask
 
 
+@pytest.mark.slow
 def test_a_repeated_put_does_not_let_its_client_replace_what_it_has_not_seen() -> None:
     async def main(sim: Simulation) -> None:
         async with sim.client("ann") as store:
@@ -155,6 +156,7 @@ def test_a_repeated_put_does_not_let_its_client_replace_what_it_has_not_seen() -
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_lock_that_was_lost_before_its_answer_came_is_not_held() -> None:
     async def main(sim: Simulation) -> None:
         async with sim.client("ann") as store:
@@ -165,6 +167,7 @@ def test_a_lock_that_was_lost_before_its_answer_came_is_not_held() -> None:
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_ttl_of_all_strong_buckets_ends_no_lock() -> None:
     async def main(sim: Simulation) -> None:
         await sim.store.admin.set_bucket("strong/", ttl=1)
@@ -175,6 +178,7 @@ def test_a_ttl_of_all_strong_buckets_ends_no_lock() -> None:
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_what_only_the_others_have_accepted_is_decided_without_a_request() -> None:
     """Else scans and backups lack an acknowledged write until somebody gets its key."""
 
@@ -196,6 +200,7 @@ def test_what_only_the_others_have_accepted_is_decided_without_a_request() -> No
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["scan", "find"])
 def test_pages_have_what_was_acknowledged_just_before_the_coordinator_failed(how: str) -> None:
     async def main(sim: Simulation) -> None:
@@ -215,6 +220,7 @@ def test_pages_have_what_was_acknowledged_just_before_the_coordinator_failed(how
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_a_page_of_many_large_proposals_is_cut_and_goes_on() -> None:
     async def main(sim: Simulation) -> None:
         seats, keys = sim.store.bucket(SEATS), keys_of(sim, 1, 40)
@@ -304,6 +310,7 @@ def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_keys_are_served_while_hints_wait_for_their_primaries() -> None:
     async def never_deliver(target) -> None:
         await trio.sleep_forever()
@@ -345,6 +352,7 @@ def test_a_get_finds_what_only_a_damaged_copy_and_proposals_have() -> None:
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_change_is_found_by_its_field_before_the_others_hear_that_it_was_chosen() -> None:
     async def main(sim: Simulation) -> None:
         await sim.store.admin.set_bucket(SEATS, codec="json", index="row")
@@ -388,6 +396,7 @@ def test_a_single_copy_has_only_what_was_decided() -> None:
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_coordinator_that_lost_its_disk_does_not_go_on_where_it_was() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
@@ -444,6 +453,7 @@ def test_a_node_counts_only_once_its_proposals_are_known(is_first: bool) -> None
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_deleted_value_is_not_proposed_again_once_its_tombstone_is_gone() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
@@ -472,6 +482,7 @@ def test_a_deleted_value_is_not_proposed_again_once_its_tombstone_is_gone() -> N
     Simulation(nodes=3, forget_after_s=5.0).run(main)
 
 
+@pytest.mark.slow
 def test_a_copy_counts_only_once_all_its_sources_have_filled_it() -> None:
     """Node 2 has lost its disk. Node 1 alone still has a change that both had accepted."""
 
@@ -500,6 +511,7 @@ def test_a_copy_counts_only_once_all_its_sources_have_filled_it() -> None:
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_its_disk_knows_again_what_it_had_promised() -> None:
     async def main(sim: Simulation) -> None:
         def promised() -> list[int]:
@@ -519,6 +531,7 @@ def test_a_node_that_lost_its_disk_knows_again_what_it_had_promised() -> None:
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_nobody_hears_of_what_a_minority_has_accepted() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
@@ -559,6 +572,7 @@ def test_a_promise_counts_in_the_round_that_asked_for_it() -> None:
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_key_at_rest_takes_no_more_room_than_in_another_bucket() -> None:
     def held_bytes(sim: Simulation) -> int:
         return sum(
@@ -583,6 +597,7 @@ def test_a_key_at_rest_takes_no_more_room_than_in_another_bucket() -> None:
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_a_place_that_moves_takes_along_what_was_accepted() -> None:
     """Nodes 1 and 4 alone have accepted a change. Node 1 is away when node 4 gives its place up."""
 
@@ -612,6 +627,7 @@ def test_a_place_that_moves_takes_along_what_was_accepted() -> None:
     Simulation(seed=2, nodes=4).run(main)
 
 
+@pytest.mark.slow
 def test_a_replica_that_missed_a_ballot_promises_it_when_another_one_fails():
     async def main(sim):
         seats = sim.store.bucket("strong/seats", codec="json")
@@ -635,6 +651,7 @@ def test_a_replica_that_missed_a_ballot_promises_it_when_another_one_fails():
     Simulation(seed=4, nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_strong_keys_are_served_while_most_nodes_have_the_previous_release() -> None:
     async def main(sim: Simulation) -> None:
         for node in (1, 2):

@@ -13,6 +13,8 @@ from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import DynamoError, SiblingsFound
 from dynamo_py.testing import Simulation
 
+pytestmark = pytest.mark.slow
+
 CLIENTS, CHANGES = 4, 12
 
 

@@ -17,6 +17,8 @@ from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.messages import Message
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"key{number}" for number in range(30)]
 
 

@@ -17,6 +17,7 @@ KEYS = range(12)
 """Enough that each node coordinates some of them."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_s", [-DAY_S, DAY_S])
 def test_a_value_lives_as_long_as_its_ttl_though_one_clock_is_wrong(ahead_s, caplog):
     async def main(sim: Simulation) -> None:
@@ -61,6 +62,7 @@ def test_of_two_nodes_with_different_clocks_none_loses_a_value_with_a_ttl(ahead_
     Simulation(seed=1, nodes=2, replicas=2).run(main)
 
 
+@pytest.mark.slow
 def test_a_nearly_full_disk_takes_no_living_value_though_its_clock_is_ahead():
     async def main(sim: Simulation) -> None:
         host, bucket = sim.host(1), sim.store.bucket("b")
@@ -79,6 +81,7 @@ def test_a_nearly_full_disk_takes_no_living_value_though_its_clock_is_ahead():
     Simulation(seed=1, nodes=3).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("older", [0, 2])
 def test_a_value_lives_as_long_as_its_ttl_though_each_clock_was_ahead_once(older):
     """Of the five nodes, ``older`` ones are of the first release."""

@@ -14,6 +14,8 @@ from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_ZONE_SPREAD
 
+pytestmark = pytest.mark.slow
+
 OLDER = LEVEL_WITH_ZONE_SPREAD - 1
 SEATS = "strong/seats"
 KEYS = 30

@@ -651,6 +651,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(steps=steps)
 def test_each_callback_is_called_once_and_what_it_was_told_is_committed_is_there(

@@ -58,6 +58,7 @@ with globals()[sys.argv[2]]() as sync_file:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writing", ["by_thread", "syncing_by_uring"])
 def test_whatever_was_committed_before_a_sigkill_is_there_afterwards(tmp_path: Path, writing: str):
     path = tmp_path / "store"

@@ -254,6 +254,7 @@ def few_receipts(monkeypatch) -> None:
     monkeypatch.setattr(receipts, "RECEIPTS_MAX", 6)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("few_receipts")
 def test_a_write_is_applied_at_most_once_and_never_after_it_was_settled() -> None:
     events = run_histories(30)

@@ -13,6 +13,8 @@ from dynamo_py.testing import feed_readers
 from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.standard import run_standard
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from dynamo_py.storage.engine import Space
@@ -49,6 +50,7 @@ def test_a_value_that_only_one_node_holds_is_found():
     assert final(main) == [b"v"]
 
 
+@pytest.mark.slow
 def test_a_value_that_only_a_hint_holds_is_found():
     async def main(sim):
         done = await put(sim, b"old", w="all")
@@ -108,6 +110,7 @@ def test_each_running_node_reports_the_owners_of_all_tokens():
     simulated(main)
 
 
+@pytest.mark.slow
 def test_nodes_are_unsettled_while_they_give_tokens_away_and_clean_up_afterwards():
     async def main(sim):
         for k in range(20):

@@ -137,6 +137,7 @@ def run_seed(seed: int) -> str:
     return run_in_virtual_time(main, seed=seed)
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(seed=st.integers(0, 2**32))
 def test_a_reader_gets_all_bytes_or_a_prefix_and_an_error(seed):

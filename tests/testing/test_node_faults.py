@@ -235,6 +235,7 @@ def test_a_nearly_full_disk_takes_deletes_once_a_put_has_found_it_full():
     simulate(main, nodes=1)
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_a_batch_of_its_log_has_those_behind_it_and_gets_the_batch_back():
     async def main(sim):
         host = sim.host(2)
@@ -259,6 +260,7 @@ def test_a_node_that_lost_a_batch_of_its_log_has_those_behind_it_and_gets_the_ba
     simulate(main)
 
 
+@pytest.mark.slow
 def test_no_batch_of_a_new_store_is_old_enough_because_the_former_one_had_its_number():
     async def main(sim):
         host, generator = sim.host(2), random.Random(1)
@@ -276,6 +278,7 @@ def test_no_batch_of_a_new_store_is_old_enough_because_the_former_one_had_its_nu
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [2, 35, 40])
 def test_nodes_swap_addresses_or_one_gets_another(run):
     """In the later two a member learns of the swap by dialing, from whoever answers there."""
@@ -410,6 +413,7 @@ def test_a_node_that_lost_its_disk_is_given_the_present_addresses_of_the_others(
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_member_of_an_elected_cluster_returns_without_its_disk_after_others_joined():
     async def main(sim):
         sim.add()
@@ -564,6 +568,7 @@ def test_the_end_of_a_clock_jump_keeps_another_jump_and_a_drift():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_the_end_of_a_clock_drift_keeps_a_jump():
     async def main(sim):
         injector = injector_of(sim, 2, seed=3)
@@ -586,6 +591,7 @@ def test_the_end_of_a_clock_drift_keeps_a_jump():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_stall_pauses_one_or_two_nodes_and_may_restart_another():
     async def main(sim):
         seen = set()

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from dynamo_py.testing.report import RunResult, StandardRun
 
@@ -21,6 +22,7 @@ def results_of(*seeds: int, run_limit_s: float = 600.0) -> dict[int, RunResult]:
     return {result.run.seed: result for result in found}
 
 
+@pytest.mark.slow
 def test_a_run_that_raises_or_ends_its_process_does_not_affect_the_others() -> None:
     found = results_of(1, 13, 17, 19, 2)
     assert {seed: result.verdict for seed, result in found.items()} == {
@@ -38,6 +40,7 @@ def test_a_run_that_raises_or_ends_its_process_does_not_affect_the_others() -> N
     assert "last words" in (found[19].error or "")
 
 
+@pytest.mark.slow
 def test_a_run_that_hangs_is_ended_and_shows_where_it_was() -> None:
     (result,) = results_of(23, run_limit_s=0.2).values()
     assert result.violations == ("the process of the run ended: it took too long",)

@@ -41,6 +41,7 @@ def test_only_a_bounded_loss_waits_for_the_writes_of_the_region(is_bounded):
     Simulation(regions={"eu": 1, "us": 1}, replicas=1, partitions=8).run(main)
 
 
+@pytest.mark.slow
 def test_a_run_that_loses_its_first_region_breaks_no_promise():
     report = run_standard(StandardRun(19, duration_s=4.0, topology="regions"))
     assert report.violations == ()

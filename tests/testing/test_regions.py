@@ -54,6 +54,7 @@ async def test_wrong_names_of_regions_and_clients_are_rejected(sim, eu, us):
                 pass
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3, "us": 2}, processes=2, expect=2, is_encrypted=True, zones=("a", "b"))
 async def test_regions_work_with_machines_zones_elections_and_tls(sim, eu, us):
     await us.bucket("b").put("k", b"v", w="everywhere")
@@ -62,6 +63,7 @@ async def test_regions_work_with_machines_zones_elections_and_tls(sim, eu, us):
     assert sim.crash_machine(4) == [4, 5]
 
 
+@pytest.mark.slow
 @in_regions(SMALL)
 async def test_a_cut_applies_to_later_nodes_and_convergence_includes_its_writes(sim, eu, us):
     sim.cut("us")
@@ -89,6 +91,7 @@ async def test_regions_converge_under_a_steady_load(sim, eu, us):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @in_regions({"eu": 1, "us": 3})
 async def test_convergence_includes_a_new_home_and_a_new_n(sim, eu, us):
     await eu.admin.set_home("us")

@@ -23,6 +23,7 @@ async def put_many(sim, count=40):
         await bucket.put(f"k{k % 10}", b"%d" % k)
 
 
+@pytest.mark.slow
 def test_a_value_that_was_put_is_read_back():
     async def main(sim):
         bucket = sim.store.bucket("b")
@@ -58,6 +59,7 @@ def test_programs_may_use_the_earlier_names_of_its_attributes():
     simulate(main, nodes=2, replicas=2)
 
 
+@pytest.mark.slow
 def test_an_hour_of_virtual_time_passes_at_once():
     async def main(sim):
         began = sim.now
@@ -67,6 +69,7 @@ def test_an_hour_of_virtual_time_passes_at_once():
     assert simulate(main, nodes=1) == 3600
 
 
+@pytest.mark.slow
 def test_the_seed_decides_the_trace():
     async def main(sim):
         await put_many(sim, 10)
@@ -79,6 +82,7 @@ def test_the_seed_decides_the_trace():
     assert simulate(main, seed=7, nodes=3) == first != simulate(main, seed=8, nodes=3)
 
 
+@pytest.mark.slow
 def test_both_sides_of_a_split_accept_puts_which_become_siblings_when_it_heals():
     async def main(sim):
         sim.split([1, 2], [3, 4, 5])
@@ -104,6 +108,7 @@ def test_both_sides_of_a_split_accept_puts_which_become_siblings_when_it_heals()
     assert simulate(main) == [b"left", b"right"]
 
 
+@pytest.mark.slow
 def test_acknowledged_puts_survive_a_crash_of_all_nodes():
     async def main(sim):
         await put_many(sim)
@@ -119,6 +124,7 @@ def test_acknowledged_puts_survive_a_crash_of_all_nodes():
     assert simulate(main) == [4] * 10
 
 
+@pytest.mark.slow
 def test_a_crashed_node_writes_nothing_until_its_restart():
     async def main(sim):
         sim.crash(2)
@@ -135,6 +141,7 @@ def test_a_crashed_node_writes_nothing_until_its_restart():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_puts_succeed_while_a_node_is_paused():
     async def main(sim):
         sim.pause(3)
@@ -280,6 +287,7 @@ async def counts(sim):
     return [len(each.values) for each in found]
 
 
+@pytest.mark.slow
 def test_an_added_node_takes_over_its_share_of_tokens_and_data():
     async def main(sim):
         await put_many(sim)
@@ -297,6 +305,7 @@ def test_an_added_node_takes_over_its_share_of_tokens_and_data():
     assert simulate(main, nodes=3) == [4] * 10
 
 
+@pytest.mark.slow
 def test_added_nodes_get_the_next_numbers_and_join_by_the_present_nodes():
     async def main(sim):
         await sim.store.admin.leave("n1")
@@ -310,6 +319,7 @@ def test_added_nodes_get_the_next_numbers_and_join_by_the_present_nodes():
     simulate(main, nodes=4)
 
 
+@pytest.mark.slow
 def test_a_node_that_leaves_hands_over_its_data_and_never_restarts():
     async def main(sim):
         await put_many(sim)
@@ -324,6 +334,7 @@ def test_a_node_that_leaves_hands_over_its_data_and_never_restarts():
     assert simulate(main, nodes=4) == ([1, 2, 3], [4] * 10)
 
 
+@pytest.mark.slow
 def test_a_staged_node_has_no_tokens_until_it_is_joined():
     async def main(sim):
         sim.add(is_staged=True)
@@ -341,6 +352,7 @@ def test_a_staged_node_has_no_tokens_until_it_is_joined():
     assert simulate(main, nodes=3) == 8
 
 
+@pytest.mark.slow
 def test_a_new_node_replaces_a_lost_one_and_gets_its_tokens():
     async def main(sim):
         await put_many(sim)

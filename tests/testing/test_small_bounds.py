@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo_py.coordinator import put
 from dynamo_py.maintenance.anti_entropy import exchange
 from dynamo_py.storage import pending
@@ -21,6 +23,7 @@ def test_they_reach_modules_that_import_a_bound_but_not_another_of_its_name():
     assert bounds() == usual
 
 
+@pytest.mark.slow
 def test_copies_of_a_short_run_are_compared_as_large_ones_are(monkeypatch):
     compared = []
     repair_ranges = exchange._Exchange._repair_ranges

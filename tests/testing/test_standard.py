@@ -21,6 +21,8 @@ from dynamo_py.testing.workloads import standard_mix
 from dynamo_py.testing.workloads.locks import Locks
 from dynamo_py.testing.workloads.strong import StrongRegisters
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = tuple(f"c{k}" for k in range(1, 9))
 
 

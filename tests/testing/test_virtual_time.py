@@ -150,6 +150,7 @@ def test_run_in_virtual_time_raises_what_main_raises() -> None:
 # --- the order of steps -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_order_of_steps_depends_on_the_seed_alone_in_every_process() -> None:
     with print_digests_elsewhere("1") as one, print_digests_elsewhere("2") as other:
         here = digests()
@@ -619,6 +620,7 @@ def test_stuck_is_raised_in_spite_of_shields_and_except_clauses() -> None:
 
 
 # Trio abandons the task, so that its scope is not exited.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_stuck_is_raised_in_spite_of_a_task_that_refuses_to_be_cancelled() -> None:
     async def main(scheduler: Scheduler) -> None:

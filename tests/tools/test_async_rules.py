@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 BREAKS_RULES = """
 import os
 import trio
@@ -23,6 +25,7 @@ async def numbers():
 """
 
 
+@pytest.mark.slow
 def test_what_breaks_a_rule_is_named_with_its_line_unless_it_is_marked(tmp_path, capsys):
     import async_rules  # Here, since it takes a second, and each process of pytest reads this file.
 

@@ -121,6 +121,7 @@ def check_refused(message: Message, body: bytes) -> None:
 # --- encoding and decoding ---------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_message_is_decoded_to_what_was_encoded():
     random = Random(1)
     for kind in list(NUMBERS) * 25:
@@ -303,6 +304,7 @@ def test_text_that_is_not_utf8_is_refused():
         decode_body(NUMBERS[Failure], packed(vector_message("Failure"), facts={"x": broken}))
 
 
+@pytest.mark.slow
 @given(any_message, st.data())
 @settings(max_examples=300)
 def test_a_mutated_body_is_a_message_or_a_protocol_error(message, data):
@@ -312,6 +314,7 @@ def test_a_mutated_body_is_a_message_or_a_protocol_error(message, data):
     _decodes_exactly_or_not_at_all(other, data.draw(mutated(body)))
 
 
+@pytest.mark.slow
 @given(st.sampled_from(list(TABLE)), st.binary(max_size=60))
 @settings(max_examples=200)
 @example(4, b"\x90")

@@ -53,6 +53,7 @@ def decoder() -> FrameDecoder:
     return FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX)
 
 
+@pytest.mark.slow
 @given(st.lists(frames, max_size=6), st.data())
 def test_the_frames_are_the_same_however_the_stream_is_cut(sent, data):
     stream = b"".join(map(encoded, sent))

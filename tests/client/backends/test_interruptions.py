@@ -35,6 +35,7 @@ def node(cluster_elsewhere):
     return node
 
 
+@pytest.mark.slow
 def test_a_call_can_be_interrupted_anywhere_in_its_backoff(node):
     with sync.connect(node.address) as store:
         put = partial(store.bucket("b").put, "k", b"v", timeout=PLENTY_S)

@@ -44,6 +44,7 @@ def read(parts):
     return sorted((each.key, each.one()) for part in copies for each in part)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3, 4, 50])
 def test_each_key_is_in_exactly_one_part(store, name, count):
     bucket, values = store.bucket(name), {f"k{n}": n for n in range(900)}
@@ -62,6 +63,7 @@ def test_a_prefix_selects_keys_in_each_kind_of_bucket(store, kind):
     assert read(bucket.parts(3, "ann/")) == [("ann/1", 1), ("ann/2", 2)]
 
 
+@pytest.mark.slow
 def test_another_process_reads_a_part_after_the_store_is_closed(store, name):
     store.bucket(name).put("k", [1])
     pickled = pickle.dumps(store.bucket(name).parts(1)[0])

@@ -254,6 +254,7 @@ def test_an_invalid_option_is_named(bucket, options):
         bucket.parts(1)[0].schema(**options)
 
 
+@pytest.mark.slow
 def test_batches_that_read_ahead_keep_the_order_of_an_iteration(bucket):
     bucket.overwrite_many({f"k{n}": n for n in range(2000)})
     part = bucket.parts(1)[0]

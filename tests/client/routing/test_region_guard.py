@@ -15,6 +15,8 @@ from dynamo_py.net.links.outgoing_links import OutgoingLinks
 from dynamo_py.testing import simulation
 from simulated_regions import caught_up, in_regions
 
+pytestmark = pytest.mark.slow
+
 
 def client_of(sim, monkeypatch, numbers, region=""):
     """Open a client in eu that is given the addresses of these nodes."""

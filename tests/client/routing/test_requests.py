@@ -467,6 +467,7 @@ async def test_a_node_that_stops_answering_is_passed_over_while_a_request_waits_
         assert one.asked == [get]
 
 
+@pytest.mark.slow
 async def test_a_node_that_has_recovered_is_asked_first_again(running_cluster, some_are_slow):
     get = Get(b"b\0k", Quorum(), 1)
     async with running_cluster(3) as cluster, connected(cluster) as requests:

@@ -49,6 +49,7 @@ def released_cursor(*fields: object) -> str:
 # --- all keys -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_scan_continues_from_the_cursor_of_any_key(new_memory, monkeypatch):
     monkeypatch.setattr(scanning, "PAGE_KEYS", 3)
 
@@ -82,6 +83,7 @@ def test_a_scan_continues_from_the_cursor_of_any_key(new_memory, monkeypatch):
     check()
 
 
+@pytest.mark.slow
 def test_pages_are_full_whatever_is_deleted(new_memory, monkeypatch):
     """A limit that counts deleted keys makes short pages; a cursor that names what was read, and
     not what was returned, skips keys; one that needs its key fails once that is gone."""

@@ -92,6 +92,7 @@ def sold_out(value):
     raise LookupError(value)
 
 
+@pytest.mark.slow
 async def test_a_thousand_updates_need_one_attempt_each_and_a_few_writes(shop, autojump_clock):
     seen = []
     assert await shop.run(*[lambda n: seen.append(n) or plus_one(n)] * 1000) == 1000

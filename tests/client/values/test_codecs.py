@@ -54,6 +54,7 @@ def test_bytes_are_stored_as_they_are(value):
     assert RAW.encode(memoryview(value)) == value
 
 
+@pytest.mark.slow
 @given(json_values)
 def test_a_json_value_is_decoded_to_what_was_put(value):
     assert JSON.decode(JSON.encode(value)) == value

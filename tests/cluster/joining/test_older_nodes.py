@@ -9,6 +9,7 @@ from dynamo_py.testing import Simulation
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_an_older_node_cannot_join_while_a_bucket_waits_for_every_region(is_reset):
     async def main(sim):

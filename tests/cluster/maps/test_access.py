@@ -40,6 +40,7 @@ def with_user(name: str, *things: tuple[str, bytes], known: AccessMap = NOBODY) 
 # --- merging -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(entries, entries, entries)
 def test_merging_is_commutative_associative_and_idempotent(a, b, c):
     one = NOBODY.merged(a).merged(b).merged(c)

@@ -179,6 +179,7 @@ def test_a_bucket_beyond_the_limit_is_refused_but_a_known_one_can_change():
     assert changed(known, SetBucket("b7", r=2)).version == 2
 
 
+@pytest.mark.slow
 def test_an_admin_of_a_bucket_type_leaves_room_for_the_properties_of_other_buckets():
     known = BucketMap()
 

@@ -53,6 +53,7 @@ async def test_replicas_are_asked_in_the_order_of_the_preference_list(world, aut
     assert not any(metrics(world).values())
 
 
+@pytest.mark.slow
 async def test_a_slow_replica_gets_only_probes(world, autojump_clock):
     world[1].delay_s = SLOW_S
     await world.get()
@@ -70,6 +71,7 @@ async def test_a_slow_replica_gets_only_probes(world, autojump_clock):
     assert metrics(world)["reads_around_slow_total"] == 2000
 
 
+@pytest.mark.slow
 async def test_a_replica_that_stops_answering_is_avoided_while_a_request_waits(
     world, autojump_clock
 ):
@@ -85,6 +87,7 @@ async def test_a_replica_that_stops_answering_is_avoided_while_a_request_waits(
     assert world.peers.now_s - silent_s < 1000 * FAST_S * 1.1
 
 
+@pytest.mark.slow
 async def test_a_replica_that_has_recovered_is_asked_again(world, autojump_clock):
     world[1].delay_s = SLOW_S
     for _ in range(500):
@@ -134,6 +137,7 @@ async def test_the_answer_of_a_probe_is_no_vote(world, autojump_clock):
 # --- hedges -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_replica_that_takes_longer_than_usual_is_hedged(world, autojump_clock):
     await learn(world)
     world[1].is_silent = True
@@ -145,6 +149,7 @@ async def test_a_replica_that_takes_longer_than_usual_is_hedged(world, autojump_
     assert metrics(world)["reads_hedged_total"] == 1
 
 
+@pytest.mark.slow
 async def test_without_a_hedge_budget_the_next_replica_is_asked_later(world, autojump_clock):
     await learn(world)
     while world.coordinator.gets.hedging._budget.take():
@@ -166,6 +171,7 @@ async def test_distant_replicas_are_not_taken_for_silent_ones(world, autojump_cl
     assert asked(world).count(2) <= 500 / READS_PER_HEDGE + HEDGES_SAVED_MAX
 
 
+@pytest.mark.slow
 async def test_hedges_stay_within_their_budget(world, autojump_clock):
     """All get slower again and again than they have been: their p95 comes after."""
     await learn(world)
@@ -181,6 +187,7 @@ async def test_hedges_stay_within_their_budget(world, autojump_clock):
     assert found["reads_hedged_total"] <= 600 / READS_PER_HEDGE + HEDGES_SAVED_MAX
 
 
+@pytest.mark.slow
 async def test_no_hedge_goes_to_a_replica_that_is_down_or_slow_itself(make_world, autojump_clock):
     world = make_world(downs=[2])
     await learn(world)
@@ -192,6 +199,7 @@ async def test_no_hedge_goes_to_a_replica_that_is_down_or_slow_itself(make_world
     assert asked(world) == [1, 0]
 
 
+@pytest.mark.slow
 async def test_fallbacks_are_asked_no_earlier_than_without_hedges(world, autojump_clock):
     await learn(world)
     world[1].is_silent = world[2].is_silent = True

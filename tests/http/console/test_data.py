@@ -51,6 +51,7 @@ def test_the_first_view_has_the_sentence_and_the_members(console):
     assert len(ring["owners"]) == found["partitions"]
 
 
+@pytest.mark.slow
 def test_requests_are_measured_once_somebody_looks(console):
     console.get("requests")
     for _ in range(3):

@@ -11,6 +11,7 @@ from functools import partial
 from http.client import HTTPSConnection
 from typing import Any
 
+import pytest
 import trio
 
 import dynamo_py
@@ -76,6 +77,7 @@ class Client:
         return response.status, f"{kept} {response.read()!r}"
 
 
+@pytest.mark.slow
 async def test_each_route_checks_the_rights_of_its_user(tmp_path, monkeypatch):
     monkeypatch.setattr(authentication, "SCRYPT", (1, 1, 1))
     files = write_node(tmp_path / "files", new_authority())

@@ -79,6 +79,7 @@ def apply(pair: ReplicaPair, step: tuple[str, int, int, int]) -> None:
         side.write(key, value, write_id, context=context)
 
 
+@pytest.mark.slow
 @given(steps)
 @settings(max_examples=80, deadline=None)
 def test_copies_with_any_history_are_equal_after_an_exchange_from_each_side(history):
@@ -94,6 +95,7 @@ def test_copies_with_any_history_are_equal_after_an_exchange_from_each_side(hist
     play(test)
 
 
+@pytest.mark.slow
 @given(steps, steps)
 @settings(max_examples=40, deadline=None)
 def test_copies_that_change_during_an_exchange_are_equal_after_the_next_ones(history, during):
@@ -117,6 +119,7 @@ def test_copies_that_change_during_an_exchange_are_equal_after_the_next_ones(his
     play(test)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.integers(0, 700), st.integers(0, 700))
 @settings(max_examples=6, deadline=None)
 def test_copies_of_many_keys_become_the_union_of_both(seed, mine, theirs):
@@ -158,6 +161,7 @@ def test_no_key_is_lost_wherever_ranges_and_answers_end(monkeypatch, known_max, 
     play(test)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.booleans(), st.integers(0, 1500), st.integers(0, 700))
 @settings(max_examples=10, deadline=None)
 def test_copies_become_the_union_of_both_by_ranges_of_keys(seed, is_read, mine, theirs):
@@ -191,6 +195,7 @@ def test_copies_become_the_union_of_both_by_ranges_of_keys(seed, is_read, mine, 
 # --- cost ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_of_a_large_copy_only_ranges_that_differ_are_read(monkeypatch):
     async def test(pair):
         pair.write_on_both(LARGE_REPLICA_KEYS)
@@ -220,6 +225,7 @@ def test_of_a_large_copy_only_ranges_that_differ_are_read(monkeypatch):
     play(test)
 
 
+@pytest.mark.slow
 def test_a_large_copy_is_compared_by_leaves_with_a_node_that_knows_no_ranges():
     async def test(pair):
         pair.write_on_both(LARGE_REPLICA_KEYS)
@@ -249,6 +255,7 @@ def test_equal_copies_cost_one_request_and_less_than_200_bytes():
     play(test)
 
 
+@pytest.mark.slow
 def test_bytes_grow_with_the_difference_and_not_with_the_data():
     async def test(pair):
         pair.write_on_both(4000)

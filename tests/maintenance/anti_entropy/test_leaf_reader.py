@@ -76,6 +76,7 @@ async def test_records_with_known_digests_are_left_out_and_unknown_digests_are_n
     assert found.unknown == [1, 3]
 
 
+@pytest.mark.slow
 async def test_an_answer_is_bounded_in_its_rows_and_in_the_pages_read(
     leaf_reader, home, monkeypatch, autojump_clock
 ):

@@ -69,6 +69,7 @@ def test_bytes_in_flight_are_bounded_and_a_large_record_goes_alone():
     assert window.can_send(BYTES_MAX * 4)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from(["sent", "acked", "failed", "released"]), st.floats(0, 1)))
 )

@@ -86,6 +86,7 @@ async def test_a_partition_is_searched_again_once_another_node_brought_such_a_co
     assert searching.copies(wrong) == []
 
 
+@pytest.mark.slow
 async def test_a_copy_stays_until_there_is_room_for_its_hint(searching, nursery, caplog):
     key = b"sorted/x\0a/1"
     wrong = (searching.home.view.partition_of(key) + 1) % PARTITIONS

@@ -77,6 +77,7 @@ async def test_a_tree_is_rebuilt_for_each_new_damage_but_not_for_a_repair(sim, e
     assert trees.tree(partition).root() == root
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", [PROPOSAL, b"ballot"])
 @in_regions({"eu": 3})
 async def test_damaged_paxos_state_is_noticed_at_startup(sim, eu, row):

@@ -188,6 +188,7 @@ def test_the_latency_lies_between_the_fastest_and_the_slowest_answer(took):
     assert min(capped) - 1e-9 <= latencies.expected_s("a", now) <= max(capped) + 1e-9
 
 
+@pytest.mark.slow
 @given(st.integers(0, 1000), st.floats(0.001, 0.5))
 def test_about_one_answer_in_twenty_takes_longer_than_the_p95(seed, mean_s):
     random = Random(seed)

@@ -47,6 +47,7 @@ node.store.bucket("carts").put("alice", b"apples")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [HANDSHAKES, FORGOTTEN_NODE], ids=["handshakes", "node"])
 def test_no_thread_works_on_when_the_process_exits(program, tmp_path):
     command = [sys.executable, "-c", REPORT + program, tmp_path / "data"]

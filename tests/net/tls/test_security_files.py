@@ -178,6 +178,7 @@ async def test_a_node_does_not_start_with_unreadable_names(node, tmp_path, name,
             pass
 
 
+@pytest.mark.slow
 def test_a_truncated_node_name_does_not_let_every_certificate_in(node):
     for length in range(1, len(HOSTS[-1])):
         (node / NODE_NAMES).write_text(HOSTS[-1][:length])
@@ -185,6 +186,7 @@ def test_a_truncated_node_name_does_not_let_every_certificate_in(node):
             read_keys(node)
 
 
+@pytest.mark.slow
 async def test_a_running_node_keeps_its_revocations_while_the_file_is_damaged(
     node, autojump_clock, nursery
 ):

@@ -10,6 +10,8 @@ from dynamo_py import Locked, Overloaded, QuorumNotMet
 from dynamo_py.wire.client.values import EVERYWHERE, Get, Put, Quorum, Scan
 from simulated_regions import contents, in_regions
 
+pytestmark = pytest.mark.slow
+
 
 async def put_everywhere(sim, key):
     put = Put(b"strong/b\0" + key, b"v", b"", key.ljust(16), 0, Quorum(EVERYWHERE), 0)

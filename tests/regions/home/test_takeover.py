@@ -97,6 +97,7 @@ async def checked_load(sim, *stores):
     load.check()
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_moving_there_and_back_only_pauses_the_clients(sim, eu, us, without_stream):
     async with checked_load(sim, eu, us) as load:
@@ -108,6 +109,7 @@ async def test_moving_there_and_back_only_pauses_the_clients(sim, eu, us, withou
     assert not (await eu.admin.set_home("eu")).done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_moves_under_faults_keep_counters_linearizable_and_locks_exclusive(seed, without_stream):
     @in_regions(seed=seed, partitions=8)
@@ -138,6 +140,7 @@ def test_moves_under_faults_keep_counters_linearizable_and_locks_exclusive(seed,
     run()
 
 
+@pytest.mark.slow
 @in_regions(THREE, replicas=1)
 async def test_concurrent_moves_end_with_one_home(sim, eu, us, ap, without_stream):
     async with checked_load(sim, eu, us, ap):
@@ -153,6 +156,7 @@ async def test_concurrent_moves_end_with_one_home(sim, eu, us, ap, without_strea
         await eventually(lambda: sorted(sim.nodes) == [2, 3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys_max", [1, 1000])
 @in_regions({"eu": 1, "us": 1}, replicas=1)
 async def test_changes_during_the_comparison_arrive(
@@ -170,6 +174,7 @@ async def test_changes_during_the_comparison_arrive(
     assert await contents(us.bucket("strong/b")) == written
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_a_node_that_missed_the_move_neither_decides_nor_blocks_it(sim, eu, us):
     await eu.bucket("strong/b").put("k", b"old")
@@ -190,6 +195,7 @@ async def test_a_node_that_missed_the_move_neither_decides_nor_blocks_it(sim, eu
     assert (await eu.bucket("strong/b").get("k")).one() == b"new"
 
 
+@pytest.mark.slow
 @in_regions(THREE, replicas=1)
 async def test_the_heir_of_a_lost_home_outwaits_and_outbids_a_lock_it_never_saw(sim, eu, us, ap):
     await eu.admin.raise_fencing_tokens(1 << 50)
@@ -252,6 +258,7 @@ async def test_a_move_to_an_unreachable_region_leaves_the_home_working(sim, eu, 
     await home_is(us, "eu")
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_a_stale_node_serves_no_page_and_inherits_the_fence_with_the_promises(sim, eu, us):
     stale, claim = sim.nodes[1], HomeState(claims=(HomeTerm(1, "us#1"),))
@@ -288,6 +295,7 @@ async def test_a_page_that_waits_for_the_move_is_read_in_the_new_home(sim, eu, u
     assert not (await sim.nodes[2].requests.ask(scan, timeout_s=5)).degraded
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_a_replica_that_has_missed_two_moves_does_not_vote(sim, eu, us):
     for name in ("us", "eu"):
@@ -304,6 +312,7 @@ async def test_a_replica_that_has_missed_two_moves_does_not_vote(sim, eu, us):
     others[0].proposals.home = view.regions.home_state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [False, True])
 @in_regions()
 async def test_a_write_that_a_read_has_shown_absent_never_appears(sim, eu, us, is_lost):
@@ -347,6 +356,7 @@ async def test_gets_stop_writing_once_the_old_home_has_no_proposals(sim, eu, us)
     assert node.proposals.newest(node.view.partition_of(key), key) is None
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_the_heir_collects_a_change_that_only_its_slowest_replica_has(
     sim, eu, us, without_stream
@@ -366,6 +376,7 @@ async def test_the_heir_collects_a_change_that_only_its_slowest_replica_has(
     assert [len(each.values) for each in found.values()] == [1] * len(keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("k", "reserve_bytes"), [(3, 0), (2, 1 << 20)])
 @in_regions(THREE, replicas=1)
 async def test_a_full_disk_delays_a_move_without_stopping_the_home(
@@ -384,6 +395,7 @@ def first_node_in(sim, region):
     return min(sim.numbers_in(region), key=lambda k: sim.nodes[k].view.me)
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_another_node_finishes_a_move_if_the_first_cannot_reach_the_old_home(sim, eu, us):
     await eu.bucket("strong/b").put("k", b"v")
@@ -393,6 +405,7 @@ async def test_another_node_finishes_a_move_if_the_first_cannot_reach_the_old_ho
     assert (await us.bucket("strong/b").get("k", timeout=10)).one() == b"v"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [False, True])
 @in_regions()
 async def test_another_node_takes_over_if_the_first_has_a_full_disk(sim, eu, us, is_lost):
@@ -409,6 +422,7 @@ async def test_another_node_takes_over_if_the_first_has_a_full_disk(sim, eu, us,
     assert (await us.bucket("strong/b").get("k")).one() == b"v"
 
 
+@pytest.mark.slow
 @in_regions(THREE, replicas=1)
 async def test_clients_do_not_wait_for_the_changes_made_while_a_move_was_blocked(
     sim, eu, us, ap, monkeypatch

@@ -195,6 +195,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(steps, max_size=40))
 @settings(max_examples=200, deadline=None)
 def test_nobody_misses_what_was_collected_after_an_inspection(history):

@@ -60,6 +60,7 @@ def test_roots_are_equal_exactly_if_all_records_are(mine, theirs):
     assert (tree_of(mine.items()).root() == tree_of(theirs.items()).root()) == (mine == theirs)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(keys, records), keys, records)
 def test_one_record_that_differs_changes_one_leaf_and_one_inner_node(rows, key, record):
     mine, theirs = tree_of(rows.items()), tree_of(({**rows, key: record}).items())

@@ -121,6 +121,7 @@ large_notes = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(large_notes)
 def test_large_records_are_hashed_in_steps_and_count_like_others(notes):
     rows: dict[bytes, bytes] = {}
@@ -324,6 +325,7 @@ def test_a_dropped_tree_is_freed_and_not_built_again(home):
     assert home.trees.unbuilt() == []
 
 
+@pytest.mark.slow
 def test_the_largest_groups_come_first_with_about_as_many_keys_as_they_have(home, monkeypatch):
     monkeypatch.setattr("dynamo_py.replica.trees.trees.LARGE_GROUP_KEYS", 1024)
     sizes = {b"ann": 6000, b"bob": 9000, b"cem": 20}

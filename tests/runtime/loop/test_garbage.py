@@ -12,6 +12,8 @@ import pytest
 from dynamo_py.runtime.loop import garbage
 from dynamo_py.runtime.loop.event_loop import event_loop, run_alone
 
+pytestmark = pytest.mark.slow
+
 with_generations = pytest.mark.skipif(not garbage.HAS_GENERATIONS, reason="free-threaded Python")
 
 

@@ -90,6 +90,7 @@ async def test_failed_logins_that_repeat_are_counted(log, tmp_path):
     assert rest["times"] == 999
 
 
+@pytest.mark.slow
 async def test_a_user_who_logs_in_again_and_again_has_a_line_an_hour(log, tmp_path, autojump_clock):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(log.run)

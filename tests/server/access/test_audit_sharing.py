@@ -43,6 +43,7 @@ async def members(autojump_clock) -> Members:
     return Members()
 
 
+@pytest.mark.slow
 async def test_members_that_are_down_or_older_get_the_lines_later(members, nursery):
     sharing = AuditSharing(members, members.view)
     nursery.start_soon(sharing.run)
@@ -61,6 +62,7 @@ async def test_members_that_are_down_or_older_get_the_lines_later(members, nurse
     assert members.got == {node: [b"first", b"second"] for node in (b"2", b"3")}
 
 
+@pytest.mark.slow
 async def test_a_member_that_is_down_for_long_gets_the_last_lines(members, nursery, monkeypatch):
     monkeypatch.setattr(audit_sharing, "LINES_MAX", 3)
     sharing = AuditSharing(members, members.view)

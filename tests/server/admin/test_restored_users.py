@@ -135,6 +135,7 @@ def changed(known: AccessMap, random: Random) -> AccessMap:
     return known.merged([change(name, kind, scope)])
 
 
+@pytest.mark.slow
 def test_no_history_lets_a_restore_bring_back_what_was_withdrawn(monkeypatch):
     """The model remembers every withdrawal, while the cluster purges them."""
     monkeypatch.setattr(versioned_map, "DELETED_MAX", 0)

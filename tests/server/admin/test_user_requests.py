@@ -16,6 +16,8 @@ from dynamo_py.server.admin.user_requests import UserRequests
 from dynamo_py.wire.client.backups import GetAccess, RestoreAccess
 from dynamo_py.wire.client.users import ADD, ChangeGrant, ChangeUser
 
+pytestmark = pytest.mark.slow
+
 
 class Cluster:
     """Users, and the node that changes them."""

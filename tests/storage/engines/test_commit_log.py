@@ -97,6 +97,7 @@ def test_segments_whose_batches_are_in_the_tables_are_used_again(store: Path):
     assert found(store, after=100) == [101, 102, 103, 104]
 
 
+@pytest.mark.slow
 def test_recovery_ends_before_a_torn_batch_whatever_was_torn(store: Path):
     with closing(opened(store)) as log:
         write(log, range(1, 4))
@@ -135,6 +136,7 @@ def test_a_lost_segment_is_reported_and_those_behind_it_are_read(
     assert "batches_lost=2" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_damaged_batch_is_reported_and_those_behind_it_are_read(
     store: Path, caplog: pytest.LogCaptureFixture
 ):

@@ -31,6 +31,7 @@ CHECKPOINT = "a step of a checkpoint"
 IN_MEMORY = "/dev/shm" if os.path.isdir("/dev/shm") else None
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(changes, min_size=1, max_size=6) | st.just(CHECKPOINT), max_size=12))
 def test_a_process_that_is_killed_at_any_moment_leaves_all_that_it_applied(
@@ -61,6 +62,7 @@ def test_a_process_that_is_killed_at_any_moment_leaves_all_that_it_applied(
             assert found.stats().hints == len(hints)
 
 
+@pytest.mark.slow
 def test_processes_that_are_killed_again_and_again_leave_few_files(tmp_path: Path):
     for number in range(25):
         # Closing moves nothing into the tables, as if the process were killed.
@@ -94,6 +96,7 @@ def test_after_a_lost_batch_the_store_has_come_no_further_and_keeps_the_rest(tmp
         assert engine.sequence == 4
 
 
+@pytest.mark.slow
 def test_the_space_of_deleted_values_comes_back_in_steps(tmp_path: Path):
     def take_bytes() -> int:
         return sum(path.stat().st_size for path in tmp_path.iterdir())

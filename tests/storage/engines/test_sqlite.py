@@ -601,6 +601,7 @@ def test_sqlite_keeps_the_values_of_only_a_few_batches(path, sqlite):
         assert sqlite.sqlite3_memory_used() - before < 20 * len(changes) * 4000
 
 
+@pytest.mark.slow
 def test_sqlite_keeps_no_copies_of_large_values(tmp_path, sqlite):
     with closing(SqliteTables(tmp_path / "store")) as tables:
         for count in range(1, 12):

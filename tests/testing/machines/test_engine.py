@@ -457,6 +457,7 @@ class EngineAgainstBatches(RuleBasedStateMachine):
         self.crash("some")
 
 
+@pytest.mark.slow
 def test_a_crash_leaves_some_first_batches_and_all_synced_ones():
     run_state_machine_as_test(
         EngineAgainstBatches, settings=settings(max_examples=60, stateful_step_count=25)

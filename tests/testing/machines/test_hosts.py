@@ -77,6 +77,7 @@ async def put_for_ever(sim, number):
         await trio.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_a_crashed_node_reaches_neither_disk_nor_network(recorder, is_silent):
     """The node crashes again and again, while it has requests and commits in flight."""
@@ -106,6 +107,7 @@ def test_a_crashed_node_reaches_neither_disk_nor_network(recorder, is_silent):
     assert recorder.calls_after_end > 10, "nothing was tried after the crashes"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lose", ["all", "some"])
 def test_a_crash_during_a_commit_keeps_all_of_it_or_nothing(lose):
     """A put whose client got no answer is there afterwards or is not, depending on the moment."""
@@ -135,6 +137,7 @@ def test_a_crash_during_a_commit_keeps_all_of_it_or_nothing(lose):
     assert simulate(main, nodes=1) == {0, 1}
 
 
+@pytest.mark.slow
 def test_a_process_can_crash_within_its_first_steps(recorder):
     async def main(sim):
         host = sim.host(2)
@@ -299,6 +302,7 @@ async def wait_retired(host):
             await trio.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_a_host_whose_node_has_left_never_starts_again(recorder):
     async def main(sim):
         await sim.store.admin.leave("n4")
@@ -317,6 +321,7 @@ def test_a_host_whose_node_has_left_never_starts_again(recorder):
     simulate(main, nodes=4)
 
 
+@pytest.mark.slow
 def test_a_removed_node_is_refused_at_its_next_start_and_retired(recorder):
     async def main(sim):
         host = sim.host(4)
@@ -360,6 +365,7 @@ def test_the_connections_of_a_node_that_has_left_are_closed():
     assert simulate(main) == [False, False]
 
 
+@pytest.mark.slow
 def test_on_disk_change_is_called_with_the_host():
     async def main(sim):
         changed = []

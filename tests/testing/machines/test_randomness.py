@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ def draws(seed: int, name: str) -> list[float]:
     return [generator.random() for _ in range(5)]
 
 
+@pytest.mark.slow
 @given(st.integers(), st.text())
 def test_one_seed_and_name_give_one_sequence(seed: int, name: str) -> None:
     assert draws(seed, name) == draws(seed, name)

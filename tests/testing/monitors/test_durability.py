@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 import trio
 
 from dynamo_py.storage.engine import RowChange, Space
@@ -82,6 +83,7 @@ def simulate(main, *, nodes=PRIMARIES, seed=1):
     return Simulation(seed=seed, nodes=nodes, partitions=PARTITIONS).run(on_scene)
 
 
+@pytest.mark.slow
 def test_crashes_and_joins_that_lose_nothing_are_no_violation():
     async def main(scene):
         for k in scene.primaries:

@@ -36,6 +36,7 @@ async def decide(sim, entry: TableEntry) -> None:
     await sim.nodes[owner].membership.state.decide([entry])
 
 
+@pytest.mark.slow
 def test_a_cluster_whose_members_change_has_no_violation():
     async def main(sim):
         monitor = OwnershipMonitor(sim)

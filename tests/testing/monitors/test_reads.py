@@ -106,10 +106,12 @@ async def crash_three_nodes(scene: Scene) -> list[str]:
     return scene.answers.check()
 
 
+@pytest.mark.slow
 def test_correct_reads_are_no_violation():
     assert simulate(crash_three_nodes) == []
 
 
+@pytest.mark.slow
 def test_a_node_that_hides_its_hints_is_found(monkeypatch):
     def read_without(replica, partition, key):
         return replica.get(partition, key), ()
@@ -120,6 +122,7 @@ def test_a_node_that_hides_its_hints_is_found(monkeypatch):
     assert all(" misses c-" in line for line in found)
 
 
+@pytest.mark.slow
 def test_counting_the_votes_of_non_voting_copies_is_found(monkeypatch):
     answered = GetTally.answered
 
@@ -145,6 +148,7 @@ async def replace_a_node_by_its_copy(scene: Scene) -> list[str]:
     return scene.answers.check()
 
 
+@pytest.mark.slow
 def test_the_answers_of_a_copied_directory_are_not_taken_for_those_of_the_original():
     assert simulate(replace_a_node_by_its_copy) == []
 
@@ -197,6 +201,7 @@ async def all_restart(scene: Scene) -> None:
     await scene.sim.wait_converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("meanwhile", "is_known"),
     [

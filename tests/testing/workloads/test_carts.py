@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo_py.carts import decode_cart
 from dynamo_py.testing.workloads.carts import Carts
 from dynamo_py.testing.workloads.elements import ELEMENTS_MAX
 
 
+@pytest.mark.slow
 async def test_a_full_cart_is_replaced_by_a_new_one(world):
     workload = Carts(customers_count=1)
     await world.run_in_turns(workload, rounds=80)

@@ -30,6 +30,7 @@ async def test_clients_at_once_see_one_order(world, kind) -> None:
     assert workload.statistics.acknowledged > 50
 
 
+@pytest.mark.slow
 async def test_registers_are_changed_in_every_way(world) -> None:
     workload = StrongRegisters()
     await world.run_at_once(workload, rounds=40)
@@ -43,6 +44,7 @@ async def test_registers_are_changed_in_every_way(world) -> None:
         assert kinds[Outcome.NOT_APPLIED, is_delete, False, True] >= 3, "refused"
 
 
+@pytest.mark.slow
 async def test_a_condition_that_is_ignored_is_found(world) -> None:
     def overwriting(message: wire.Message) -> wire.Message:
         if isinstance(message, wire.Put):
@@ -88,6 +90,7 @@ async def test_a_number_that_is_given_twice_is_found(world) -> None:
     assert workload.violations(WITHIN_BOUNDS, is_lossless=True)
 
 
+@pytest.mark.slow
 def test_a_lock_has_one_holder_at_a_time() -> None:
     workload = Locks()
 

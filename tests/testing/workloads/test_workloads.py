@@ -356,6 +356,7 @@ async def test_a_cancelled_step_may_have_taken_effect(world, kind):
 # --- the mix -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_the_standard_mix_gives_registers_about_half_of_the_operations(world):
     mix = standard_mix(data_types=True)
     generator = random.Random(1)

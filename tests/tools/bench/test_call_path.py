@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from bench.call_path import BUDGET, main, paths
 
 
+@pytest.mark.slow
 def test_a_path_leads_over_client_coordinator_and_replica_without_background_work():
     output = CliRunner().invoke(main, ["--order"], catch_exceptions=False).stdout
     put, get = output.split("\nget: ")

@@ -67,6 +67,7 @@ def terminal(capsysbinary, directory, monkeypatch):
     return terminal
 
 
+@pytest.mark.slow
 def test_keys_are_written_read_listed_and_explained(terminal):
     assert terminal("put", "k", "v", "--bucket", "b").startswith("stored on n")
     terminal("put", "in another bucket", "v", "--bucket", "other")
@@ -90,6 +91,7 @@ def test_a_strong_key_is_put_on_a_condition(terminal):
     assert terminal("get", "12A", "--bucket", "strong/seats") == "carol"
 
 
+@pytest.mark.slow
 def test_one_command_runs_at_a_time_under_a_lock(terminal):
     locked = ("lock", "nightly", "--wait", "0", "--")
     inner = [sys.executable, "-m", "dyn_cli", *locked, "true"]
@@ -111,6 +113,7 @@ def test_a_refused_change_is_status_5_with_the_reason(terminal):
     assert "nothing is staged" in terminal("cluster", "commit", status=5)
 
 
+@pytest.mark.slow
 def test_the_cluster_answers_while_a_node_is_dead(terminal):
     status = json.loads(terminal("cluster", "status", "--json"))
     assert [node["name"] for node in status["nodes"]][:3] == ["n1", "n2", "n3"]
@@ -124,6 +127,7 @@ def test_the_cluster_answers_while_a_node_is_dead(terminal):
     terminal("cluster", "wait", "--for", "converged", "--timeout", "60")
 
 
+@pytest.mark.slow
 def test_nodes_are_paused_stopped_and_started_with_their_data(terminal):
     assert "was already running" in terminal.dev("up")
     assert "cannot start n2: it is running" in terminal.dev("start", "2", status=5)
@@ -140,6 +144,7 @@ def test_nodes_are_paused_stopped_and_started_with_their_data(terminal):
     assert "node started" in terminal.dev("logs", "2")
 
 
+@pytest.mark.slow
 def test_a_port_in_use_is_one_line_and_leaves_only_the_log(tmp_path, capsys):
     base_port = free_ports(nodes=4)
     with socket.socket() as taken:
@@ -164,6 +169,7 @@ def test_a_program_whose_output_nobody_reads_ends_without_a_traceback():
     assert b"Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_a_node_is_added_joins_and_leaves(terminal, directory):
     terminal("put", "moved", "v")
     added = terminal.dev("add", "--stage", "--zone", "cellar", "--weight", "2")

@@ -143,6 +143,7 @@ def test_the_lock_is_held_until_background_processes_have_ended():
     assert Path("done").exists()
 
 
+@pytest.mark.slow
 def test_a_blocked_standard_error_does_not_end_the_job(monkeypatch):
     done = Path("done").absolute()  # The thread may outlive this test's working directory.
     monkeypatch.setattr("dyn_cli.lock.job.note", lambda text: wait_until(done.exists))
@@ -236,6 +237,7 @@ def start(node, request) -> Iterator[Callable[..., subprocess.Popen]]:
         process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stopped"])
 def test_the_job_ends_before_the_next_holder_starts_if_dyn_cli_is(number, start, node, request):
     process = start(STUBBORN, 2, process_group=0)
@@ -247,6 +249,7 @@ def test_the_job_ends_before_the_next_holder_starts_if_dyn_cli_is(number, start,
     assert process.wait(PATIENCE_S) == (5 if number == signal.SIGSTOP else -number)
 
 
+@pytest.mark.slow
 def test_the_job_is_suspended_and_resumed_with_dyn_cli(start):
     process = start("echo $$ > job; read line; exit 3", 60, process_group=0, stdin=subprocess.PIPE)
     job = pid_in("job")
@@ -257,6 +260,7 @@ def test_the_job_is_suspended_and_resumed_with_dyn_cli(start):
     assert process.returncode == 3
 
 
+@pytest.mark.slow
 def test_a_job_reads_its_terminal_and_ctrl_c_ends_it_as_a_whole(start, node, request):
     keyboard, terminal = pty.openpty()
     script = "exec < /dev/null; read word < /dev/tty; sleep 100 & echo $! > $word; exec sleep 100"
@@ -272,6 +276,7 @@ def test_a_job_reads_its_terminal_and_ctrl_c_ends_it_as_a_whole(start, node, req
     os.close(keyboard)
 
 
+@pytest.mark.slow
 def test_ctrl_z_and_ctrl_c_reach_a_command_in_a_process_group_of_its_own(start):
     keyboard, terminal = pty.openpty()
     # With job control, the shell makes dyn-cli a foreground job, and resumes it after a line.
@@ -291,6 +296,7 @@ def test_ctrl_z_and_ctrl_c_reach_a_command_in_a_process_group_of_its_own(start):
     os.close(keyboard)
 
 
+@pytest.mark.slow
 def test_a_job_keeps_the_locale_and_the_file_limit_of_its_caller(start):
     environment = {"PATH": os.environ["PATH"], "LANG": "C"}
     process = start('test -z "$LC_CTYPE"', 60, env=environment, prefix=("prlimit", "--nofile=50"))

@@ -257,6 +257,7 @@ def test_a_wrong_command_line_is_one_line_and_status_2(arguments, capsys, monkey
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_words_of_other_programs_are_answered_with_commands_that_exist(capsys):
     for word, answer in SUGGESTIONS.items():
         assert run([*word.split("/"), "k"]) in (2, 0), word

@@ -38,6 +38,7 @@ def test_it(request):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("assertions", ["rewrite", "plain"])
 def test_an_unrelated_project_imports_one_module_and_runs_no_hook_per_test(tmp_path, assertions):
     done = pytest_in(tmp_path, UNRELATED, f"--assert={assertions}")

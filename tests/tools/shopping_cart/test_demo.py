@@ -6,7 +6,10 @@ import os
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.slow
 def test_the_demo_succeeds_and_leaves_nothing_behind(tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "shopping_cart.demo"],

@@ -176,6 +176,7 @@ class FakeEtcd:
         return len(body).to_bytes(3, "big") + bytes([kind, flags]) + stream + body
 
 
+@pytest.mark.slow
 async def test_an_answer_that_comes_twice_ends_the_run_and_is_named(program):
     class Twice(FakeStore):
         async def __call__(self, stream: trio.SocketStream) -> None:

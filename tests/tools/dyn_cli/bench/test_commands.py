@@ -42,6 +42,7 @@ def test_without_an_answering_node_the_status_is_3(capsys, unused_address):
     assert json.loads(capsys.readouterr().out)["error"]["type"] == "NodeUnavailable"
 
 
+@pytest.mark.slow
 async def test_a_bucket_is_loaded_and_measured(tmp_path, capsys):
     async with temporary_cluster(nodes=1, replicas=1, partitions=8, parent=tmp_path) as cluster:
         node = ("--node", cluster.addresses[0])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -68,6 +69,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(st.integers(1, 4), STEPS)
 def test_the_most_recently_used_contexts_are_kept(bound, steps):
     contexts = Contexts(bound)

@@ -61,6 +61,7 @@ def test_wrong_cursors_are_rejected_and_their_file_is_kept(bucket, dynamo_store,
     assert run([*CHANGES, "--cursor-file", "pipe"]) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("end", "status"), [("SIGINT", 130), ("SIGTERM", -15), ("close", 141)])
 def test_follow_prints_each_line_immediately_until_it_is_ended(bucket, end, status):
     command = [sys.executable, "-m", "dyn_cli", *CHANGES, "--follow", "--timeout", "60"]

@@ -200,6 +200,7 @@ def test_every_kind_of_row_gets_the_ttl_of_its_bucket(bucket, dyn_cli, store):
     assert [0 < found.siblings[0].ttl <= 3601 for found in bucket.scan(values=True)] == [True] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [b"", b"X" * 100_000, None], ids=["cut", "changed", "removed"])
 def test_an_export_starts_again_if_its_partial_file_has_changed(
     damage, bucket, dyn_cli, monkeypatch
@@ -229,6 +230,7 @@ def test_an_import_starts_again_if_the_codec_has_changed(bucket, dyn_cli, store,
     assert list(contents(bucket).values()) == [[1]] * ROWS
 
 
+@pytest.mark.slow
 def test_the_last_row_that_the_nodes_accept_is_stored(dyn_cli, store):
     write_rows({"key": "k", "text": text} for text in ("1", "2", "3", "x" * 2**21))
     counts = dyn_cli("import", "rows.jsonl", "--bucket", "strong/last", "--json").document
@@ -277,6 +279,7 @@ def test_a_huge_row_of_release_03_is_imported_with_higher_limits(bucket, dyn_cli
     assert bucket.get("k").one() == text.encode()
 
 
+@pytest.mark.slow
 def test_skipped_titles_that_could_be_a_short_table_are_shown(bucket, dyn_cli):
     Path("a.csv").write_text("Stock\nsku,count\nA,1\n\nid,name,age\n1,Ann,3\n")
     ran = dyn_cli("import", "a.csv", "--key", "id", "--bucket", bucket.name, "--json")

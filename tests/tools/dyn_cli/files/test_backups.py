@@ -35,6 +35,7 @@ def values(store) -> dict[object, object]:
     return {key: each.one() for key, each in found.items()}
 
 
+@pytest.mark.slow
 def test_a_folder_with_other_files_or_a_finished_backup_stays_as_it_is(backup, dyn_cli):
     other = Path("other")
     other.mkdir()
@@ -47,6 +48,7 @@ def test_a_folder_with_other_files_or_a_finished_backup_stays_as_it_is(backup, d
         assert files_of(folder) == before
 
 
+@pytest.mark.slow
 def test_a_damaged_file_is_named_and_the_rest_restored_if_that_is_wanted(backup, dyn_cli, store):
     store.admin.drop_bucket("carts")
     damaged = backup / "records-000001.jsonl.zst"
@@ -94,6 +96,7 @@ def test_a_disk_that_is_full_is_named_and_the_same_command_goes_on(dyn_cli, stor
     assert ran.document["buckets"] == {"carts": len(KEYS)}
 
 
+@pytest.mark.slow
 def test_existing_keys_are_counted_and_nothing_is_replaced_unasked(backup, dyn_cli, store):
     store.bucket("carts").overwrite("key 1", b"later")
     store.bucket("carts").overwrite("new", b"later")
@@ -112,6 +115,7 @@ def test_existing_keys_are_counted_and_nothing_is_replaced_unasked(backup, dyn_c
     assert values(store) == KEYS
 
 
+@pytest.mark.slow
 def test_replace_deletes_only_what_the_backup_was_asked_for(dyn_cli, store):
     """A backup of one bucket knows nothing of the others."""
     people, pets = store.bucket("people"), store.bucket("pets")
@@ -128,6 +132,7 @@ def test_replace_deletes_only_what_the_backup_was_asked_for(dyn_cli, store):
     assert "only keys of people that begin with ann" in ran.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["backup", "restore"])
 def test_replace_with_a_prefix_alone_deletes_nothing_beside_it(dyn_cli, store, command):
     buckets = [store.bucket(name) for name in ("people", "strong/pets", "later")]
@@ -144,6 +149,7 @@ def test_replace_with_a_prefix_alone_deletes_nothing_beside_it(dyn_cli, store, c
     assert [sorted(bucket.scan()) for bucket in buckets] == [kept, kept, ["bob/2"]]
 
 
+@pytest.mark.slow
 def test_a_key_with_siblings_is_named_that_a_strong_bucket_cannot_take(dyn_cli, store):
     for value in (b"apples", b"pears"):
         store.bucket("carts").put("ann", value)
@@ -153,6 +159,7 @@ def test_a_key_with_siblings_is_named_that_a_strong_bucket_cannot_take(dyn_cli, 
     assert "'ann' had siblings" in ran.err
 
 
+@pytest.mark.slow
 def test_locks_are_neither_saved_nor_broken(dyn_cli, store):
     store.bucket("people").put("ann", b"old")
     with store.lock("backup"):
@@ -164,6 +171,7 @@ def test_locks_are_neither_saved_nor_broken(dyn_cli, store):
         pass
 
 
+@pytest.mark.slow
 def test_nothing_found_is_no_success(backup, dyn_cli):
     for where in (("--bucket=crats",), ("--prefix=kye",), ("--bucket=carts", "--prefix=kye")):
         ran = dyn_cli("backup", f"of{''.join(where)}", *where)
@@ -185,6 +193,7 @@ def test_a_file_is_no_place_for_a_backup(dyn_cli):
         )
 
 
+@pytest.mark.slow
 def test_a_backup_of_another_cluster_raises_the_fencing_tokens(dyn_cli, store):
     store.bucket("people").put("ann", b"old")
     assert dyn_cli("backup", "monday").status == 0

@@ -107,6 +107,7 @@ def test_wrong_times_are_explained_and_a_state_that_is_no_cut_is_skipped(times, 
     assert at(times[2]).document["cut"] is False
 
 
+@pytest.mark.slow
 def test_any_damage_is_found_and_leaves_the_earlier_states_usable(times, dyn_cli):
     copytree(CHAIN, "intact")
     for damage in (
@@ -654,6 +655,7 @@ def test_a_misplaced_increment_does_not_make_its_chain_look_older(dyn_cli):
     assert "nothing was restored" in dyn_cli("restore", CHAIN, "--at", last["time"]).err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("year", [2020, 2099])
 def test_a_folders_date_does_not_outweigh_its_increments(dyn_cli, year):
     folder = CHAIN / f"{year}-01-01T000000Z-000001-abcd.moved"

@@ -162,6 +162,7 @@ def test_records_do_not_depend_on_the_size_of_reads(monkeypatch, delimiter, chun
 # --- sizes ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "piece", "end"),
     [
@@ -199,6 +200,7 @@ def test_a_large_cell_is_stored_as_written(read):
     assert read(f'id,note,n\n1,"{quoted}",\n2,b,5\n').rows[0] == {"id": 1, "note": cell, "n": None}
 
 
+@pytest.mark.slow
 def test_a_wide_header_is_read_whole_or_refused(read):
     def table(width):
         return "id" + "".join(f",column_of_the_survey_{n}" for n in range(width)) + "\n1"

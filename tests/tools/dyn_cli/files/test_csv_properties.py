@@ -13,6 +13,8 @@ from studies.csv_files.fuzzing import check_input, mutated, seed_input
 from studies.csv_files.tables import generate_keys, generate_ordinary_table, generate_table
 from studies.file_checks import Violation
 
+pytestmark = pytest.mark.slow
+
 FOUND_BY_THE_STUDY = (244, 1267, 1378, 1964, 1996, 2316, 2488, 3692, 4181, 4782)
 
 

@@ -124,6 +124,7 @@ def test_an_oversized_counter_is_rejected_in_plain_words() -> None:
         values_of(Saved("b", "k", counter=10**30), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cells",
     [

@@ -38,6 +38,7 @@ def kill_once_there(path, *command, text=""):
     assert path.exists(), "it ended before it was killed"
 
 
+@pytest.mark.slow
 def test_a_killed_import_goes_on_and_stores_nothing_twice(numbers, dyn_cli, store):
     command = ("import", numbers, "--key", "id", "--bucket", "killed")
     noted = Path("numbers.jsonl.importing")
@@ -54,6 +55,7 @@ def test_a_killed_import_goes_on_and_stores_nothing_twice(numbers, dyn_cli, stor
     assert {len(each.siblings) for each in found.values()} == {1}
 
 
+@pytest.mark.slow
 def test_what_was_dropped_after_an_interruption_is_imported_again(numbers, dyn_cli, store):
     command = ("import", numbers, "--key", "id", "--bucket", "dropped")
     noted = Path("numbers.jsonl.importing")
@@ -63,6 +65,7 @@ def test_what_was_dropped_after_an_interruption_is_imported_again(numbers, dyn_c
     assert sum(1 for _ in store.bucket("dropped").scan()) == ROWS - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["all.csv", "all.jsonl.gz", "all.parquet"])
 def test_an_export_that_found_no_room_goes_on_once_there_is(name, dyn_cli, store):
     values = {f"key {number}": os.urandom(1000) for number in range(3000)}
@@ -141,6 +144,7 @@ def test_an_empty_name_of_a_bucket_is_none(dyn_cli):
         assert "a bucket's name is text, and not empty" in ran.err
 
 
+@pytest.mark.slow
 def test_of_rows_with_the_same_key_the_last_one_counts(dyn_cli, store):
     rows = [{"id": number % 3, "number": number} for number in range(1000)]
     Path("same.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))

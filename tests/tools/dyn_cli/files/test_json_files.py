@@ -62,6 +62,7 @@ def small_buffers(monkeypatch):
 # --- generated files ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 120])
 def test_generated_files_are_accounted_for(first, tmp_path, request):
     if first:
@@ -70,6 +71,7 @@ def test_generated_files_are_accounted_for(first, tmp_path, request):
         json_files.check_generated(tmp_path / f"{seed}.json", seed)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_buffers")
 def test_no_text_of_a_mutated_file_is_skipped(tmp_path):
     for seed in range(100):
@@ -405,6 +407,7 @@ def test_a_compressed_file_that_is_cut_off_is_refused(imported):
 # --- limits ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("huge", ['"' + "x" * 6_000_000 + '"', " " * 6_000_000 + "1"], ids=len)
 def test_a_huge_row_is_skipped_without_being_kept(shape, huge, monkeypatch):
@@ -434,6 +437,7 @@ def test_a_large_row_is_held_once():
     assert peak_bytes < len(document) // 2
 
 
+@pytest.mark.slow
 def test_rows_that_would_take_too_much_memory_are_not_decoded(monkeypatch):
     monkeypatch.setattr(json_values, "MEMBERS_MAX", 1000)
     with pytest.raises(InvalidRequest, match="more than 1000 members"):

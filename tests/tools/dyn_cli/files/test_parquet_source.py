@@ -160,6 +160,7 @@ def check_random_table(seed, path):
     assert len(rows) == len(expected) or any(isinstance(row.content, str) for row in rows), seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_bytes", [1, 4 * 1024 * 1024])
 def test_random_tables_keep_their_values_and_account_for_damaged_rows(
     path, monkeypatch, batch_bytes
@@ -301,6 +302,7 @@ def test_damage_in_an_export_is_detected(path):
     assert parquet_file.buckets_of(path) == {"b"}
 
 
+@pytest.mark.slow
 def test_a_categorical_column_does_not_enlarge_the_batches_of_other_columns(path):
     table = pa.table({"doc": ["x"] * 3000 + ["y" * 50_000] * 1000, "c": ["a"] * 4000})
     table = table.set_column(1, "c", table["c"].dictionary_encode())

@@ -90,6 +90,7 @@ def test_one_object_that_has_all_rows_says_how_to_get_at_them(tmp_path):
         choose_columns(path, plan, ImportOptions(key="id"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("between", ["\n", ",\n"])
 def test_objects_may_be_larger_than_what_is_read_at_once(between, tmp_path):
     rows = [{"id": number, "text": "\\" * 3_000_000} for number in range(2)]

@@ -16,6 +16,8 @@ from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest
 from dynamo_py.backup.restore.restoring import Restoration
 
+pytestmark = pytest.mark.slow
+
 KEYS = dict.fromkeys(("same", "changed", "deleted"), b"old")
 
 

@@ -17,6 +17,8 @@ from dynamo_py.backup.format import MANIFEST, RegionLag, document
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest
 
+pytestmark = pytest.mark.slow
+
 PARENT = Path("nightly")
 RECORDS = "records-000001.jsonl.zst"
 

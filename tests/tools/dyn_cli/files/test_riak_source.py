@@ -87,6 +87,7 @@ def riak():
         server.shutdown()
 
 
+@pytest.mark.slow
 def test_random_responses_are_read_exactly_and_damaged_ones_are_refused():
     for seed in range(200):
         check(seed)

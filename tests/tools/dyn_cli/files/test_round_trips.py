@@ -90,6 +90,7 @@ def filled(nodes):
     return ("raw", "json", "cbor", "other")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FILES)
 def test_what_export_wrote_comes_back_the_same(name, filled, dyn_cli, store, nodes):
     for bucket in filled:
@@ -121,6 +122,7 @@ def test_a_counter_that_was_imported_goes_on_counting(filled, dyn_cli, store):
     assert counter.add(1) == before + 1
 
 
+@pytest.mark.slow
 def test_json_lines_have_keys_and_values_as_people_write_them(filled, dyn_cli):
     dyn_cli("export", "all.jsonl", "--bucket", "json")
     with open("all.jsonl", encoding="utf-8") as file:
@@ -142,6 +144,7 @@ def test_an_import_may_go_to_another_bucket(filled, dyn_cli, store):
     assert store.bucket("copy").get("text").one() == b"apples"
 
 
+@pytest.mark.slow
 def test_the_last_of_rows_with_one_key_counts_however_far_apart(dyn_cli, store, tmp_path):
     others = [{"key": f"other {number}", "text": ""} for number in range(3000)]
     rows = [{"key": "k", "counter": 1}, *others, {"key": "k", "counter": 2}]
@@ -165,6 +168,7 @@ def test_an_export_removes_the_parquet_file_of_a_killed_run(filled, dyn_cli, tmp
     assert list(tmp_path.glob("z.*")) == [path]
 
 
+@pytest.mark.slow
 def test_an_export_keeps_files_that_it_does_not_replace(filled, dyn_cli, tmp_path):
     path, other = tmp_path / "z.parquet", tmp_path / "z.parquet.new"
     other.write_text("mine")

@@ -23,6 +23,7 @@ def valkey():
         yield client
 
 
+@pytest.mark.slow
 def test_all_that_redis_has_a_counterpart_for_is_imported(valkey, dyn_cli, store):
     valkey.set("text", "apples")
     valkey.set(b"\xff", b"\0\xff")
@@ -77,6 +78,7 @@ def test_a_server_that_does_not_answer_is_named(kind, dyn_cli):
     assert "127.0.0.1:1 does not answer: connection refused; give the command again" in ran.err
 
 
+@pytest.mark.slow
 def test_more_keys_than_a_page_has_are_all_imported(valkey, dyn_cli, store):
     valkey.mset({f"key {n}": "x" * 1000 for n in range(3000)})
     port = valkey.connection_pool.connection_kwargs["port"]
@@ -85,6 +87,7 @@ def test_more_keys_than_a_page_has_are_all_imported(valkey, dyn_cli, store):
     assert sum(1 for _ in store.bucket("many").scan()) == 3000
 
 
+@pytest.mark.slow
 def test_what_riak_serves_is_imported_with_all_that_it_says(nodes, dyn_cli, store):
     host, _, port = nodes.split(",")[0].partition(":")
     riak = HTTPConnection(host, int(port) + 2)

@@ -30,6 +30,7 @@ def text_of(path: Path, data: bytes, named: str | None = None) -> bytes:
         return stream.read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_late", [True, False])
 def test_one_latin_1_line_does_not_change_the_utf_8_lines(is_late: bool, tmp_path: Path) -> None:
     lines = ["1,Zoë\n".encode(), b"2,plain\n" * 300_000, "3,René Hervé\n".encode("latin-1")]

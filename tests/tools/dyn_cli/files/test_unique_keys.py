@@ -11,6 +11,7 @@ from dyn_cli.files import columns
 from dyn_cli.framework.failures import ExitStatus
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "wrong", "advice", "right"),
     [

@@ -66,6 +66,7 @@ def wait_step(shop: str, step: str, *, versions: int) -> dict:
         time.sleep(0.1)
 
 
+@pytest.mark.slow
 def test_each_side_takes_changes_while_the_network_is_cut_and_all_of_them_are_kept(shop):
     ask(shop, "again", {})
     ask(shop, "network", {"is_cut": True})
