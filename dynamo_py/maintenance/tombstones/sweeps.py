@@ -25,6 +25,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import NamedTuple, TypeAlias
 
@@ -403,11 +404,10 @@ class Sweeps:
             for kind in PURGED_KINDS:
                 # Without a backlog, an exact first entry saves all reads until that entry is due.
                 since_ms = self._wall_ms() - (due.after_ms if due.pending(partition) else 0)
-                is_old = due.starts_in(partition, [until(kind, since_ms)])
-                while is_old and not due.find_first(partition, kind, COUNTED_ROWS):
-                    await trio.lowlevel.checkpoint()
-                while not due.count_next(partition, kind, self._wall_ms(), COUNTED_ROWS):
-                    await trio.lowlevel.checkpoint()
+                if due.starts_in(partition, [until(kind, since_ms)]):
+                    await _in_steps(partial(due.find_first, partition, kind, COUNTED_ROWS))
+                now_ms = self._wall_ms()
+                await _in_steps(partial(due.count_next, partition, kind, now_ms, COUNTED_ROWS))
 
     def _overdue_until_ms(self) -> int:
         """Return the time of the latest entries that should have been purged by now."""
@@ -439,6 +439,12 @@ class Sweeps:
                 if sweep.blocked and _is_collector(view, partition):
                     found.update(sweep.blocked)
         return [(keys, reason) for reason, keys in found.most_common() if keys]
+
+
+async def _in_steps(step: Callable[[], bool]) -> None:
+    """Call ``step`` until it returns True, and let other tasks run in between."""
+    for _ in iter(step, True):
+        await trio.lowlevel.checkpoint()
 
 
 def _unchanged_ms(key: bytes, digest: int, sweep: _Sweep, before: _Sweep) -> int:
