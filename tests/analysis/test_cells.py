@@ -77,6 +77,7 @@ def test_every_dtype_and_object_of_pandas_keeps_its_meaning():
         assert_meaning(series.to_frame("v"), meaning)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["json", "cbor"])
 def test_a_codec_stores_the_meaning_of_a_cell_or_names_its_type(store, codec):
     bucket = store.bucket(codec, codec=codec)
@@ -91,6 +92,7 @@ def test_a_codec_stores_the_meaning_of_a_cell_or_names_its_type(store, codec):
             assert bucket.get("a").one() == {"v": meaning}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["msgspec", "pydantic"])
 def test_a_model_stores_the_meaning_of_every_scalar(store, library):
     for table, meaning in TABLES:
@@ -99,8 +101,13 @@ def test_a_model_stores_the_meaning_of_every_scalar(store, library):
             if library == "pydantic":
                 fields.append(("site", pydantic.HttpUrl | None, None))
             bucket = store.bucket(library, model=make_dataclass("Row", fields))
-            TableWriter(bucket, "key", None, None).write(table[:1])
-            assert bucket.get("a").one().v == meaning
+            writer = TableWriter(bucket, "key", None, None)
+            if library == "pydantic" and meaning == b"\xff":  # pydantic stores bytes as UTF-8 text.
+                with pytest.raises(InvalidRequest, match="has bytes"):
+                    writer.write(table[:1])
+            else:
+                writer.write(table[:1])
+                assert bucket.get("a").one().v == meaning
 
 
 def test_a_period_is_a_key_and_never_becomes_a_time_in_1970(store):

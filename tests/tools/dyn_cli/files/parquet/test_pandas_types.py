@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -10,6 +11,20 @@ import pytest
 
 from dyn_cli.files.columns import choose_columns, key_and_value
 from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
+
+
+@pytest.fixture(autouse=True)
+def without_the_types_of_pandas():
+    """The command never imports pandas, but other tests make it register its types with Arrow."""
+    module = sys.modules.get("pandas.core.arrays.arrow.extension_types")
+    types = []
+    if module is not None:
+        types = [module.ArrowPeriodType("D"), module.ArrowIntervalType(pa.int64(), "left")]
+    for each in types:
+        pa.unregister_extension_type(each.extension_name)
+    yield
+    for each in types:
+        pa.register_extension_type(each)
 
 
 @pytest.fixture
