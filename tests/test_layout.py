@@ -239,6 +239,7 @@ def test_the_clock_and_randomness_are_passed_in(findings: dict[Rule, str]) -> No
     assert findings[hidden_inputs] == ""
 
 
+@pytest.mark.slow
 def test_nothing_depends_on_the_salted_hash(findings: dict[Rule, str]) -> None:
     assert findings[salted_hashes] == ""
 

@@ -146,6 +146,7 @@ def interleave(seed: int, runs: int, **store) -> tuple[dict[str, bytes], list[st
     return files, list(outcomes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deletes", [True, False], ids=["deletes", "no deletes"])
 @pytest.mark.parametrize("conditional", [True, False], ids=["conditional", "overwrites"])
 def test_no_order_of_requests_damages_a_backup(conditional, deletes):

@@ -100,6 +100,7 @@ def test_a_number_that_is_replaced_is_never_missing(flask_cache):
     assert done["is_there", True] == THREADS * EACH // 2
 
 
+@pytest.mark.slow
 def test_a_number_that_was_set_counts_on_from_there(flask_cache):
     def inc():
         return flask_cache.inc("visits") > 0

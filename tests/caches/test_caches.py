@@ -141,6 +141,7 @@ def test_clear_empties_the_bucket_of_the_cache_alone(flask_cache, store):
     assert other.get("alice") == 1
 
 
+@pytest.mark.slow
 def test_clear_covers_an_expired_value_that_another_replica_extends(flask_cache, store, bucket):
     key = routing_key(bucket.name, "alice")
     store.low_level.put(key, b"value", b"", ttl_ms=1)

@@ -179,6 +179,7 @@ def test_a_truncated_record_is_refused(record, data):
         decode_record(encoded[:length])
 
 
+@pytest.mark.slow
 @given(contexts(), st.data())
 def test_a_truncated_context_is_refused(context, data):
     encoded = encode_context(context)

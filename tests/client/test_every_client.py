@@ -119,6 +119,7 @@ def test_a_change_may_call_the_store_and_its_exception_leaves_as_it_is(run, addr
     run(main, address)
 
 
+@pytest.mark.slow
 def test_many_keys_are_got_and_scanned(run, address, name):
     async def main(store) -> None:
         bucket = store.bucket(name)

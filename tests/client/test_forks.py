@@ -203,6 +203,7 @@ def test_a_forked_process_writes_strong_keys_in_a_lane_of_its_own(run, address):
     assert run(program, address) == "0\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "opened", ["connect(sys.argv[2])", "open_node(sys.argv[3], shared=True, partitions=4).store"]
 )

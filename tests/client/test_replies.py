@@ -94,6 +94,7 @@ def test_in_trio(cluster):
     assert all(ended)
 
 
+@pytest.mark.slow
 def test_in_asyncio(cluster):
     @asynccontextmanager
     async def cancelled_after(seconds: float):

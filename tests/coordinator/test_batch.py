@@ -99,6 +99,7 @@ async def test_an_unreadable_record_fails_its_batch_with_a_protocol_error(
     assert [type(outcome) for outcome in told] == [ProtocolError] * 2
 
 
+@pytest.mark.slow
 async def test_large_puts_travel_in_several_messages(world, key, autojump_clock):
     half = bytes(BATCH_BYTES_MAX // 2)
     told = begin(world, [put(key, number, value=half) for number in range(1, 5)])

@@ -212,6 +212,7 @@ async def test_a_cut_that_is_not_renewed_expires(sim, bucket):
     assert (await sweep(sim, taken.cut))[:2] == (values, False)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_beyond_the_byte_bound_only_the_largest_cut_is_lost(sim, bucket):
     await fill(bucket, 10, 1)

@@ -222,6 +222,7 @@ def test_nodes_of_two_authorities_connect_once_each_knows_both(
     joining.result(WAIT_S)
 
 
+@pytest.mark.slow
 def test_what_a_damaged_commit_log_has_lost_comes_from_the_others(pair, tmp_path, caplog):
     pair.stop("n2")
     for log in (tmp_path / "n2").glob("store.sqlite3.log.*"):

@@ -82,6 +82,7 @@ async def test_no_acknowledged_put_is_lost_while_each_node_in_turn_is_killed(clu
     assert acknowledged > PUTS * 0.95
 
 
+@pytest.mark.slow
 async def test_every_call_succeeds_while_one_of_three_nodes_is_paused(cluster):
     """A paused process still accepts connections, and answers nothing."""
     async with dynamo_py.connect(*cluster.addresses, **cluster.access) as store:

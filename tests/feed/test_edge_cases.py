@@ -30,6 +30,7 @@ async def test_a_new_ttl_for_the_same_value_is_a_change(sim, bucket):
         assert await feed.poll(2) is not None
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cursor_from_the_future_expires_while_one_node_is_down(sim, bucket):
     sim.crash(3)
@@ -58,6 +59,7 @@ async def test_an_offset_before_the_prefix_reveals_no_other_keys(sim, bucket):
         assert (await read_all(bucket, codec_of(sim).encode(position)))[0] == []
 
 
+@pytest.mark.slow
 @simulated(**NO_REPAIR)
 async def test_a_skipped_log_is_resumed_although_its_partition_was_deferred(sim, bucket):
     await trio.sleep(20)
@@ -112,6 +114,7 @@ async def test_a_page_of_log_entries_with_long_keys_fits_into_a_frame(sim, bucke
     assert size_bytes < FRAME_BYTES_MAX
 
 
+@pytest.mark.slow
 @simulated()
 async def test_polling_a_feed_that_does_not_follow_reports_an_outage(sim, bucket):
     feed = bucket.changes(await cursor_now(bucket), follow=False)

@@ -47,6 +47,7 @@ async def test_a_reader_that_restarts_after_every_change_gets_each_key(sim, buck
         assert set(seen) == values.keys()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_reader_that_has_caught_up_waits_and_is_woken_by_a_write(sim, bucket):
     feed = bucket.changes()
@@ -201,6 +202,7 @@ async def test_a_group_needs_only_the_replicas_of_its_partition(sim, bucket):
     assert (await read_all(orders, prefix="ann/"))[0] == [("ann/1", 1), ("ann/2", 2)]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_strong_keys_and_data_types_are_seen_as_soon_as_they_are_acknowledged(sim, bucket):
     for each in (bucket, sim.store.bucket("strong/b")):

@@ -73,6 +73,7 @@ def copying(monkeypatch):
     return switch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["restart", "long split"])
 @simulated(1, replicas=1)
 async def test_a_receiver_that_misses_the_end_of_a_transfer_keeps_its_log(
@@ -97,6 +98,7 @@ async def test_a_receiver_that_misses_the_end_of_a_transfer_keeps_its_log(
     assert await changes_since(bucket, cursor) == values
 
 
+@pytest.mark.slow
 @simulated(2, replicas=1)
 async def test_a_log_survives_if_its_partition_is_briefly_taken_away(
     sim, bucket, monkeypatch, copying
@@ -110,6 +112,7 @@ async def test_a_log_survives_if_its_partition_is_briefly_taken_away(
     assert await changes_since(bucket, cursor) == values
 
 
+@pytest.mark.slow
 @simulated(2, replicas=1)
 async def test_a_log_follows_a_partition_that_moves_without_a_transfer(sim, bucket, monkeypatch):
     await bucket.overwrite_many({f"old{number}": 0 for number in range(KEYS)})
@@ -142,6 +145,7 @@ async def test_a_change_that_a_new_primary_stores_before_its_log_starts_is_not_s
     assert await changes_since(bucket, cursor) == values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", ["slow", "down", "removed"])
 @simulated(3, replicas=1)
 async def test_a_reader_waits_for_a_log_that_a_former_primary_still_has(
@@ -166,6 +170,7 @@ async def test_a_reader_waits_for_a_log_that_a_former_primary_still_has(
     assert await changes_since(bucket, cursor) == values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2])
 @simulated(2, replicas=2)
 async def test_nodes_without_records_hand_their_logs_over_before_they_leave(sim, bucket, replicas):
@@ -250,6 +255,7 @@ async def test_an_outage_stays_in_one_log_if_a_receiver_displaces_an_unexpected_
     assert not await is_expired(bucket, cursor)
 
 
+@pytest.mark.slow
 @simulated(2, replicas=1)
 async def test_a_log_that_is_extended_during_its_transfer_arrives_whole(
     sim, bucket, monkeypatch, copying
@@ -290,6 +296,7 @@ async def test_a_former_primary_does_not_wait_for_an_older_release(sim, bucket, 
         await read_all(bucket, cursor)
 
 
+@pytest.mark.slow
 @simulated(4)
 async def test_a_cluster_that_had_no_reader_copies_no_logs(sim, bucket):
     assert not has_former_logs(sim)

@@ -9,6 +9,7 @@ from dynamo_py.replica.change_log.rows import Coverage
 from simulated_feeds import fill, simulated
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_node_notices_each_broken_invariant(sim, bucket):
     node = sim.nodes[1]

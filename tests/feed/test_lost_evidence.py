@@ -115,6 +115,7 @@ async def test_a_node_that_has_missed_a_restore_does_not_revive_a_cursor(sim, bu
         await read_all(bucket, cursor)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_restore_is_remembered_after_n_is_lowered(sim, bucket):
     bucket, view = sim.store.bucket("sorted/b"), sim.nodes[1].view
@@ -251,6 +252,7 @@ async def polled(bucket, cursor):
     return feed.cursor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [(2,), (1, 2)], ids=str)
 @simulated()
 async def test_a_skipped_node_that_answers_alone_does_not_disqualify_a_witness(sim, bucket, lost):
@@ -272,6 +274,7 @@ async def test_a_skipped_node_that_answers_alone_does_not_disqualify_a_witness(s
     assert await is_expired(bucket, cursor) == (1 in lost)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_inherited_downtime_waits_for_the_witness_that_can_explain_it(sim, bucket):
     await fill(bucket, KEYS)
@@ -288,6 +291,7 @@ async def test_an_inherited_downtime_waits_for_the_witness_that_can_explain_it(s
     assert not await is_expired(bucket, cursor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answers_alone", [False, True])
 @simulated()
 async def test_a_node_that_fails_during_a_sweep_still_explains_a_downtime(

@@ -99,6 +99,7 @@ def test_a_decoded_message_equals_the_encoded_one(message):
     assert decode(encode(message)) == message
 
 
+@pytest.mark.slow
 @given(updates)
 def test_the_size_of_an_update_is_never_underestimated(update):
     assert len(msgspec.msgpack.encode(update)) <= update.bytes_max()
@@ -123,6 +124,7 @@ def test_a_damaged_message_is_refused_or_still_valid(message, data):
     assert isinstance(decoded, Message)
 
 
+@pytest.mark.slow
 @given(messages, st.data())
 def test_a_message_with_missing_or_extra_bytes_is_refused(message, data):
     payload = encode(message)

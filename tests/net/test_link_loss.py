@@ -125,6 +125,7 @@ async def test_unread_batched_replies_close_the_link_too(linked, new_answers, mo
     assert {type(reply) for reply in answers.given.values()} == {NodeUnavailable}
 
 
+@pytest.mark.slow
 async def test_a_request_too_large_for_a_frame_fails_alone(linked, new_answers):
     answers = new_answers()
     async with linked() as (ours, theirs):

@@ -142,6 +142,7 @@ async def test_with_seeds_a_node_joins_their_cluster(cluster, tmp_path):
             assert (await store.bucket("b").get("k", node="n1")).values == (b"v",)
 
 
+@pytest.mark.slow
 async def test_an_embedded_node_keeps_properties_of_buckets_over_a_restart(tmp_path):
     async with dynamo_py.open_node(data_dir=tmp_path / "n", partitions=4) as node:
         await node.store.admin.set_bucket("lists", codec="json", resolver="last_write_wins")

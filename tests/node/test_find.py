@@ -133,6 +133,7 @@ async def test_nodes_that_join_have_the_entries_of_their_partitions(cluster):
         await check(store, people)
 
 
+@pytest.mark.slow
 async def test_an_index_is_rebuilt_where_a_release_without_it_has_written(cluster):
     await cluster.start("n1")
     async with cluster.store_at("n1") as store:

@@ -49,6 +49,7 @@ async def set_index(cluster, store, name: str, fields: str):
     return store.bucket(name, codec="json")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["items", "strong/items"])
 async def test_no_write_stores_more_entries_than_the_limits_allow(make_cluster, tmp_path, name):
     cluster = make_cluster(partitions=2)
@@ -87,6 +88,7 @@ async def test_no_write_stores_more_entries_than_the_limits_allow(make_cluster, 
         assert len(stored_entries(node)) == ENTRIES_MAX
 
 
+@pytest.mark.slow
 async def test_siblings_count_together_and_repair_copies_an_oversized_key(make_cluster):
     cluster = make_cluster(partitions=2)
     await cluster.start("n1")

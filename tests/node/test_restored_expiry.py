@@ -57,6 +57,7 @@ async def hours_left(bucket) -> set[int | None]:
     return {(ttl := await bucket.ttl(key)) and round(ttl / HOUR_S) for key in KEYS}
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("has_stamps", [True, False])
 async def test_a_merge_keeps_a_later_expire_and_a_replace_undoes_it(
@@ -78,6 +79,7 @@ async def test_a_merge_keeps_a_later_expire_and_a_replace_undoes_it(
     assert await hours_left(bucket) == {5}
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_the_last_expire_wins_in_any_order_of_merges(store, tmp_path, name):
     bucket, places = store.bucket(name), [Folder(tmp_path / day) for day in ("sun", "mon", "tue")]
@@ -243,6 +245,7 @@ def test_a_stale_replica_does_not_bring_back_an_expire_that_a_replace_has_undone
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.slow
 async def test_a_counter_that_survives_a_newer_delete_is_backed_up_and_restored(store, tmp_path):
     full, chain = Folder(tmp_path / "full"), Folder(tmp_path / "chain")
     stats = store.bucket("stats")

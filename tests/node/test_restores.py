@@ -100,6 +100,7 @@ async def test_a_delayed_batch_does_not_undo_a_later_delete(store, name):
         assert (await store.bucket(name).get("key")).exists == is_back
 
 
+@pytest.mark.slow
 async def test_replace_also_replaces_values_that_a_wrong_clock_has_dated_ahead(store, tmp_path):
     place, bucket = Folder(tmp_path / "backup"), store.bucket("plain")
     await bucket.put("key", b"good")

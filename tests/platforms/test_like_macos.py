@@ -110,6 +110,7 @@ print(0 < Socket(ours, "a silent node", None).send_now(bytes(1_000_000)) < 1_000
 """
 
 
+@pytest.mark.slow
 def test_the_sync_client_does_not_block_while_sending_to_a_node_that_does_not_read(tmp_path):
     assert python(tmp_path, "-c", FULL_SOCKET) == "True\n"
 

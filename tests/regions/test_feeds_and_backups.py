@@ -38,6 +38,7 @@ async def test_a_feed_shows_remote_writes_when_they_arrive(sim, eu, us):
     assert ("far", b"v") in changes
 
 
+@pytest.mark.slow
 @in_regions(SMALL, replicas=1)
 async def test_a_cursor_is_valid_only_in_its_own_region(sim, eu, us):
     cursor = await cursor_now(us.bucket("b"))
@@ -109,6 +110,7 @@ async def test_a_backup_is_resumed_only_in_its_region(sim, eu, us, place, monkey
     assert (await back_up(place, eu)).keys == {"b": 1}
 
 
+@pytest.mark.slow
 @in_regions({"eu": 1}, replicas=1)
 async def test_a_region_that_is_being_filled_does_not_report_an_empty_store(sim, eu):
     sim.add(region="us")
@@ -127,6 +129,7 @@ async def test_a_region_that_is_being_filled_does_not_report_an_empty_store(sim,
 with_both_releases = pytest.mark.parametrize("level", [LEVEL, LEVEL_WITH_REGIONS])
 
 
+@pytest.mark.slow
 @with_both_releases
 @pytest.mark.parametrize("cut_s", [0, 30])
 @in_regions(SMALL, replicas=1)
@@ -145,6 +148,7 @@ async def test_a_backup_records_that_its_region_is_cut_off(sim, eu, us, place, c
     assert (added.lag.behind, added.keys) == ({}, {"b": 1})
 
 
+@pytest.mark.slow
 @with_both_releases
 @in_regions(SMALL, replicas=1)
 async def test_a_restart_does_not_hide_the_lag(sim, eu, us, place, monkeypatch, level):
@@ -163,6 +167,7 @@ async def test_a_restart_does_not_hide_the_lag(sim, eu, us, place, monkeypatch, 
     assert (manifest.keys, list(manifest.lag.behind)) == ({}, ["eu"])
 
 
+@pytest.mark.slow
 @in_regions()
 async def test_steady_writes_and_a_failed_node_are_no_lag(sim, eu, us):
     async def write():
@@ -180,6 +185,7 @@ async def test_steady_writes_and_a_failed_node_are_no_lag(sim, eu, us):
     assert list((await wait_for_regions(us.low_level.requests, wait_s=60)).behind) == ["eu"]
 
 
+@pytest.mark.slow
 @in_regions(SMALL, replicas=1)
 async def test_a_resumed_backup_keeps_the_lag_of_its_first_files(sim, eu, us, place):
     await us.bucket("b").put("k", b"v")
@@ -199,6 +205,7 @@ async def test_an_export_knows_that_its_region_is_cut_off(sim, eu, us, tmp_path)
     assert list((await exporter.run(us)).lag.behind) == ["eu"]
 
 
+@pytest.mark.slow
 @with_both_releases
 @pytest.mark.parametrize("is_dry_run", [False, True])
 @in_regions({"eu": 2, "us": 2}, replicas=2)

@@ -114,6 +114,7 @@ async def set_properties(sim, store):
             await store.admin.set_bucket(name, w="everywhere")
 
 
+@pytest.mark.slow
 @in_regions(**SMALL)
 async def test_a_repeated_call_succeeds_only_when_every_region_has_the_change(sim, eu, us):
     names = set(calls(sim, eu))
@@ -132,6 +133,7 @@ async def test_a_repeated_call_succeeds_only_when_every_region_has_the_change(si
         assert not any((await us.bucket(name).get("k", r=1)).values), name
 
 
+@pytest.mark.slow
 @in_regions(**SMALL)
 async def test_a_key_that_this_region_never_had_is_not_gone_while_a_region_is_away(sim, eu, us):
     await set_properties(sim, eu)
@@ -142,6 +144,7 @@ async def test_a_key_that_this_region_never_had_is_not_gone_while_a_region_is_aw
     assert not await failures(sim, eu)
 
 
+@pytest.mark.slow
 @in_regions(partitions=4)
 async def test_the_repeated_delete_itself_delivers_the_tombstone(sim, eu, us, monkeypatch):
     async def never(self, view):
@@ -174,6 +177,7 @@ async def test_finding_nothing_hides_no_value_and_needs_no_other_region_by_defau
     assert (await eu.bucket("b").get("k")).values == (b"v",)
 
 
+@pytest.mark.slow
 @in_regions(**SMALL)
 async def test_a_repeated_restore_waits_for_every_region(sim, eu, us, place):
     scope = Scope(("b",), "")
@@ -193,6 +197,7 @@ async def test_a_repeated_restore_waits_for_every_region(sim, eu, us, place):
         await ask(RestoreMany([saved], 0), timeout_s=5)
 
 
+@pytest.mark.slow
 @in_regions(**SMALL)
 async def test_the_calls_and_a_move_work_with_nodes_of_release_0_4(sim, eu, us):
     await run_at_level(sim, LEVEL_WITH_REGIONS)

@@ -56,6 +56,7 @@ def format_of(directory: Path) -> int:
     return int(json.loads((directory / "node.json").read_text())["format"])
 
 
+@pytest.mark.slow
 async def test_a_directory_of_release_0_1_opens_whole(directory):
     async with dynamo_py.open_node(data_dir=directory, name="old") as node:
         carts = node.store.bucket("carts")

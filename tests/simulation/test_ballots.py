@@ -117,6 +117,7 @@ def test_fencing_tokens_rise_after_a_cluster_without_records_has_moved() -> None
     simulate(main, forget_after_s=1.0)
 
 
+@pytest.mark.slow
 def test_a_context_that_saw_no_value_matches_exactly_when_there_is_no_value() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
@@ -200,6 +201,7 @@ def test_a_first_primary_with_very_slow_links_leaves_its_keys_to_the_others(dela
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_an_unused_partition_gets_a_coordinator_while_all_links_are_slow(nodes: int) -> None:
     async def main(sim: Simulation) -> None:

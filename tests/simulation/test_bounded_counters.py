@@ -21,6 +21,7 @@ def simulate(main) -> None:
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.slow
 def test_bounds_are_inclusive_and_a_rejected_addition_changes_nothing() -> None:
     async def main(sim: Simulation) -> None:
         stock = sim.store.bucket(STOCK)
@@ -77,6 +78,7 @@ def test_200_buyers_get_exactly_the_stock_although_the_coordinator_crashes() -> 
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_node_of_an_older_release_never_ignores_the_bounds() -> None:
     put = Put(b"strong/s\0k", b"", b"", bytes(16), 0, Quorum(), 0, bounds=CounterBounds(0, None))
     with pytest.raises(ProtocolError, match=r"release 0\.3, which has no counters with a minimum"):

@@ -150,6 +150,7 @@ async def check_deleted(store: Store, key: str) -> None:
         assert not (await store.bucket(BUCKET).get(key, node=name)).exists
 
 
+@pytest.mark.slow
 def test_an_expired_value_is_deleted_for_every_reader_without_a_write():
     async def main(sim: Simulation) -> None:
         bucket = sim.store.bucket(BUCKET)
@@ -213,6 +214,7 @@ def test_a_replica_that_was_down_does_not_bring_back_what_an_expired_value_repla
     Simulation(seed=1, nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_later_delete_hides_a_concurrent_put_if_the_last_write_wins():
     async def main(sim: Simulation) -> None:
         bucket = sim.store.bucket(BUCKET)

@@ -102,6 +102,7 @@ def test_hints_are_handed_over_and_those_for_a_node_that_is_down_are_named_and_s
     Simulation(seed=1, nodes=6).run(main)
 
 
+@pytest.mark.slow
 def test_a_node_is_not_drained_if_the_others_are_too_few_for_quorums():
     async def main(sim: Simulation) -> None:
         admin = sim.store.admin

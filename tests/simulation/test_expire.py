@@ -440,6 +440,7 @@ def test_an_update_does_not_revive_a_value_that_expires_before_its_write(name: s
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew_s", [0, 0.4])
 def test_a_rate_limiter_in_two_regions_carries_no_count_into_the_next_window(skew_s: float) -> None:
     async def main(sim: Simulation) -> None:

@@ -91,6 +91,7 @@ def test_a_quoted_name_needs_release_0_5_on_every_node() -> None:
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.slow
 def test_a_quoted_index_that_release_0_4_has_built_is_rebuilt(monkeypatch) -> None:
     async def main(sim: Simulation) -> None:
         bucket = sim.store.bucket("b", codec="json")

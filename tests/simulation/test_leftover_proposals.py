@@ -63,6 +63,7 @@ async def assert_stays(sim, key, value):
     assert (await sim.store.bucket(ORDERS).get(key)).one() == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("replicas", "value"), [(3, b"open"), (3, None), (4, b"open")])
 def test_a_get_during_a_step_down_overrules_the_former_primary(replicas, value):
     async def main(sim):
@@ -85,6 +86,7 @@ def test_a_get_during_a_step_down_overrules_the_former_primary(replicas, value):
     Simulation(nodes=replicas, replicas=replicas, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_gets_stop_writing_once_the_handover_has_finished():
     async def main(sim):
         orders, node = sim.store.bucket(ORDERS), sim.nodes[1]
@@ -103,6 +105,7 @@ def test_gets_stop_writing_once_the_handover_has_finished():
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_a_new_primary_drops_a_proposal_from_an_abandoned_transfer():
     async def main(sim):
         orders, key = sim.store.bucket(ORDERS), "1"

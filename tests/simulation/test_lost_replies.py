@@ -59,6 +59,7 @@ def has_opened(sim):
     return any(node.view.regions.home_state.opened.version for node in sim.nodes.values())
 
 
+@pytest.mark.slow
 @LOSSES
 @in_regions(**QUIET)
 async def test_a_move_copies_a_write_again_to_a_replica_that_has_lost_it(
@@ -84,6 +85,7 @@ async def test_a_move_copies_a_write_again_to_a_replica_that_has_lost_it(
     assert (await us.bucket("strong/b").get("k", timeout=20)).values == (b"v",)
 
 
+@pytest.mark.slow
 @LOSSES
 @in_regions(**QUIET)
 async def test_a_move_fences_a_replica_again_that_has_lost_its_disk(sim, eu, us, monkeypatch, loss):
@@ -109,6 +111,7 @@ async def test_a_move_fences_a_replica_again_that_has_lost_its_disk(sim, eu, us,
     assert fenced.count(sim.nodes[3].home._fencing) >= 4
 
 
+@pytest.mark.slow
 @LOSSES
 @in_regions(**QUIET)
 async def test_a_region_has_caught_up_only_if_a_majority_still_has_the_write(
@@ -140,6 +143,7 @@ async def test_a_region_has_caught_up_only_if_a_majority_still_has_the_write(
     assert holders() == [lost, late]
 
 
+@pytest.mark.slow
 @LOSSES
 @in_regions({"eu": 2, "us": 1}, replicas=1, **QUIET)
 async def test_a_region_stays_if_its_heir_loses_a_disk_just_after_confirming(
@@ -242,6 +246,7 @@ async def test_damage_voids_only_the_replies_about_its_partition(sim, eu):
     assert roll_call.holders(ids, 1) == ids
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3, "us": 1}, **QUIET)
 async def test_a_rolled_back_node_does_not_hand_an_old_proposal_to_the_next_move(
     sim, eu, us, monkeypatch

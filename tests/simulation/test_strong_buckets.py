@@ -100,6 +100,7 @@ def test_what_a_get_does_not_show_never_happens() -> None:
     Simulation(nodes=3).run(main)
 
 
+@pytest.mark.slow
 def test_a_put_is_not_proposed_once_its_time_is_up() -> None:
     """Its coordinator stood still after it had read the key."""
 
@@ -333,6 +334,7 @@ def test_keys_are_served_while_hints_wait_for_their_primaries() -> None:
     Simulation(nodes=4).run(main)
 
 
+@pytest.mark.slow
 def test_a_get_finds_what_only_a_damaged_copy_and_proposals_have() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)

@@ -205,6 +205,7 @@ def test_a_new_write_does_not_revive_the_expired_value_in_a_page(listed, monkeyp
     Simulation(nodes=3, partitions=1).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_incremental", [False, True])
 def test_a_value_that_a_backup_omits_stays_expired(is_incremental, tmp_path):
     async def main(sim):
@@ -222,6 +223,7 @@ def test_a_value_that_a_backup_omits_stays_expired(is_incremental, tmp_path):
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.slow
 @in_regions(partitions=4)
 async def test_an_expiry_moves_with_the_home(sim, eu, us):
     seats = await seats_with_index(sim)
@@ -233,6 +235,7 @@ async def test_an_expiry_moves_with_the_home(sim, eu, us):
     await assert_stays_expired(us.bucket(SEATS, codec="json"), hold)
 
 
+@pytest.mark.slow
 @in_regions(partitions=4)
 async def test_a_feed_outside_the_home_asks_the_home_unless_it_is_cut_off(sim, eu, us):
     hold = await (await seats_with_index(sim)).put(KEY, HOLD, ttl=TTL_S)

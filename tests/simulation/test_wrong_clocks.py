@@ -113,6 +113,7 @@ def test_a_value_lives_as_long_as_its_ttl_though_each_clock_was_ahead_once(older
     Simulation(seed=1, nodes=5).run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skews_s", [(8, 0, 0), (-8, 0, 0), (7, 0, -7)])
 def test_tolerated_skews_leave_few_receipts_and_cause_few_rejections(skews_s, monkeypatch):
     async def main(sim: Simulation) -> None:

@@ -127,6 +127,7 @@ def in_range(rows: Mapping[bytes, bytes | None], within: KeyRange) -> list[tuple
     return sorted(kept, reverse=within.is_reversed)
 
 
+@pytest.mark.slow
 @given(
     older=st.dictionaries(keys, st.binary(max_size=2)),
     batches=st.lists(st.dictionaries(keys, st.none() | st.binary(max_size=2)), max_size=4),
@@ -162,6 +163,7 @@ changes = st.builds(
 submissions = st.lists(st.lists(changes, max_size=4), max_size=6)
 
 
+@pytest.mark.slow
 @given(committed=submissions, in_flight=submissions, waiting=submissions, limit=st.integers(1, 7))
 def test_reads_through_the_overlay_are_those_of_an_engine_with_all_applied(
     committed: list[list[RowChange]],

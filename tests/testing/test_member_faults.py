@@ -238,6 +238,7 @@ async def test_the_number_of_members_stays_within_its_bounds(autojump_clock, vic
         assert lost <= {f"n{k}" for k in victims}
 
 
+@pytest.mark.slow
 def test_a_retired_host_gets_no_faults():
     async def main(sim):
         await sim.store.admin.leave("n2")

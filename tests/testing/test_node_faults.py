@@ -363,6 +363,7 @@ def test_a_node_refuses_puts_from_a_failed_fsync_to_its_restart():
     assert simulate(main, nodes=1) == 2
 
 
+@pytest.mark.slow
 def test_a_crash_ends_the_fault_of_a_failing_fsync():
     async def main(sim):
         injector = injector_of(sim, 2)
@@ -381,6 +382,7 @@ def test_a_crash_ends_the_fault_of_a_failing_fsync():
     assert simulate(main) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["wipe", "damage"])
 def test_a_node_that_lost_its_store_gets_its_data_back_from_the_others(kind):
     async def main(sim):
@@ -401,6 +403,7 @@ def test_a_node_that_lost_its_store_gets_its_data_back_from_the_others(kind):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_its_disk_is_given_the_present_addresses_of_the_others():
     async def main(sim):
         for k in (1, 3):
@@ -494,6 +497,7 @@ def test_a_disk_is_not_rolled_back_before_its_node_could_report_after_a_one_way_
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old_s", "is_noticed"), [(0.0, False), (OUTDATED_S_MIN, True)])
 def test_a_node_detects_the_rollbacks_of_bounded_faults(old_s, is_noticed, caplog):
     """It cannot detect that it lost a write which its peers do not know of yet: hence the bound."""

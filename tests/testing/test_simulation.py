@@ -155,6 +155,7 @@ def test_puts_succeed_while_a_node_is_paused():
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", [2, (1, 2)])
 def test_a_slow_link_is_slow_until_it_is_healed(link):
     async def main(sim):

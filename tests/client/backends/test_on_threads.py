@@ -168,6 +168,7 @@ def test_once_connected_no_thread_is_left_that_a_fork_could_meet(cluster, monkey
         assert not [each for each in threading.enumerate() if each.name == "dynamo_py client"]
 
 
+@pytest.mark.slow
 async def test_a_forked_client_rejects_another_cluster_at_the_same_address(tmp_path, monkeypatch):
     address = f"127.0.0.1:{free_ports(1)}"
     async with open_node(tmp_path / "first", listen=address):

@@ -128,6 +128,7 @@ def test_the_other_threads_retry_if_the_reader_is_interrupted(world, monkeypatch
     assert (second.write_id, second.attempt) == (first.write_id, 1)
 
 
+@pytest.mark.slow
 def test_each_thread_gets_its_own_replies_while_links_are_cut(world):
     random = Random(1)
 

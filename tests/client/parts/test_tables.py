@@ -81,6 +81,7 @@ def test_a_value_is_never_coerced(bucket, value, column):
     assert (caught.value.key, caught.value.field) == ("odd", "f")
 
 
+@pytest.mark.slow
 def test_a_field_outside_the_sample_is_dropped_only_on_request(bucket):
     bucket.overwrite_many({"a": {"x": 1}, "b": {"y": 2}})
     part = bucket.parts(1)[0]
@@ -91,6 +92,7 @@ def test_a_field_outside_the_sample_is_dropped_only_on_request(bucket):
     assert table(bucket, columns=["x"]).shape == (2, 1)
 
 
+@pytest.mark.slow
 def test_a_model_declares_columns_that_have_no_values(store, name):
     orders = store.bucket(name, model=Order)
     assert table(orders).schema.field("note").type == pa.string()

@@ -106,6 +106,7 @@ sys.stdout.buffer.write(cloudpickle.dumps((outcomes, codecs, expected)))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
 def test_a_model_passes_through_a_scheduler_to_a_worker(header):
     data = b""

@@ -51,6 +51,7 @@ def test_merging_is_commutative_associative_and_idempotent(a, b, c):
     one._check()
 
 
+@pytest.mark.slow
 @given(entries)
 def test_given_rights_are_those_of_a_model_that_keeps_all_entries(found):
     """The model keeps every entry that it has ever seen, and looks through all of them."""

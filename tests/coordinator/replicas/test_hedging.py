@@ -163,6 +163,7 @@ async def test_without_a_hedge_budget_the_next_replica_is_asked_later(world, aut
     assert metrics(world)["reads_followed_total"] == 1
 
 
+@pytest.mark.slow
 async def test_distant_replicas_are_not_taken_for_silent_ones(world, autojump_clock):
     world[1].delay_s = world[2].delay_s = 0.08
     await learn(world, 100)

@@ -14,6 +14,7 @@ from dynamo_py.wire.locks import LOCK_PREFIX, LOCKS, Claim, encode_claim
 from tests.http.console.conftest import ODD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bucket", ["sorted/events", "strong/sorted/events"])
 def test_a_group_is_listed_in_either_order_with_its_values(console, bucket):
     events = {f"ann/{number:03}": b"%d" % number for number in range(120)}

@@ -229,6 +229,7 @@ def test_a_delete_checks_riaks_own_condition(ask):
     assert ask("DELETE", path, **seen)[0].status == 409
 
 
+@pytest.mark.slow
 def test_conditions_are_exact_in_a_strong_bucket(node, ask):
     """Of clients that write at the same moment one succeeds."""
     path = "/types/strong/buckets/seats/keys/12A"

@@ -34,6 +34,7 @@ async def test_each_damage_during_a_long_bootstrap_repeats_the_finished_sources(
         await eventually(lambda: len(node.in_sync_replicas.sources(0)) == 1)
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3}, **NO_REPAIR)
 async def test_a_second_damage_during_a_running_copy_does_not_leave_an_older_value(sim, eu):
     node, rows = sim.nodes[1], sim.host(1).rows
@@ -54,6 +55,7 @@ async def test_a_second_damage_during_a_running_copy_does_not_leave_an_older_val
     assert node.replica.get(partition, key) == new
 
 
+@pytest.mark.slow
 @in_regions({"eu": 3}, **NO_REPAIR)
 async def test_a_tree_is_rebuilt_for_each_new_damage_but_not_for_a_repair(sim, eu):
     for key in ("g/a", "g/b"):

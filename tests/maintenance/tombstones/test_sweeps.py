@@ -76,6 +76,7 @@ def records_read(monkeypatch):
 # --- cost --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_purging_reads_only_the_keys_that_are_due_and_an_idle_node_reads_none(records_read):
     async def main(sim):
         bucket = sim.store.bucket("b", codec="json")
@@ -94,6 +95,7 @@ def test_purging_reads_only_the_keys_that_are_due_and_an_idle_node_reads_none(re
     Simulation(1, 1, replicas=1, partitions=4).run(main)
 
 
+@pytest.mark.slow
 @three
 async def test_the_index_keeps_nothing_of_keys_that_are_gone_or_permanent(sim, bucket):
     for key in ("deleted", "overwritten", "kept", "shortened"):
@@ -106,6 +108,7 @@ async def test_the_index_keeps_nothing_of_keys_that_are_gone_or_permanent(sim, b
     await until(lambda: not any(map(entries, sim.hosts)))
 
 
+@pytest.mark.slow
 def test_purging_keeps_up_with_writes_although_the_throttle_grants_almost_nothing(monkeypatch):
     for name in ("RATE_MIN", "RATE_MAX"):
         monkeypatch.setattr(throttle, name, 1.0)
@@ -123,6 +126,7 @@ def test_purging_keeps_up_with_writes_although_the_throttle_grants_almost_nothin
     Simulation(1, 1, replicas=1, partitions=2, forget_after_s=1).run(main)
 
 
+@pytest.mark.slow
 def test_purging_keeps_up_with_writes_although_every_round_is_slow(monkeypatch):
     monkeypatch.setattr(sweeps, "KEYS_MAX", 2)
 
@@ -139,6 +143,7 @@ def test_purging_keeps_up_with_writes_although_every_round_is_slow(monkeypatch):
     Simulation(1, 3, partitions=32, forget_after_s=5).run(main)
 
 
+@pytest.mark.slow
 def test_a_backlog_in_one_partition_does_not_delay_the_other_partitions(monkeypatch):
     monkeypatch.setattr(sweeps, "KEYS_MAX", 2)
 
@@ -188,6 +193,7 @@ async def test_a_single_node_purges_at_its_start_before_any_sweep(sim, bucket, m
 # --- the backlog -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @three
 async def test_the_metrics_show_the_backlog_and_its_age_even_after_a_restart(sim, bucket):
     await write(bucket, "live", 5, ttl=DAY_S)
@@ -299,6 +305,7 @@ async def test_the_index_is_rebuilt_after_an_older_release_has_written(sim, buck
     await until(lambda: not entries(sim.host(1)))
 
 
+@pytest.mark.slow
 @alone
 async def test_the_index_is_built_once_and_the_build_survives_crashes(sim, bucket, monkeypatch):
     await as_release_0_4(sim, monkeypatch, lambda: write(bucket, "key", 200, ttl=DAY_S))
@@ -328,6 +335,7 @@ async def test_keys_with_damaged_entries_are_purged(sim, bucket):
     await until(lambda: not entries(host))
 
 
+@pytest.mark.slow
 @three
 async def test_the_entries_of_replaced_damaged_records_are_removed_on_every_replica(sim, bucket):
     await write(bucket, "key", 9, ttl=60)
@@ -397,6 +405,7 @@ async def test_trims_wait_while_the_disk_is_full(sim, bucket):
     await until(lambda: metric(sim, "trimmed_total") == [5])
 
 
+@pytest.mark.slow
 @three
 async def test_other_replicas_purge_the_keys_whose_entries_the_collector_has_lost(sim, bucket):
     await write(bucket, "key", 20, ttl=5)

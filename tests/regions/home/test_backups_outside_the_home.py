@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from backups import add_increment, back_up, restore
@@ -17,6 +18,7 @@ async def run_inline(function, *arguments, **options):
     return function(*arguments)
 
 
+@pytest.mark.slow
 @in_regions({"eu": 1, "us": 1}, replicas=1)
 async def test_a_restore_of_all_buckets_compares_with_the_home(sim, eu, us, tmp_path, monkeypatch):
     monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)

@@ -244,6 +244,7 @@ async def test_either_region_can_be_removed_halfway(sim, eu, us, lost):
     assert (await store.bucket("strong/b").get("k")).one() == b"v"
 
 
+@pytest.mark.slow
 @in_regions({"eu": 1, "us": 1}, replicas=1)
 async def test_a_move_to_an_unreachable_region_leaves_the_home_working(sim, eu, us):
     sim.cut("us")

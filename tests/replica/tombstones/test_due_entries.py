@@ -80,6 +80,7 @@ def test_a_record_has_the_entries_for_what_can_be_removed_from_it(stored, expect
     assert all(key_of(each) == b"b\0k" for each in entries)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.lists(st.tuples(st.sampled_from([b"v", None]), st.integers(0, 3)), max_size=3),

@@ -163,6 +163,7 @@ def test_a_checkpoint_that_could_not_drop_its_log_is_not_repeated(
         found._check()
 
 
+@pytest.mark.slow
 def test_reads_beside_commits_and_checkpoints_never_go_back_in_time(
     tmp_path: Path,
 ):

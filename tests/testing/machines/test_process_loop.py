@@ -63,6 +63,7 @@ def in_a_cluster(main: Callable[[Simulation], Awaitable[None]]) -> None:
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.slow
 def test_a_simulation_sheds_no_load_by_default():
     async def main(sim: Simulation) -> None:
         get = partial(sim.store.bucket("b").get, timeout=0.1)

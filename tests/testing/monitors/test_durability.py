@@ -142,6 +142,7 @@ def test_a_value_that_was_missing_for_a_moment_is_reported():
     assert simulate(main) == 1
 
 
+@pytest.mark.slow
 def test_a_value_that_two_voting_primaries_lack_is_reported():
     """A hint on a fallback counts as a copy on disk, but a read need not ask the fallback."""
 

@@ -22,6 +22,7 @@ from dynamo_py.testing.workloads.workload import Client
 from dynamo_py.wire.client import values as wire
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [StrongRegisters, StrongCounters])
 async def test_clients_at_once_see_one_order(world, kind) -> None:
     workload = kind()

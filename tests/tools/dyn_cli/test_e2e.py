@@ -80,6 +80,7 @@ def test_keys_are_written_read_listed_and_explained(terminal):
     assert "votes" in terminal("explain", "k", "--bucket", "b")
 
 
+@pytest.mark.slow
 def test_a_strong_key_is_put_on_a_condition(terminal):
     first = json.loads(terminal("put", "12A", "alice", "--bucket", "strong/seats", "--json"))
     terminal("set", "12A", "bob", "--bucket", "strong/seats")
@@ -160,6 +161,7 @@ def test_a_port_in_use_is_one_line_and_leaves_only_the_log(tmp_path, capsys):
     assert [path.name for path in (tmp_path / "dev").iterdir()] == ["n1.log"]
 
 
+@pytest.mark.slow
 def test_a_program_whose_output_nobody_reads_ends_without_a_traceback():
     command = [sys.executable, "-m", "dyn_cli", "--help"]
     read, write = os.pipe()

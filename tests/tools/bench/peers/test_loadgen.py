@@ -215,6 +215,7 @@ SERVERS: dict[str, Callable[[], Handler]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("system", SERVERS)
 async def test_what_was_put_can_be_got(program, system):
     async with served(SERVERS[system]()) as address:

@@ -262,6 +262,7 @@ def test_concurrent_states_of_a_counter_are_exported_as_their_sum(bucket, dyn_cl
     assert store.bucket("strong/sum").counter("k").value() == 11
 
 
+@pytest.mark.slow
 def test_unmerged_states_in_an_export_of_release_03_are_reported(bucket, dyn_cli):
     write_rows([{"bucket": bucket.name, "key": "k", "counter": 10, "siblings": [{"counter": 1}]}])
     ran = dyn_cli("import", "rows.jsonl", "--json")

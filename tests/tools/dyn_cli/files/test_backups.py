@@ -70,6 +70,7 @@ def test_a_damaged_file_is_named_and_the_rest_restored_if_that_is_wanted(backup,
     assert values(store) == KEYS, "what is only in the damaged file was deleted"
 
 
+@pytest.mark.slow
 def test_a_damaged_manifest_and_a_newer_format_are_named(backup, dyn_cli):
     manifest = backup / "manifest.json"
     manifest.write_text(manifest.read_text().replace('"keys"', '"kegs"'))
@@ -183,6 +184,7 @@ def test_nothing_found_is_no_success(backup, dyn_cli):
     assert dyn_cli("backup", "--check", backup, "--bucket", "crats").status == ExitStatus.USAGE
 
 
+@pytest.mark.slow
 def test_a_file_is_no_place_for_a_backup(dyn_cli):
     Path("monday").write_text("mine")
     for command in (("backup",), ("backup", "--check"), ("restore",)):

@@ -77,6 +77,7 @@ def edit_manifest(folder: Path, **changes) -> None:
     (folder / MANIFEST).write_bytes(document(replace(read_manifest(Folder(folder)), **changes)))
 
 
+@pytest.mark.slow
 def test_every_state_can_be_restored_next_to_the_live_bucket(times, dyn_cli, store):
     checked = dyn_cli("backup", CHAIN, "--check", "--json").document
     assert (checked["keys"], [each["time"] for each in checked["states"]]) == (2, times)
@@ -234,6 +235,7 @@ def test_every_increment_reports_a_selection_that_has_never_had_keys(dyn_cli, st
     assert statuses() == {0}
 
 
+@pytest.mark.slow
 def test_a_series_counts_and_deletes_whole_chains(save, dyn_cli, store):
     first, second = (save(state, "--keep=2", "--incremental") for state in STATES[:2])
     assert (second["folder"], second["incremental"]) == (first["folder"], True)
@@ -332,6 +334,7 @@ def test_revocations_count_in_an_increment_that_follows_the_next_full_backup(dyn
         assert restored.call_args.args[1] == [ann]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("revoking", [1, 2])
 def test_a_resumed_backup_and_an_overlapping_increment_both_revoke(dyn_cli, monkeypatch, revoking):
     ann, bob = AccessEntry("ann", 0, "user", b"", 1), AccessEntry("bob", 0, "user", b"", 3)
@@ -464,6 +467,7 @@ def relocate(folder: Path, how: str) -> Path:
     return target
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["renamed", "suffixed", "renumbered", "nested", "inside", "linked"])
 def test_a_relocated_backup_still_counts(dyn_cli, access, restored_users, how):
     first, second = (dyn_cli("backup", CHAIN, "--keep=9", "--json").document for _ in range(2))
@@ -648,6 +652,7 @@ def test_another_clusters_backup_never_stands_in_for_a_lost_one(dyn_cli, folder)
         assert "different clusters" in dyn_cli("restore", CHAIN, "--at", time).err
 
 
+@pytest.mark.slow
 def test_a_misplaced_increment_does_not_make_its_chain_look_older(dyn_cli):
     for name in ("old", "old", "new", "new"):
         last = dyn_cli("backup", CHAIN / name, "--incremental", "--json").document

@@ -88,6 +88,7 @@ def test_an_export_that_found_no_room_goes_on_once_there_is(name, dyn_cli, store
     assert {key: found.one() for key, found in again.get_many(again.scan()).items()} == values
 
 
+@pytest.mark.slow
 def test_export_writes_over_no_file_unless_it_is_told_to(dyn_cli, store):
     store.bucket("one").overwrite("a", b"apples")
     Path("one.jsonl").write_text("mine")
@@ -130,6 +131,7 @@ def test_what_is_no_file_is_refused_in_one_line(dyn_cli, tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_an_empty_name_of_a_bucket_is_none(dyn_cli):
     """As where a script's variable is not set: the keys must not go elsewhere."""
     Path("rows.csv").write_text("id\n1\n")

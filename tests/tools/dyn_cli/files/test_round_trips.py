@@ -114,6 +114,7 @@ def test_what_export_wrote_comes_back_the_same(name, filled, dyn_cli, store, nod
                 assert stored(nodes, bucket, key) == before[key]
 
 
+@pytest.mark.slow
 def test_a_counter_that_was_imported_goes_on_counting(filled, dyn_cli, store):
     dyn_cli("export", "all.jsonl", "--bucket", "other")
     dyn_cli("import", "all.jsonl")
@@ -161,6 +162,7 @@ def test_rows_that_have_expired_are_not_counted_as_stored(dyn_cli, store, tmp_pa
     assert list(store.bucket("old").scan()) == ["new"]
 
 
+@pytest.mark.slow
 def test_an_export_removes_the_parquet_file_of_a_killed_run(filled, dyn_cli, tmp_path):
     path = tmp_path / "z.parquet"
     (tmp_path / "z.parquet.part.converted").write_bytes(b"PAR1")

@@ -60,6 +60,7 @@ def test_all_that_redis_has_a_counterpart_for_is_imported(valkey, dyn_cli, store
     assert "secret" not in ran.out + ran.err + rejected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "url",
     ["redis://:very#secret@127.0.0.1:1/0", "redis://:secret@127.0.0.1:1/0", "redi://secret@x"],
@@ -71,6 +72,7 @@ def test_a_password_is_in_no_message(url, dyn_cli):
     assert "secret" not in ran.err + ran.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["redis", "riak"])
 def test_a_server_that_does_not_answer_is_named(kind, dyn_cli):
     ran = dyn_cli("import", f"{kind}://127.0.0.1:1")

@@ -14,6 +14,7 @@ from dyn_cli.framework.failures import Refused
 MIB = 1024 * 1024
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [2, MIB - 1, MIB, MIB + 1, 2 * MIB, 2 * MIB + 1, 5 * MIB])
 def test_a_line_above_the_limit_is_skipped_and_the_next_one_is_read(size_bytes: int) -> None:
     line = b"x" * (size_bytes - 1) + b"\n"
