@@ -43,10 +43,14 @@ def wipe(host):
     host.start()
 
 
-def damage(host):
+async def damage(host):
+    """Corrupt a record, and read it, so that the node finds the damage."""
     host.crash()
-    host.rows.corrupt(next(at for at in host.rows.current() if at[0] == Space.RECORDS))
+    address = next(at for at in host.rows.current() if at[0] == Space.RECORDS)
+    host.rows.corrupt(address)
     host.start()
+    await eventually(lambda: host.node and host.node.is_ready)
+    assert host.node.replica.record_or_none(*address[1:]) is None
 
 
 async def until_refilling(host):
@@ -138,7 +142,7 @@ async def test_a_refill_does_not_spread_the_records_of_an_old_snapshot(sim, eu, 
     old.roll_back(old.copies[-1])
     old.start()
     await trio.sleep(1)
-    damage(sim.host(1))
+    await damage(sim.host(1))
     await until_refilling(sim.host(1))
     sim.crash(2)  # Without a majority of eu, the snapshot cannot be checked.
     sim.heal()
