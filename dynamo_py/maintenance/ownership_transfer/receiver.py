@@ -147,8 +147,13 @@ class TransferReceiver:
     def confirm_copy(self, request: ConfirmCopy, reply: OnReply) -> None:
         """Compare with the sender once more, then call ``reply`` with `CopyConfirmed` or an error.
 
-        Raises `Overloaded` if too many confirmations are pending.
+        A request makes the partition's running confirmation fail. Two senders could fail each other
+        for ever, so the sender with the lower id goes first. Raises `NodeUnavailable` for the other
+        sender, and `Overloaded` if too many confirmations are pending.
         """
+        running = self._confirming.get(request.partition)
+        if running is not None and running.giver < request.giver:
+            raise NodeUnavailable(f"{self._view().name_of(running.giver)} is transferring it first")
         if len(self._to_confirm) + len(self._confirming) >= CONFIRMATIONS_MAX:
             raise Overloaded("too many copies are being confirmed", retry_after=1.0)
         partition, now_s = request.partition, self._monotonic()

@@ -126,9 +126,9 @@ class Receiver:
         await trio.testing.wait_all_tasks_blocked()
         assert self.request(partition) == COPIED
 
-    def ask_to_confirm(self, partition=P, *, next_placement=NEXT_PLACEMENT) -> AwaitedReply:
+    def ask_to_confirm(self, partition=P, *, next_placement=NEXT_PLACEMENT, giver=1):
         reply = AwaitedReply()
-        node = bytes([2]) * 16
+        node = bytes([giver + 1]) * 16
         self.receiver.confirm_copy(ConfirmCopy(partition, 1, node, next_placement), reply)
         return reply
 
@@ -284,6 +284,20 @@ async def test_transfers_show_the_progress_of_each_copy(receiver, autojump_clock
 
 
 # --- confirming ---------------------------------------------------------------------------------
+
+
+async def test_of_two_givers_that_ask_for_a_confirmation_the_lower_id_goes_first(receiver):
+    receiver.anti_entropy.is_held = True
+    overtaken = receiver.ask_to_confirm(giver=2)
+    await trio.testing.wait_all_tasks_blocked()
+    preferred = receiver.ask_to_confirm(giver=1)
+    with pytest.raises(NodeUnavailable, match="is transferring it first"):
+        receiver.ask_to_confirm(giver=2)
+    receiver.anti_entropy.released.set()
+    assert await preferred.wait() == CopyConfirmed()
+    with pytest.raises(NodeUnavailable, match="a newer request"):
+        await overtaken.wait()
+    await receiver.confirm(giver=2)
 
 
 async def test_a_copy_is_confirmed_after_another_comparison_and_an_fsync(
