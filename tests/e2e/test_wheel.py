@@ -37,6 +37,7 @@ OPTIONAL_DEPENDENCIES = {
     "dynamo_py.analysis.ray": "ray",
     "dynamo_py.analysis.tasks": "pyarrow",
     "dynamo_py.client.parts.columns": "pyarrow",
+    "dynamo_py.client.parts.decimals": "pyarrow",
     "dynamo_py.client.parts.tables": "pyarrow",
     "dynamo_py.caches.cachelib": "cachelib",
     "dynamo_py.caches.django": "django",
