@@ -64,9 +64,12 @@ test-all: ## run every check and every test (about half an hour)
 	@$(MAKE) test
 	@$(MAKE) test-rest
 
-# Everything that `make test` leaves out.
+# Everything that `make test` leaves out. The client has already been tested with the version of
+# Python in .venv.
 test-rest:
-	@$(MAKE) --jobs=1 docs test-long test-pythons test-lowest
+	@$(MAKE) --jobs=1 docs test-long
+	@$(MAKE) --jobs=1 test-pythons test-lowest \
+		TESTED=$$($(BIN)/python -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
 
 test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) $(ANALYSIS_READY) ## run the slow and the long tests: real nodes, the manual, more simulations
 	@$(PYTEST) -m "slow or long"
@@ -82,6 +85,7 @@ test-lowest: $(BIN)/python ## test the client with the lowest allowed dependency
 
 test-pythons: ## test the client with every installed Python from 3.11 on
 	@for python in $$(tools/fastest-python each); do \
+		test "$${python##*/}" = "$(TESTED)" && continue; \
 		$(MAKE) VENV=$(VENV)/$${python##*/} PYTHON=$$python test-client || exit; \
 	done
 
