@@ -117,7 +117,7 @@ class Converters:
                 self._warns_of_base64 = False
                 log.warning(
                     "bytes were read as text, which is wrong if release 0.4 wrote them before the"
-                    " class had a pydantic type: see 'Changing a model with bytes' in MODELS.md",
+                    " class had a pydantic type: rewrite such values with the earlier class",
                     model=repr(self._model),
                 )
 
