@@ -12,6 +12,7 @@ import secrets
 from functools import partial
 from pathlib import Path
 from statistics import mean
+from typing import Any
 
 import click
 import trio
@@ -24,8 +25,9 @@ from dynamo_py import Store, connect
 
 VALUE = bytes(100)
 TICK_S = 0.02
-"""Interval at which the sessions that are due are written, each with its own put."""
+"""Interval at which the sessions that are due are written."""
 IN_FLIGHT_MAX = 256
+"""Maximum number of sessions that are being written."""
 REPORT_S = 60.0
 FILL_KEYS = 5000
 CODES, CODE_TTL_S, LIVE_TTL_S = 100, 10, 86_400
@@ -57,10 +59,11 @@ def _disk_bytes(directory: Path) -> int:
 class Writer:
     """Writes sessions with random keys at a fixed rate."""
 
-    def __init__(self, store: Store, per_s: int, ttl_s: float) -> None:
+    def __init__(self, store: Store, per_s: int, ttl_s: float, batch: int) -> None:
+        self._batch = batch
         self._sessions = store.bucket("sessions")
         self._per_s, self._ttl_s = per_s, ttl_s
-        self._slots = trio.Semaphore(IN_FLIGHT_MAX)
+        self._slots = trio.Semaphore(max(2, IN_FLIGHT_MAX // batch))
         self.written = 0
 
     async def run(self) -> None:
@@ -71,18 +74,22 @@ class Writer:
                 while sent < (trio.current_time() - started_s) * self._per_s:
                     await self._slots.acquire()
                     nursery.start_soon(self._put)
-                    sent += 1
+                    sent += self._batch
                 await trio.sleep(TICK_S)
 
     async def _put(self) -> None:
-        await self._sessions.put(secrets.token_hex(16), VALUE, ttl=self._ttl_s, timeout=30)
-        self.written += 1
+        keys = [secrets.token_hex(16) for _ in range(self._batch)]
+        if len(keys) == 1:
+            await self._sessions.put(keys[0], VALUE, ttl=self._ttl_s, timeout=30)
+        else:
+            values = dict.fromkeys(keys, VALUE)
+            await self._sessions.overwrite_many(values, ttl=self._ttl_s, timeout=30)
+        self.written += len(keys)
         self._slots.release()
 
 
-async def steady(cluster: DevCluster, store: Store, per_s: int, ttl_s: float, minutes: int) -> None:
+async def steady(cluster: DevCluster, writer: Writer, minutes: int) -> None:
     """Print the mean size of a node every minute, while sessions are written and expire."""
-    writer = Writer(store, per_s, ttl_s)
     click.echo(HEADING)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run)
@@ -126,14 +133,21 @@ async def beside(store: Store, live_keys: int) -> None:
 
 
 async def _measure(
-    part: str, nodes: int, per_s: int, ttl_s: float, minutes: int, keys: int, port: int | None
+    part: str,
+    nodes: int,
+    rate: int,
+    ttl: float,
+    batch: int,
+    minutes: int,
+    keys: int,
+    port: int | None,
 ) -> None:
     async with (
         temporary_cluster(nodes=nodes, replicas=min(3, nodes), first_port=port) as cluster,
         connect(*cluster.addresses) as store,
     ):
         if part == "steady":
-            await steady(cluster, store, per_s, ttl_s, minutes)
+            await steady(cluster, Writer(store, rate, ttl, batch), minutes)
         else:
             await beside(store, keys)
 
@@ -143,15 +157,14 @@ async def _measure(
 @click.option("--nodes", type=click.IntRange(1), default=3)
 @click.option("--rate", type=click.IntRange(1), default=2000, help="New sessions per second.")
 @click.option("--ttl", type=click.FloatRange(0.001), default=60.0, help="Lifetime of a session.")
+@click.option("--batch", type=click.IntRange(1), default=100, help="Sessions per call. 1 uses put.")
 @click.option("--minutes", type=click.IntRange(1), default=20, help="Duration of steady.")
 @click.option("--keys", type=click.IntRange(0), default=1_000_000, help="Live keys of beside.")
 @click.option("--port", type=int, help="First port to try.")
-def main(
-    part: str, nodes: int, rate: int, ttl: float, minutes: int, keys: int, port: int | None
-) -> None:
+def main(**options: Any) -> None:
     """Measure the purging of expired keys on real nodes."""
     try:
-        trio.run(until_signal, partial(_measure, part, nodes, rate, ttl, minutes, keys, port))
+        trio.run(until_signal, partial(_measure, **options))
     except Failed as error:
         raise click.ClickException(error.message) from error
 
