@@ -101,8 +101,8 @@ class Replica:
         partition, the key, and the encoded record before and after the change."""
         self.on_stored: Subscribers[[Sequence[RecordChange]]] = Subscribers()
         """Called with the records that a write or a merge has changed."""
-        self.on_purged: Subscribers[[RecordChange]] = Subscribers()
-        """Called after tombstone collection has removed a whole record."""
+        self.on_purged: Subscribers[[Sequence[RecordChange]]] = Subscribers()
+        """Called after tombstone collection has removed whole records."""
         self.on_scanned: Subscribers[[int, Sequence[tuple[bytes, bytes]]]] = Subscribers()
         """Called with the partition and the readable rows of each page of `scan`."""
         self.on_unreadable: Subscribers[[int, Sequence[bytes]]] = Subscribers()
@@ -339,32 +339,37 @@ class Replica:
             if change.key.startswith(STRONG_KEYS):
                 self.on_strong(change.partition, change.key, change.before, change.after)
 
-    def collect(self, partition: int, key: bytes, digest: int, *, is_dropped: bool) -> bool:
-        """Purge or trim the key's record if its digest is still ``digest``. Return True if done.
+    def collect(self, partition: int, rows: Sequence[tuple[bytes, int, bool]]) -> list[int]:
+        """Purge or trim some records, and return the indices of the ``rows`` that were changed.
 
-        With ``is_dropped`` the whole record is purged, unless it still has a live value according
-        to this node's clock. Otherwise, only its obsolete metadata is trimmed.
+        A row has a key, the digest that its record must still have, and whether to purge the whole
+        record. That fails if it still has a live value according to this node's clock. Otherwise,
+        only the record's obsolete metadata is trimmed.
 
         Only the tombstone collector may call this, after it has shown that no member holds an older
-        version of the key. Store errors propagate.
+        version of the keys. Store errors propagate, and mean that nothing has changed.
         """
-        held = self.record_or_none(partition, key)
-        if held is None or digest_of(key, held) != digest:
-            return False
-        record = decode_record(held)
-        if is_dropped and not is_gone_at(record, self._wall_ms()):
-            return False
-        after = None if is_dropped else trimmed(record)
-        if after is record:
-            return False
-        encoded = None if after is None else encode_record(after)
-        changes = [RecordChange(partition, key, held, encoded, after, digest)]
-        self._store.submit(self._rows_of(changes), _ignore)
-        if after is None:
-            self._minter.forget(key)
-            self.on_purged(changes[0])
-        self._report(changes)
-        return True
+        changes: dict[bytes, RecordChange] = {}
+        indices, now_ms = [], self._wall_ms()
+        for index, (key, digest, is_dropped) in enumerate(rows):
+            held = self.record_or_none(partition, key)
+            if held is None or digest_of(key, held) != digest or key in changes:
+                continue
+            record = decode_record(held)
+            after = None if is_dropped else trimmed(record)
+            if after is record or (is_dropped and not is_gone_at(record, now_ms)):
+                continue
+            encoded = None if after is None else encode_record(after)
+            changes[key] = RecordChange(partition, key, held, encoded, after, digest)
+            indices.append(index)
+        if done := list(changes.values()):
+            self._store.submit(self._rows_of(done), _ignore)
+            purged = [change for change in done if change.after is None]
+            for change in purged:
+                self._minter.forget(change.key)
+            self.on_purged(purged)
+            self._report(done)
+        return indices
 
     def drop(self, partition: int, page: RowPage) -> int:
         """Delete all records of a scanned page, including damaged records, and return how many.

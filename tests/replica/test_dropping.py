@@ -38,7 +38,7 @@ def drop(node) -> int:
 
 
 def collect(node, digest: int, *, is_dropped: bool = True) -> bool:
-    return node.replica.collect(P, KEY, digest, is_dropped=is_dropped)
+    return bool(node.replica.collect(P, [(KEY, digest, is_dropped)]))
 
 
 # --- drop --------------------------------------------------------------------------------------

@@ -161,7 +161,7 @@ class TombstoneCollector:
         There are no other nodes to ask or to wait for, so even a short-lived process collects its
         tombstones.
         """
-        collected, blocked_by = 0, {}
+        rows, blocked_by = [], {}
         for key, old_digest in candidates.items():
             try:
                 held = self._replica.get(partition, key)
@@ -180,11 +180,11 @@ class TombstoneCollector:
             if floor is None:
                 continue
             self._floor.raise_to(floor, _ignore)
-            if self._replica.collect(partition, key, row.digest, is_dropped=is_gone):
-                collected += 1
-                self.dropped += is_gone
-                self.trimmed += not is_gone
-        return BatchResult(collected, blocked_by)
+            rows.append(row)
+        collected = [rows[index] for index in self._replica.collect(partition, rows)]
+        self.dropped += sum(row.is_dropped for row in collected)
+        self.trimmed += sum(not row.is_dropped for row in collected)
+        return BatchResult(len(collected), blocked_by)
 
     # --- the rounds -----------------------------------------------------------------------------
 

@@ -96,11 +96,9 @@ class ChangeLog:
             self.entries.add(addresses)
             self.on_logged(addresses)
 
-    def add_purged(self, change: RecordChange) -> None:
-        """Log a purged record if it had an expired value. A delete has already been logged."""
-        assert change.before is not None
-        if any(each.value is not None for each in decode_outline(change.before).siblings):
-            self.add([change])
+    def add_purged(self, changes: Sequence[RecordChange]) -> None:
+        """Log the purged records that had an expired value. A delete has already been logged."""
+        self.add([change for change in changes if _had_value(change)])
 
     def flush(self, on_commit: OnCommit) -> None:
         """Write the log's pending rows to disk. Store errors propagate."""
@@ -240,3 +238,8 @@ class ChangeLog:
         assert all(first < last for first, last in self._downtimes)
         assert len(self._downtimes) <= DOWNTIMES_MAX
         assert len(self.restores) <= RESTORES_MAX
+
+
+def _had_value(change: RecordChange) -> bool:
+    assert change.before is not None
+    return any(each.value is not None for each in decode_outline(change.before).siblings)

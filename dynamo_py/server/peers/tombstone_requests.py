@@ -133,11 +133,4 @@ class TombstoneRequests:
     def _collect(self, asked: Collect) -> Collected:
         if asked.boot != self._replica.boot:
             raise WrongState(RESTARTED)
-        rows = asked.rows[:KEYS_MAX]
-        return Collected(
-            [
-                index
-                for index, (key, digest, is_dropped) in enumerate(rows)
-                if self._replica.collect(asked.partition, key, digest, is_dropped=is_dropped)
-            ]
-        )
+        return Collected(self._replica.collect(asked.partition, asked.rows[:KEYS_MAX]))

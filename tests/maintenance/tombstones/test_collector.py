@@ -449,7 +449,7 @@ async def test_a_primary_that_has_dropped_its_copy_already_does_not_block_the_ot
     async with cluster.running():
         _, tombstone = cluster.delete()
         replica = cluster.members[1].replica
-        assert replica.collect(PARTITION, KEY, digest_of(KEY, tombstone), is_dropped=True)
+        assert replica.collect(PARTITION, [(KEY, digest_of(KEY, tombstone), True)])
         await trio.sleep(AFTER_S + 3)
         assert cluster.copies() == NOWHERE
 

@@ -198,7 +198,7 @@ def test_a_built_tree_is_that_of_a_full_scan_after_any_changes(make_node, steps)
         elif kind == "drop" and held is not None:
             assert home.replica.drop(P, RowPage(((key, held),))) == 1
         elif kind == "forget" and held is not None:
-            home.replica.collect(P, key, digest_of(key, held), is_dropped=False)
+            home.replica.collect(P, [(key, digest_of(key, held), False)])
         elif kind == "build":
             home.trees.build_page(P)
         elif kind == "dirty":
