@@ -244,6 +244,7 @@ def test_nothing_depends_on_the_salted_hash(findings: dict[Rule, str]) -> None:
     assert findings[salted_hashes] == ""
 
 
+@pytest.mark.slow
 def test_no_constructor_has_a_lambda_as_a_default(findings: dict[Rule, str]) -> None:
     assert findings[lambda_defaults] == ""
 

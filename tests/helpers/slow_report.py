@@ -43,6 +43,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo):
     report = yield
     if call.when == "teardown" and not any(map(item.get_closest_marker, MARKERS)):
         cpu_s, wall_s = _cpu_s() - item.started[0], time.monotonic() - item.started[1]
+        # The last test of a module also reaps the nodes that all tests of the module have used.
+        cpu_s = min(cpu_s, wall_s)
         if cpu_s > CPU_S_MAX or wall_s > WALL_S_MAX:
             report.slow_times = cpu_s, wall_s  # xdist sends this attribute to the main process.
     return report

@@ -31,8 +31,10 @@ IN_FLIGHT_MAX = 256
 REPORT_S = 60.0
 FILL_KEYS = 5000
 CODES, CODE_TTL_S, LIVE_TTL_S = 100, 10, 86_400
+METRICS = ("records", "tombstones_pending", "tombstones_overdue_seconds", "change_log_bytes")
 HEADING = (
-    "minute  written/s  stored keys    pending  overdue s  disk MB  memory MB  cores (all nodes)"
+    "minute  written/s  stored keys    pending  overdue s  disk MB  change log MB  memory MB"
+    "  cores (all nodes)"
 )
 
 
@@ -97,15 +99,14 @@ async def steady(cluster: DevCluster, writer: Writer, minutes: int) -> None:
         for minute in range(1, minutes + 1):
             await trio.sleep_until(started_s + minute * REPORT_S)
             rate, written = (writer.written - written) / REPORT_S, writer.written
-            keys, pending, overdue_s = await _metrics(
-                cluster, "records", "tombstones_pending", "tombstones_overdue_seconds"
-            )
+            keys, pending, overdue_s, log_bytes = await _metrics(cluster, *METRICS)
             nodes = [each for server in servers_of(cluster) if (each := used(server.pid))]
             cpu_s, before_s = sum(each.cpu_s for each in nodes), cpu_s
             disk_mb = _disk_bytes(cluster.directory.path) / len(nodes) / 1e6
             click.echo(
                 f"{minute:6}{rate:11,.0f}{keys:13,.0f}{pending:11,.0f}{overdue_s:11.0f}"
-                f"{disk_mb:9.0f}{mean(each.anonymous_bytes for each in nodes) / 1e6:11.0f}"
+                f"{disk_mb:9.0f}{log_bytes / 1e6:15.1f}"
+                f"{mean(each.anonymous_bytes for each in nodes) / 1e6:11.0f}"
                 f"{(cpu_s - before_s) / REPORT_S:7.2f}"
             )
         nursery.cancel_scope.cancel()

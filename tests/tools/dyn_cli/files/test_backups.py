@@ -81,6 +81,7 @@ def test_a_damaged_manifest_and_a_newer_format_are_named(backup, dyn_cli):
     )
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_full_is_named_and_the_same_command_goes_on(dyn_cli, store):
     store.bucket("carts").overwrite_many(KEYS)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
