@@ -50,6 +50,19 @@ def run(request):
     return run
 
 
+# A shared store has threads. If C code forks while one of them waits for the GIL, the interpreter
+# itself deadlocks in the child, so only Python forks that store here.
+each_kind_of_store = pytest.mark.parametrize(
+    ("run", "opened"),
+    [
+        ("Python", "connect(sys.argv[2])"),
+        ("C code", "connect(sys.argv[2])"),
+        ("Python", "open_node(sys.argv[3], shared=True, partitions=4).store"),
+    ],
+    indirect=["run"],
+)
+
+
 @pytest.fixture
 def address(tmp_path):
     with sync.open_node(data_dir=tmp_path / "d", partitions=4, listen="127.0.0.1:0") as node:
@@ -204,9 +217,7 @@ def test_a_forked_process_writes_strong_keys_in_a_lane_of_its_own(run, address):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "opened", ["connect(sys.argv[2])", "open_node(sys.argv[3], shared=True, partitions=4).store"]
-)
+@each_kind_of_store
 def test_a_child_uses_the_properties_that_its_parent_has_just_set(run, opened, address, tmp_path):
     program = f"""
         from dynamo_py.sync import connect, open_node
@@ -228,9 +239,7 @@ def test_a_child_uses_the_properties_that_its_parent_has_just_set(run, opened, a
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "opened", ["connect(sys.argv[2])", "open_node(sys.argv[3], shared=True, partitions=4).store"]
-)
+@each_kind_of_store
 def test_a_child_uses_the_properties_that_changed_while_its_parent_was_idle(
     run, opened, address, tmp_path
 ):
