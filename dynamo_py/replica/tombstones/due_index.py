@@ -151,7 +151,7 @@ class DueIndex:
         return (RowChange(Space.META, 0, _STATE, _encode((sequence, self.unbuilt))),)
 
     def add_missing(self, partition: int, entries: Sequence[bytes]) -> None:
-        """Store those of ``entries`` that the index lacks. Store errors propagate."""
+        """Store the ``entries`` that the index lacks. Store errors propagate."""
         if missing := [each for each in entries if not self._is_stored(partition, each)]:
             self._submit(partition, (), missing)
 
