@@ -109,8 +109,7 @@ async def decide_expiries(
 
 def has_expired(record: bytes, now_ms: int) -> bool:
     """Return whether an encoded record holds a value whose expiry time has passed."""
-    siblings = decode_outline(record).siblings
-    return any(each.value is not None and not each.is_value_at(now_ms) for each in siblings)
+    return decode_outline(record).has_expired_value(now_ms)
 
 
 def unexpired(record: bytes, now_ms: int) -> bytes:

@@ -95,7 +95,7 @@ class DueIndex:
         self.unbuilt = _stored_unbuilt(store)
         self.on_unbuilt: Subscribers[[]] = Subscribers()
         self._damaged: set[tuple[int, bytes]] = set()
-        """The damaged entries that have caused a rebuild. Each causes only one, in case that the
+        """The damaged entries that have caused a rebuild. Each causes only one, in case the
         rebuild cannot remove it."""
 
     def set_age(self, after_s: float) -> None:
