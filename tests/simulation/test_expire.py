@@ -529,3 +529,29 @@ def test_an_update_with_a_ttl_does_not_revive_a_value_that_has_been_purged(nodes
         assert (await sessions.get("k")).one() == b"+"
 
     simulate(main, nodes=nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("nodes", "ttl_s"), [(1, None), (3, HOUR_S)])
+def test_an_update_does_not_revive_an_old_value_that_an_expire_has_ended(nodes, ttl_s) -> None:
+    async def main(sim: Simulation) -> None:
+        store, other = Store(EmbeddedRequests(sim.nodes[1])), on_node(sim, 1)
+        ask, age_s = store._requests.ask, sim.nodes[1].config.forget_after_s
+
+        async def write_after_expiry(message, *, timeout_s: float):
+            if isinstance(message, Put):
+                assert await other.expire("k", 0.1)
+                await trio.sleep(3)  # The partition is swept meanwhile.
+            return await ask(message, timeout_s=timeout_s)
+
+        await other.overwrite("k", b"old", ttl=ttl_s)
+        await trio.sleep(age_s + 1)
+        store._requests.ask = write_after_expiry
+        await store.bucket("sessions").update("k", lambda old: old + b"+")
+        assert not (await other.get("k")).exists
+        await trio.sleep(3 * age_s)
+        assert (
+            await ask(Get(routing_key("sessions", "k"), Quorum(), 0), timeout_s=5)
+        ).record is None
+
+    simulate(main, nodes=nodes)

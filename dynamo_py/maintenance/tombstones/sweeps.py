@@ -36,7 +36,7 @@ from dynamo_py.causality import Record
 from dynamo_py.cluster.cluster_clock import TOLERATED_MS
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import StorageError
-from dynamo_py.replica.tombstones.collection_candidates import gone_from_ms, written_ms
+from dynamo_py.replica.tombstones.collection_candidates import changed_ms, gone_from_ms
 from dynamo_py.replica.tombstones.due_entries import (
     DELETED,
     EXPIRING,
@@ -348,7 +348,7 @@ class Sweeps:
             if record is None:
                 found[key] = 0  # The collector reports the damage.
                 continue
-            age_ms, digest = now_ms - written_ms(record), digest_of(key, encoded)
+            age_ms, digest = now_ms - changed_ms(record, now_ms), digest_of(key, encoded)
             if age_ms < 0:
                 age_ms = _unchanged_ms(key, digest, sweep, before)
             if age_ms >= after_ms and not self._has_just_expired(key, record, now_ms):

@@ -18,6 +18,7 @@ import msgspec
 from dynamo_py.causality import Record, VersionVector
 from dynamo_py.causality.attempts import LANE_KEPT_MS, has_lane, repeated_in, timestamp_of
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
+from dynamo_py.causality.siblings import last_expire
 from dynamo_py.causality.write_ids import original_timestamp_of
 
 UNNEEDED_MAX = 3
@@ -116,3 +117,15 @@ def written_ms(record: Record) -> int:
     """Return the time of the newest sibling. It is in the future if a node's clock was ahead."""
     siblings = record.siblings
     return milliseconds(max([each.timestamp for each in siblings])) if siblings else UNDATED_MS
+
+
+def changed_ms(record: Record, now_ms: int) -> int:
+    """Return the time from which the record's age is counted at ``now_ms``.
+
+    An `expire` that has made the key expire counts like a delete. An update that read the value
+    earlier may still be running, and would revive the value if it found no record.
+    """
+    if not is_gone_at(record, now_ms):
+        return written_ms(record)
+    expire = last_expire(each.expiry_stamp for each in record.siblings)
+    return max(written_ms(record), milliseconds(expire))
