@@ -214,21 +214,21 @@ class CacheEntries:
 
         def add(held: HeldValue) -> int:
             winner = held.winner
-            if winner is None:
-                if must_exist:
-                    raise KeyError(key)
-                with _not_repeated(key):
-                    return self._bucket.counter(key).add(amount, ttl=ttl)
-            # The stamp lets a `touch` since the read override the expiry time that was read.
-            left, seen = held.ttl_of(winner), held.record.expiry_timestamp()
-            if not held.is_counter:
-                # With only a TTL, the rewrite would delay the expiry, or undo it.
-                kept = {"expires_ms": winner.expires_ms or None, "expiry_seen": seen}
+            if winner is None and must_exist:
+                raise KeyError(key)
+            left = ttl if winner is None else held.ttl_of(winner)
+            # The stamp lets a `set` or `touch` since the read override that TTL.
+            seen = held.record.expiry_timestamp()
+            if winner is not None and not held.is_counter:
+                # With only a TTL, the rewrite would delay the expiry, or undo it. Without the
+                # condition, it would undo a `set` or `delete` since the read.
+                expires_ms = winner.expires_ms or None
+                kept = {"expires_ms": expires_ms, "expiry_seen": seen, "if_unchanged": True}
                 value = self._value_in(held, winner)
                 if not is_number(value):
                     total: int = value + amount
                     with _not_repeated(key):
-                        self._put(key, held, total, left, if_unchanged=True, **kept)
+                        self._put(key, held, total, left, **kept)
                     return total
                 self._write(key, held, held.as_counter(value), left, **kept)
             # Pass the remaining TTL. If the counter has expired since the read, the new counter

@@ -209,7 +209,8 @@ class RecordMaker:
         else:
             if write.if_unchanged and (held.siblings_surviving(seen) or self._revives(held, write)):
                 raise self._condition_failed(held, write)
-            write = with_current_expiry(write, held, seen)
+            if write.expiry_seen is not None and not self._starts_again(held, write):
+                write = with_current_expiry(write, held, seen)
             if write.data_type:
                 write = self._applied(partition, held, write)
             elif write.fields:
@@ -235,6 +236,10 @@ class RecordMaker:
             return False
         # Without any sibling, the expired value may have been purged already.
         return not held.siblings or held.has_expired_value(self._wall_ms())
+
+    def _starts_again(self, held: Record, write: Write) -> bool:
+        """Return whether ``write`` creates a new CRDT, to which no earlier expiry time applies."""
+        return bool(write.data_type) and not held.values(self._wall_ms())
 
     def _condition_failed(self, held: Record, write: Write) -> ConditionFailed:
         """Return the error for a conditional write that ``held`` rejects, and does not contain."""

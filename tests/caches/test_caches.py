@@ -10,6 +10,7 @@ import pytest
 from dogpile.cache import make_region
 from dogpile.cache.api import NO_VALUE
 
+from dynamo_py import sync
 from dynamo_py.caches import cachelib, django, entries
 from dynamo_py.caches.entries import CacheEntries
 from dynamo_py.causality import decode_record
@@ -294,3 +295,46 @@ def test_an_increment_is_not_repeated_if_it_may_have_been_applied(flask_cache, m
     with pytest.raises(DynamoError) as raised:
         flask_cache.inc("n")
     assert (raised.value.outcome, flask_cache.get("n")) == ("unknown", number + 1)
+
+
+def after_the_next_read(monkeypatch, change) -> None:
+    def read_and_change(self, name):
+        held = read(self, name)
+        monkeypatch.undo()
+        change()
+        return held
+
+    read = CacheEntries._held
+    monkeypatch.setattr(CacheEntries, "_held", read_and_change)
+
+
+@pytest.mark.parametrize("new", [100, 100.5, None])
+def test_the_first_increment_of_a_plain_integer_does_not_undo_a_set_or_a_delete(
+    flask_cache, monkeypatch, new
+):
+    def change():
+        return flask_cache.set_many({"n": new}) if new else flask_cache.delete("n")
+
+    flask_cache.set_many({"n": 5})
+    after_the_next_read(monkeypatch, change)
+    assert flask_cache.inc("n") == flask_cache.get("n") == (new or 0) + 1
+
+
+def test_an_increment_of_a_missing_key_keeps_the_expiry_time_of_a_concurrent_set(
+    flask_cache, bucket, monkeypatch
+):
+    after_the_next_read(monkeypatch, lambda: flask_cache.set("n", 100, timeout=0))
+    assert (flask_cache.inc("n"), bucket.ttl("n")) == (101, None)
+
+
+def test_an_increment_counts_if_a_touch_has_just_made_the_number_expire(monkeypatch):
+    with sync.open_node(":memory:", partitions=4) as node:
+
+        def end():
+            assert cache._entries.touch("n", 10)
+            node.advance_clock(20)
+
+        cache = cachelib.DynamoPyCache(node.store)
+        cache.set("n", 5, timeout=100)
+        after_the_next_read(monkeypatch, end)
+        assert cache.inc("n") == cache.get("n") == 1
