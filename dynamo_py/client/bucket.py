@@ -1160,7 +1160,8 @@ class Bucket(Generic[V]):
 
         listed = await _listed(keys, timeout)
         with _writing_many(self._requests):
-            deleted = _all_stored(await self._for_each(listed, delete))
+            found = await self._for_each(listed, delete)
+        deleted = _all_stored(found)
         # A scan of this bucket omits the keys that an earlier call has deleted.
         if isinstance(keys, Scanned) and (prefix := prefix_of(keys)).startswith(self._prefix):
             timeout_s = PREFIX_S if timeout is None else left()
@@ -1268,8 +1269,11 @@ def _writing_many(requests: Requests) -> Iterator[None]:
     was_closed = requests.is_closed
     try:
         yield
-    except WrongState as error:
-        raise (error if was_closed else after_earlier_step(error)) from None
+    except DynamoError as error:
+        # Once the store is closed, the error of any one key ends the whole call.
+        if was_closed or not (requests.is_closed or isinstance(error, WrongState)):
+            raise
+        raise after_earlier_step(error) from None
 
 
 def _all_stored(found: dict[Key, Stored | DynamoError]) -> dict[Key, Stored]:

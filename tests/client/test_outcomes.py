@@ -137,6 +137,23 @@ def test_a_bulk_call_is_unknown_if_its_store_is_closed_meanwhile(node, monkeypat
             assert caught.value.outcome == outcome
 
 
+@pytest.mark.slow
+def test_a_bulk_call_is_unknown_if_a_key_is_rejected_while_its_store_is_closed(node):
+    class Values(dict):
+        def __getitem__(self, key):
+            if key != "k150":
+                return b"v"
+            store.close()
+            return object()
+
+    with sync.connect(node.addresses["client"]) as store:
+        values = Values.fromkeys(f"k{number}" for number in range(200))
+        with pytest.raises(DynamoError) as caught:
+            store.bucket("strong/rejected").overwrite_many(values)
+    assert node.store.bucket("strong/rejected").count() > 0
+    assert caught.value.outcome == "unknown"
+
+
 def refuse(*arguments):
     raise WrongState("refused")
 
