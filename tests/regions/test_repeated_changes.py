@@ -22,7 +22,7 @@ from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.client.backups import SAME, RestoreMany, SavedKey, SavedValue
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_REGIONS
-from simulated_regions import caught_up, eventually, in_regions, run_at_level
+from simulated_regions import caught_up, eventually, in_regions, primaries_of, run_at_level
 
 SMALL = {"regions": {"eu": 1, "us": 1}, "replicas": 1, "partitions": 4}
 
@@ -331,6 +331,22 @@ async def test_a_coordinator_that_has_missed_a_delete_keeps_its_time(sim, eu, us
     await caught_up(sim)
     assert (await us.bucket("b").get("kept")).values == (b"new",)
     assert not (await us.bucket("b").get("gone")).exists
+
+
+@pytest.mark.slow
+@in_regions(**SMALL | {"regions": {"eu": 2, "us": 1}})
+async def test_a_repeated_delete_waits_for_every_region_if_its_primary_runs_0_4(sim, eu, us):
+    (primary,) = primaries_of(sim, "eu", b"b\0k")
+    sim.crash(primary)
+    sim.host(primary).level = LEVEL_WITH_REGIONS
+    sim.host(primary).start()
+    await trio.sleep(5)
+    await caught_up(sim)
+    await eu.bucket("b").put("k", b"v", w="everywhere")
+    sim.cut("us")
+    for pw in (None, None, 1):
+        with pytest.raises(QuorumNotMet):
+            await eu.bucket("b").delete("k", w="everywhere", pw=pw)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from dynamo_py.causality import decode_outline, encode_context
 from dynamo_py.client.routing.everywhere import confirm_key
-from dynamo_py.client.routing.requests import Requests
+from dynamo_py.client.routing.requests import Countdown, Requests
 from dynamo_py.errors import ProtocolError
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.values import EVERYWHERE, Fetched, Put, Quorum
@@ -39,11 +39,13 @@ async def confirm_deletion(
     timeout_s: float,
 ) -> None:
     """Wait until the quorum has the state of the routing key that ``found`` shows as deleted."""
-    if not must_repeat(key, found, quorum, bucket):
-        await confirm_key(requests, key, quorum.answers, timeout_s=timeout_s)
-        return
-    assert found.record is not None
-    context = encode_context(decode_outline(found.record).context())
-    put = Put(key, None, context, b"", 0, quorum, requests.ring_digest, repeats_delete=True)
-    with suppress(ProtocolError):  # No node that answers runs release 0.5 yet.
-        await requests.writes.put(requests.ask, put, timeout_s)
+    left = Countdown(requests, timeout_s)
+    if must_repeat(key, found, quorum, bucket):
+        assert found.record is not None
+        context = encode_context(decode_outline(found.record).context())
+        put = Put(key, None, context, b"", 0, quorum, requests.ring_digest, repeats_delete=True)
+        # If the key's primaries run an older release, another node may still ask the regions.
+        with suppress(ProtocolError):
+            await requests.writes.put(requests.ask, put, timeout_s)
+            return
+    await confirm_key(requests, key, quorum.answers, timeout_s=left())
