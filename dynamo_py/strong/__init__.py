@@ -20,6 +20,7 @@ These modules connect them to a node:
     floor        stores the limit below which retries are too old to be recognized
     requests     answers the messages of other coordinators
     terms        obtains and keeps this node's ballots
+    survey       searches the other members for proposals that the primaries lack
     rivals       decides when to leave a partition to another coordinator
     rounds       sends reads and proposals to the replicas, and collects their votes
     coordinator  takes gets and puts through those rounds

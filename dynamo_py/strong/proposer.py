@@ -49,11 +49,8 @@ class Proposer:
         *,
         placement_digest: int,
         first_count: int,
-        has_former_primaries: bool,
     ) -> None:
         """The ballot is valid for one placement. Its counter starts at ``first_count`` + 1."""
-        self.has_former_primaries = has_former_primaries
-        """Whether the primaries may still inherit proposals from nodes that are no longer asked."""
         self.placement_digest = placement_digest
         self.ballot = promise.ballot
         self.name = promise.name
@@ -63,6 +60,8 @@ class Proposer:
         """The primaries that have promised, and whose proposals the coordinator has adopted."""
         self.is_established = False
         """Whether a majority has ever promised this ballot."""
+        self.is_surveyed = False
+        """Whether the other members of the region have been found without unknown proposals."""
         self.is_over = False
         """Whether the ballot has been given up. This cannot be undone."""
         self._first = self._last = (promise.ballot << COUNT_BITS) + first_count
@@ -82,6 +81,10 @@ class Proposer:
         """Record that ``node`` rejected a read or a proposal, and has to promise again."""
         self.promised_by -= {node}
 
+    def on_survey(self) -> None:
+        """Record that no member of the region holds a proposal that the coordinator lacks."""
+        self.is_surveyed = True
+
     def give_up(self) -> None:
         """Give up the ballot, so that no more requests start under it."""
         self.is_over = True
@@ -95,6 +98,11 @@ class Proposer:
     def is_complete(self) -> bool:
         """Whether all primaries have promised, so that no primary holds an unknown proposal."""
         return len(self.promised_by) == len(self.primaries)
+
+    @property
+    def knows_all(self) -> bool:
+        """Whether no node, primary or not, holds an unknown proposal."""
+        return self.is_complete and self.is_surveyed
 
     # --- phase 2 --------------------------------------------------------------------------------
 
@@ -111,11 +119,9 @@ class Proposer:
         if newest > self._last or self._last >= self._last_max:
             return PlannedStep.OUTBID
         is_own = self.has_issued(newest)
-        # A primary that has not promised may hold a proposal that could surface after the get.
-        # So may a former primary. Proposing the current record under this ballot makes that
-        # proposal obsolete.
-        knows_all = self.is_complete and not self.has_former_primaries
-        if is_get and not is_undecided and (is_own or knows_all):
+        # An unknown proposal could surface after the get. Proposing the current record under this
+        # ballot makes that proposal obsolete.
+        if is_get and not is_undecided and (is_own or self.knows_all):
             return PlannedStep.READ
         return PlannedStep.PROPOSE if is_own or is_compared else PlannedStep.COMPARE
 

@@ -6,8 +6,8 @@ A *term* is the lifetime of one ballot on this node. It goes through these steps
     ask       it asks the other primaries for promises, and adopts their proposals
     use       requests run under the ballot as soon as a majority has promised
     complete  primaries that are late, or have lost their promise, are asked for the same ballot
-    end       another node has a higher ballot, the placement has changed, this node has lost data,
-              or the handover after a step down of N has finished
+    survey    the other members are searched for proposals, so that gets need not write (`survey`)
+    end       another node has a higher ballot, the placement has changed, or data was lost here
 
 There is no election and no lease. A node starts a term whenever it has to coordinate a request,
 unless it yields to another coordinator (`rivals`). Timing affects only progress, never safety.
@@ -23,7 +23,6 @@ from functools import partial
 
 import trio
 
-from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import Needs, because_of, missing_nodes
@@ -35,6 +34,7 @@ from dynamo_py.strong.ballots import COUNT_BITS, Promise
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.rivals import Rivals
+from dynamo_py.strong.survey import Survey
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.ballots import AskPromise, OtherBallot, Promised
 
@@ -44,10 +44,10 @@ ASK_S = 5.0
 """Timeout for asking a primary for a promise. A promise that arrives after `PROMISE_S` still counts
 for later requests."""
 GRACE_S = 0.05
-"""How long a request waits for the remaining promises once it has a majority. Gets are cheaper if
-all primaries have promised."""
+"""How long a request waits for the remaining promises and the survey once it has a majority. Gets
+are cheaper after those."""
 ASK_AGAIN_S = 1.0
-"""Interval at which a primary that has not promised is asked again."""
+"""Interval at which a primary that has not promised is asked again, or a survey is repeated."""
 ASK_REFUSER_S = 0.1
 """Replaces `ASK_AGAIN_S` for a primary that is rejecting proposals, and so is known to be
 reachable."""
@@ -74,6 +74,7 @@ class _Term:
         """Whether this node's own promise is on disk."""
         self.asking: dict[bytes, int] = {}
         """The nodes whose promise is awaited, each with its ticket from `InFlight`."""
+        self.is_surveying = False
         self.asked_s = -math.inf
         self.changed = trio.Event()
 
@@ -113,7 +114,7 @@ class BallotTerms:
         term = self._current(view, partition)
         if term is None or not term.proposer.has_majority:
             return None
-        if not term.proposer.is_complete and self._since_asked_s(term) >= ASK_AGAIN_S:
+        if not term.proposer.knows_all and self._since_asked_s(term) >= ASK_AGAIN_S:
             self._ask_missing(view, term, view.up)
         return term.proposer
 
@@ -158,7 +159,7 @@ class BallotTerms:
             while term.asking and not (proposer.has_majority or proposer.is_over):
                 await term.changed.wait()
         with trio.move_on_after(GRACE_S):
-            while term.asking and proposer.has_majority:
+            while (term.asking or term.is_surveying) and proposer.has_majority:
                 await term.changed.wait()
 
     def on_refusal(self, partition: int, proposer: Proposer, node: bytes) -> None:
@@ -188,8 +189,6 @@ class BallotTerms:
             or not self._proposals.accepts(partition, proposer.name)
             or (view.me in proposer.promised_by and not self._is_voting(partition))
             or self._disk_refusal(view, partition) is not None
-            # Only a new round of promises reveals the proposals that the primaries have inherited.
-            or (proposer.has_former_primaries and not _has_former_primaries(view))
         ):
             self.end(partition)
             return None
@@ -218,7 +217,6 @@ class BallotTerms:
             route.primaries,
             placement_digest=route.placement_digest,
             first_count=first_count,
-            has_former_primaries=_has_former_primaries(view),
         )
         term = _Term(partition, proposer)
         on_commit = partial(self._on_own_promise, term)
@@ -274,6 +272,7 @@ class BallotTerms:
             if node in nodes and node not in term.asking:
                 self._expect(term, node)
                 self._ask(view, term, node, b"")
+        self._survey_if_complete(view, term)
 
     def _since_asked_s(self, term: _Term) -> float:
         return self._clock.monotonic() - term.asked_s
@@ -324,7 +323,23 @@ class BallotTerms:
             return
         if error is None:
             term.proposer.on_promise(node)
+            self._survey_if_complete(self._view(), term)
         self._stop_expecting(term, node)
+
+    def _survey_if_complete(self, view: ClusterView, term: _Term) -> None:
+        proposer = term.proposer
+        if proposer.is_complete and not (
+            proposer.is_surveyed or term.is_surveying or proposer.is_over
+        ):
+            term.is_surveying = True
+            on_end = partial(self._on_survey, term)
+            Survey(self._proposals, self._peers, view, term.partition, on_end).start()
+
+    def _on_survey(self, term: _Term, has_succeeded: bool) -> None:
+        term.is_surveying = False
+        if has_succeeded:
+            term.proposer.on_survey()
+        term.notify()
 
     def _check(self) -> None:
         self._rivals._check()
@@ -339,15 +354,6 @@ class BallotTerms:
             if not term.is_stored:
                 assert not proposer.promised_by, "a promise counts only after this node's is stored"
                 assert term.asking.keys() <= {view.me}, "this node stores its promise first"
-
-
-def _has_former_primaries(view: ClusterView) -> bool:
-    """Return whether the primaries count although they have yet to fetch from former primaries.
-
-    That happens only after a step down of N. After any other change, a replica that has a source
-    left is not in sync, so its promise is missing.
-    """
-    return is_handing_over(view.regions[view.region].current)
 
 
 def _no_majority(view: ClusterView, term: _Term) -> QuorumNotMet:

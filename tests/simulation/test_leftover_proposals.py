@@ -9,6 +9,7 @@ from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.replica.commits import commit
 from dynamo_py.storage.engine import Space
 from dynamo_py.strong.coordinator import SETTLE_S
+from dynamo_py.strong.survey import ANSWER_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.keys import routing_key
@@ -192,3 +193,62 @@ def test_a_bootstrapping_replica_keeps_an_unchosen_proposal_that_replaced_a_chos
         assert (await orders.get(key)).one() in (b"paid", b"sent")
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", [b"open", None])
+def test_a_get_overrules_a_former_primary_whose_successor_has_lost_its_disk(value):
+    async def main(sim):
+        orders, key = sim.store.bucket(ORDERS), "3"
+        if value:
+            await orders.put(key, value)
+        sim.add(is_staged=True)
+        await eventually(lambda: 4 in sim.nodes and sim.nodes[1].view.named("n4"))
+        former, partition = await hide_proposal(sim, key), partition_of(sim, key)
+        giver = sim.nodes[former]
+        await sim.store.admin.join("n4")
+        await eventually(lambda: not giver.view.is_primary(partition, giver.view.me), poll_s=0.001)
+        await eventually(lambda: former not in primaries_of(sim, key), poll_s=0.001)
+        assert giver.proposals.holds_any(partition)
+        sim.crash(former)
+        sim.crash(4)
+        sim.host(4).disk.wipe()
+        sim.restart(4)
+        await trio.sleep(15)
+        assert (await orders.get(key)).one() == value
+        sim.crash(4)
+        await trio.sleep(15)
+        await sim.store.admin.remove("n4", force=True)
+        sim.restart(former)
+        await eventually(lambda: sim.nodes[1].view.is_primary(partition, giver.view.me))
+        await assert_stays(sim, key, value)
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_gets_write_only_while_a_member_cannot_be_surveyed():
+    async def main(sim):
+        orders = sim.store.bucket(ORDERS)
+        keys = [key for key in map(str, range(100)) if 4 not in primaries_of(sim, key)]
+        partition = partition_of(sim, keys[0])
+        first, *later = (key for key in keys if partition_of(sim, key) == partition)
+
+        async def get_writes(key):
+            await orders.get(key)
+            coordinator = sim.nodes[primaries_of(sim, key)[0]]
+            return bool(coordinator.replica.get(partition, routing_key(ORDERS, key)))
+
+        sim.crash(4)
+        assert await get_writes(first)
+        sim.restart(4)
+        await sim.wait_converged()
+        await trio.sleep(ANSWER_S)
+        await orders.get(first)  # Only a request repeats the survey.
+        await trio.sleep(1)
+        assert not await get_writes(later[0])
+        for node in sim.nodes.values():
+            node.coordinators.strong.terms.end_all()
+        assert not await get_writes(later[1])
+
+    Simulation(nodes=4, partitions=PARTITIONS).run(main)

@@ -245,8 +245,8 @@ class World:
             primaries,
             placement_digest=node.placement,
             first_count=0,
-            has_former_primaries=False,
         )
+        proposer.on_survey()
         node.term = Term((node.name, node.terms_started), proposer)
         node.after_commit.append(Message("on_own_promise", node.name, node.name, node.term.name))
 

@@ -57,9 +57,7 @@ class Key:
         self.now_ms = NOW_MS
         self.floor = 0
         self.has_older_members = False
-        self._proposer = Proposer(
-            Promise(1, b"n"), [b"n"], placement_digest=0, first_count=0, has_former_primaries=False
-        )
+        self._proposer = Proposer(Promise(1, b"n"), [b"n"], placement_digest=0, first_count=0)
         self._clock = HybridClock(lambda: self.now_ms)
         self._ticks = 0
 
