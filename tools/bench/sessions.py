@@ -3,7 +3,7 @@
     steady   writes new sessions at a fixed rate, and prints the size of the nodes every minute
     beside   lets a few keys expire beside many live ones, and times their way to the change feed
 
-Both parts run a dev cluster with default settings.
+Both parts run a dev cluster with default settings, except for ``--log-mib``.
 """
 
 from __future__ import annotations
@@ -141,12 +141,16 @@ async def _measure(
     batch: int,
     minutes: int,
     keys: int,
+    log_mib: int | None,
     port: int | None,
 ) -> None:
     async with (
         temporary_cluster(nodes=nodes, replicas=min(3, nodes), first_port=port) as cluster,
         connect(*cluster.addresses) as store,
     ):
+        if log_mib is not None:
+            for node in (await store.admin.status()).nodes:
+                await store.admin.set_config(node.name, {"change_log_bytes": log_mib * 1024**2})
         if part == "steady":
             await steady(cluster, Writer(store, rate, ttl, batch), minutes)
         else:
@@ -161,6 +165,9 @@ async def _measure(
 @click.option("--batch", type=click.IntRange(1), default=100, help="Sessions per call. 1 uses put.")
 @click.option("--minutes", type=click.IntRange(1), default=20, help="Duration of steady.")
 @click.option("--keys", type=click.IntRange(0), default=1_000_000, help="Live keys of beside.")
+@click.option(
+    "--log-mib", type=click.IntRange(1), help="Change log limit, to reach the steady state sooner."
+)
 @click.option("--port", type=int, help="First port to try.")
 def main(**options: Any) -> None:
     """Measure the purging of expired keys on real nodes."""
