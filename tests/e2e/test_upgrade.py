@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import pairwise
@@ -17,7 +17,7 @@ import pytest
 import trio
 
 import dynamo_py
-from dynamo_py.wire.client.cluster import Status
+from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import RELEASES
 from feeds import cursor_now, read_all
 from ports import free_ports
@@ -163,6 +163,7 @@ class Cluster:
         self.directory = directory
         self.base_port = base_port
         self.running: dict[int, subprocess.Popen] = {}
+        self.sources: dict[int, Path] = {}
 
     def address(self, number: int, role: int = 0) -> str:
         return f"127.0.0.1:{self.base_port + 10 * number + role}"
@@ -177,6 +178,7 @@ class Cluster:
         command += ["--listen", self.address(number), "--peer-listen", self.address(number, 1)]
         if number:
             command += ["--seed", self.address(0, 1)]
+        self.sources[number] = source
         with open(self.directory / f"n{number}.log", "a") as log:
             self.running[number] = subprocess.Popen(
                 command, env=environment(source), stdout=log, stderr=log, cwd=self.directory
@@ -192,21 +194,33 @@ class Cluster:
             process.kill()
             process.wait()
 
-    async def wait_ready(self, release: str = "") -> Status:
-        """Wait until every node has all its data, agrees with the others, and has ``release``."""
+    async def wait_ready(self) -> None:
+        """Wait until every node has all its data, agrees with the others, and knows their releases.
+
+        Each node is asked, because a status shows the releases that gossip has brought to one node,
+        and the next request may go to another.
+        """
         with trio.fail_after(120):
             while True:
                 assert all(node.poll() is None for node in self.running.values()), "see the logs"
-                try:
-                    async with dynamo_py.connect(*self.addresses) as store:
-                        found = await store.admin.status()
-                        up = [node for node in found.nodes if node.state == "up"]
-                        is_settled = found.converged and not found.waiting_for
-                        if len(up) == NODES and is_settled and release in ("", found.release):
-                            return found
-                except dynamo_py.DynamoError:
-                    pass
+                with suppress(dynamo_py.DynamoError):
+                    if all([await self._is_ready(number) for number in range(NODES)]):
+                        return
                 await trio.sleep(0.1)
+
+    async def _is_ready(self, number: int) -> bool:
+        address = self.address(number)
+        async with dynamo_py.connect(address) as store:
+            # `admin.status` would choose the node itself.
+            found = await store._requests._links.ask(address, GetStatus(), wait_s=5)
+        up = [node for node in found.nodes if node.state == "up"]
+        if len(up) < NODES or not found.converged or found.waiting_for:
+            return False
+        # Older releases do not know the name of this one, and 0.1 reports no releases at all.
+        return self.sources[number] != ROOT or all(
+            node.release and (node.release == RELEASES[-1]) == (self.sources[each] == ROOT)
+            for each, node in enumerate(found.nodes)
+        )
 
 
 def environment(source: Path) -> dict[str, str]:
@@ -350,7 +364,7 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
             for source, program, arguments in programs
         ]
         assert [client.stdout.readline() for client in clients] == ["ready\n"] * len(clients)
-        for source, release in ((ROOT, RELEASES[-1]), (released, "")):
+        for source, step in ((ROOT, "upgrade"), (released, "downgrade")):
             for number in range(NODES):
                 await trio.to_thread.run_sync(cluster.stop, number)
                 cluster.start(number, source)
@@ -359,10 +373,9 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
                     await wait_for_strong_progress(cluster)
                 older ^= {number}
                 if commit in WITH_FEEDS:
-                    cursor = await check_feed_continues(cluster, cursor, f"{release}-{number}")
+                    cursor = await check_feed_continues(cluster, cursor, f"{step}-{number}")
                 elif older:
                     await check_feed_names_older_nodes(cluster, older)
-            await cluster.wait_ready(release)
             if not older:
                 await check_feed_after_an_upgrade(cluster)
         reports = [json.loads(client.communicate(timeout=60)[0]) for client in clients]
@@ -394,14 +407,13 @@ async def test_a_cursor_from_before_a_downgrade_gives_every_change_or_expires(re
         for key, value in values.items():
             await bucket.put(key, value, timeout=30)
         await install(cluster, ROOT, numbers)
-        await cluster.wait_ready(RELEASES[-1])
         return values
 
     with ExitStack() as stack:
         stack.callback(cluster.kill_all)
         for number in range(NODES):
             cluster.start(number, ROOT)
-        await cluster.wait_ready(RELEASES[-1])
+        await cluster.wait_ready()
         async with dynamo_py.connect(*cluster.addresses) as store:
             bucket = store.bucket("followed")
             cursor = await cursor_now(bucket)
@@ -465,6 +477,7 @@ async def test_indexes_stay_complete_in_an_upgrade_a_downgrade_and_an_upgrade(re
         async with dynamo_py.connect(*cluster.addresses) as store:
             await store.admin.set_bucket("people", codec="json", index="n,price,at,url")
             await store.admin.set_bucket("prices", codec="cbor", index="n")
+        await cluster.wait_ready()  # Release 0.3 confirms properties before they have spread.
         steps = [((0,), ROOT), ((1, 2), ROOT), ((0, 1, 2), released), ((0, 1, 2), ROOT)]
         for (numbers, source), keys in zip(steps, ("dcba", "bdac", "cabd", "dacb"), strict=True):
             async with dynamo_py.connect(*cluster.addresses) as store:
