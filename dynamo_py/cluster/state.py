@@ -224,6 +224,10 @@ class ClusterState:
         """Return the whole state, in the form in which it is stored and sent to other nodes."""
         return self._whole(self._maps)
 
+    def bucket_message(self, entry: BucketEntry) -> Table:
+        """Return a message that contains only the properties of one bucket."""
+        return self._message({}, (), [entry], (), ())
+
     def _whole(self, maps: _Maps) -> Table:
         tables, members, buckets, access = maps
         rings = {region: table.entries for region, table in tables.items()}

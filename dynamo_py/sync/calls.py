@@ -334,9 +334,10 @@ class Admin:
         Properties that you omit stay as they are. Pass None to unset a property. `BucketProperties`
         describes each of them.
 
-        This store uses the new properties immediately, and other nodes and clients do so shortly
-        afterwards. If two changes are made concurrently through different nodes, all nodes pick the
-        same winner.
+        When the call returns, this store and the nodes of its region use the new properties, except
+        for a node that has not responded within a second. Other regions and clients use them
+        shortly afterwards. If two changes are made concurrently through different nodes, all nodes
+        pick the same winner.
 
         Set ``codec`` before the first put, because stored values are not converted. ``index`` lists
         the fields that `Bucket.find` can query. Existing values are indexed in the background.

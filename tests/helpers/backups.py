@@ -64,7 +64,9 @@ async def restore(place, store, scope=ALL, **named):
         _, folder, manifest = read_chain(place).last
         selection = Selection(run.buckets, scope == ALL, run.replaces)
         saved = settings_of(folder, manifest)
-        await apply_settings(store._requests, saved, manifest, selection, is_dry_run=False)
+        report = await apply_settings(store._requests, saved, manifest, selection, is_dry_run=False)
+        if report.has_changed_resolver:
+            await run.survey_again()
         await run.write()
         assert (run.failures, run.differences(await run.verify())) == ({}, {})
         return run.restored

@@ -8,11 +8,15 @@ from collections.abc import Callable
 import pytest
 import trio
 
+from backups import back_up, restore
 from dynamo_py import BucketProperties
+from dynamo_py.backup.format import Scope
+from dynamo_py.backup.places import Folder
 from dynamo_py.causality import decode_record
 from dynamo_py.client.bucket import Store
 from dynamo_py.cluster.maps.versioned_map import DELETED_MAX
 from dynamo_py.errors import SiblingsFound
+from dynamo_py.server.admin.all_members import ANSWER_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.keys import routing_key
@@ -100,6 +104,49 @@ def test_concurrent_changes_of_a_buckets_properties_converge():
         assert values in ({1}, {3})
 
     Simulation(seed=1, nodes=3).run(main)
+
+
+def test_every_node_has_changed_properties_when_the_call_returns():
+    async def main(sim: Simulation) -> None:
+        for k in sim.nodes:
+            sim.slow(k)
+        for change in ({"r": 1}, {"w": 1}, {"ttl": 60}):  # Each goes through another node.
+            done = await sim.store.admin.set_bucket("carts", **change)
+            assert len({node.view.buckets.digest for node in sim.nodes.values()}) == 1
+        assert done == BucketProperties(r=1, w=1, ttl=60)
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
+def test_a_silent_node_does_not_prevent_a_change_and_a_repeated_change_waits_for_it():
+    async def main(sim: Simulation) -> None:
+        change = SetBucket("carts", r=1)
+        sim.slow(3, delay_s=1.5 * ANSWER_S)
+        await sim.nodes[1].requests.ask(change, timeout_s=5)
+        assert [k for k, node in sim.nodes.items() if node.view.buckets.get("carts")] == [1, 2]
+        await sim.nodes[1].requests.ask(change, timeout_s=5)
+        assert sim.nodes[3].view.buckets.get("carts")
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_a_restore_deletes_the_values_that_it_reveals_although_the_nodes_are_far_apart(tmp_path):
+    async def main(sim: Simulation) -> None:
+        bucket, place = sim.store.bucket(BUCKET), Folder(tmp_path / "backup")
+        await bucket.put("saved", b"value")
+        await back_up(place, sim.store)
+        for key in "abcdefgh":
+            seen = await bucket.put(key, b"first")
+            await bucket.put(key, b"sibling")
+            await bucket.delete(key, context=seen)
+        await set_properties(sim, BUCKET, resolver="last_write_wins")
+        for k in sim.nodes:
+            sim.slow(k)
+        await restore(place, sim.store, Scope((BUCKET,)), replaces=True)
+        assert [key async for key in bucket.scan()] == ["saved"]
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
 
 
 def test_connected_clients_learn_of_changed_properties_by_their_next_request():

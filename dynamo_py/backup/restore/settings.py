@@ -57,6 +57,8 @@ class SettingsReport(NamedTuple):
     differences: list[str]
     """The bucket properties that still differ from the backup afterwards, and that ``--replace``
     would set."""
+    has_changed_resolver: bool = False
+    """Whether the resolver of a bucket or bucket type was changed. Always false in a dry run."""
 
 
 async def saved_settings(requests: Requests, scope: Scope) -> tuple[SavedSettings, bool]:
@@ -97,7 +99,8 @@ async def apply_settings(
     again.
     """
     report = SettingsReport([], [], [], [])
-    await _PropertyRestore(requests, saved, selection, report).run(is_dry_run=is_dry_run)
+    properties = _PropertyRestore(requests, saved, selection, report)
+    await properties.run(is_dry_run=is_dry_run)
     if saved.access and selection.is_everything:
         users = await restore_users(requests, saved.access, manifest, is_dry_run=is_dry_run)
         report.changes.extend(users.changes)
@@ -109,7 +112,7 @@ async def apply_settings(
         report.notes.append("this backup has no users: only an admin of everything can save them")
         if manifest.increment:
             report.notes.append("an earlier state of the chain may have them: select it with --at")
-    return report
+    return report._replace(has_changed_resolver=properties.has_changed_resolver)
 
 
 class _PropertyRestore:
@@ -124,6 +127,7 @@ class _PropertyRestore:
         self._report = report
         self._written: dict[str, BucketEntry] = {}
         """The bucket entries that nodes returned in reply to this restore's changes, by bucket."""
+        self.has_changed_resolver = False
 
     async def run(self, *, is_dry_run: bool) -> None:
         """Apply the properties, then read them back and report any that differ from the backup."""
@@ -224,7 +228,7 @@ class _PropertyRestore:
     async def _set(self, change: SetBucket, plan: BucketPlan) -> None:
         requests = self._requests
         # Each request may go to a different node, and a node rejects an index until it has learned
-        # the codec of the bucket's type.
+        # the codec of the bucket's type. Releases before 0.5 confirm a change before it has spread.
         needs_type = INDEX in plan.after and type_of(plan.bucket) in self._written
         deadline_s = requests.monotonic() + SPREAD_S
         while True:
@@ -236,6 +240,7 @@ class _PropertyRestore:
                 await requests.pause(SPREAD_PAUSE_S)
             else:
                 self._written[entry.bucket] = entry
+                self.has_changed_resolver |= change.resolver is not None
                 requests.bucket_set(entry)
                 return
 

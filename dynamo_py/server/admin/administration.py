@@ -100,7 +100,7 @@ class Administration:
             own,
             config.handlers,
             cuts.handlers,
-            BucketRequests(membership, wall_ms).handlers,
+            BucketRequests(membership, peers, wall_ms).handlers,
             FencingRequests(lambda: membership.view, peers).handlers,
             UserRequests(membership, access_control).handlers,
             MemberRequests(

@@ -8,9 +8,11 @@ import trio
 
 from dynamo_py.cluster.changes.replica_count import check_releases, smallest_count
 from dynamo_py.cluster.membership import Membership
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.observability.log import get_logger
+from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.dispatch import ClientHandlers
-from dynamo_py.wire.client.buckets import Buckets, GetBuckets, SetBucket
+from dynamo_py.wire.client.buckets import BucketEntry, Buckets, GetBuckets, SetBucket
 from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.levels import (
     LEVEL_WITH_CONDITIONS,
@@ -27,7 +29,10 @@ log = get_logger(__name__)
 class BucketRequests:
     """Handles `GetBuckets` and `SetBucket` on one node."""
 
-    def __init__(self, membership: Membership, wall_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, membership: Membership, peers: PeerAsking, wall_ms: Callable[[], int]
+    ) -> None:
+        self._peers = peers
         self._wall_ms = wall_ms
         self._membership = membership
         self._state = membership.state
@@ -39,8 +44,8 @@ class BucketRequests:
         return Buckets(self._state.buckets.entries)
 
     async def set(self, change: SetBucket, within: Scopes = ADMIN_OF_ALL) -> Buckets:
-        """Change a bucket's properties. This node stores the change, which then spreads to all
-        nodes.
+        """Change a bucket's properties. This node stores the change, and replies once the live
+        members of its region use it.
 
         ``within`` contains the scopes on which the requesting user is an admin. Raises
         `InvalidRequest` or `WrongState` if the change is not allowed, and `StorageError` if it
@@ -73,4 +78,16 @@ class BucketRequests:
                     entry = entry._replace(version=max(entry.version, self._wall_ms()))
                 await self._state.decide(buckets=[entry])
                 log.info("properties of a bucket set", bucket=entry.bucket, version=entry.version)
-            return Buckets([entry])
+        if entry.version:  # Even if nothing has changed, because this may be a retry.
+            await self._spread(entry)
+        return Buckets([entry])
+
+    async def _spread(self, entry: BucketEntry) -> None:
+        """Wait until the live members of this region have ``entry``.
+
+        The client's next request may go to any of them. A member that does not reply in time
+        fetches the entry later, so that it cannot prevent a change.
+        """
+        view = self._membership.view
+        news = self._state.bucket_message(entry)
+        await ask_members(self._peers, view, view.local_up - {view.me}, news)

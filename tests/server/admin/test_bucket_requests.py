@@ -38,6 +38,9 @@ class FakeState:
         self.decided += 1
         self.buckets = self.buckets.merged(buckets)
 
+    def bucket_message(self, entry: BucketEntry) -> BucketEntry:
+        return entry
+
 
 @pytest.fixture
 def state() -> FakeState:
@@ -50,10 +53,12 @@ async def requests(state, autojump_clock) -> BucketRequests:
         names_below=lambda level: [],
         regions=ONE_REGION,
         remote={},
+        me=b"me",
+        local_up={b"me"},
         placement_in=lambda region: state.placement,
     )
     membership = SimpleNamespace(state=state, view=view, purge_deleted=trio.lowlevel.checkpoint)
-    return BucketRequests(cast(Any, membership), lambda: 0)
+    return BucketRequests(cast(Any, membership), cast(Any, None), lambda: 0)
 
 
 async def test_two_changes_at_once_both_last(requests, state, autojump_clock):

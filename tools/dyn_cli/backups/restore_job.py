@@ -38,7 +38,6 @@ from dynamo_py.backup.restore.users import without_revoked
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError
-from dynamo_py.wire.client.buckets import GetBuckets
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, RELEASES
 
@@ -182,23 +181,18 @@ class _Run:
         with suppress(OSError):
             self._progress_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._job.save(True)
-        resolvers = await self._resolvers()
         settings = await self._apply_settings(is_dry_run=False)
         # Print the changes now, because they would never be shown if the run were interrupted.
         for line in settings.changes:
             note(line)
         # A bucket's resolver determines which values a delete hides.
-        if await self._resolvers() != resolvers:
+        if settings.has_changed_resolver:
             await self._step("comparing the cluster with the backup", restoration.survey_again)
         await self._step("restoring", restoration.write)
         result = await self._step("verifying", restoration.verify)
         if not restoration.differences(result):
             self._job.finish()
         return restore_report.of_restore(restoration, result, settings)
-
-    async def _resolvers(self) -> dict[str, str]:
-        known = await ask_for(self._requests, GetBuckets(), timeout_s=self._wait_s)
-        return {each.bucket: name for each in known.entries if (name := each.properties.resolver)}
 
     async def _warn_of_older_nodes(self) -> None:
         with suppress(DynamoError):  # The request needs permission to read everything.
