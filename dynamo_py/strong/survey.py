@@ -9,9 +9,12 @@ A *survey* takes two steps, and changes nothing on any node:
 
 1. Every member that is not a primary reports its proposals.
 2. Every primary reports its proposals again, because it may have inherited some since its promise,
-   from a node that then deleted its own.
+   from a node that has then deleted its own or been removed.
 
 It succeeds if the coordinator has each of these proposals, or a newer record of its key.
+
+A failed survey is repeated. The repetition starts with the nodes that caused the failure, so a
+lasting fault costs one message per try instead of one per member.
 """
 
 from __future__ import annotations
@@ -40,9 +43,12 @@ class Survey:
         peers: Peers,
         view: ClusterView,
         partition: int,
-        on_end: Callable[[bool], None],
+        on_end: Callable[[frozenset[bytes]], None],
     ) -> None:
-        """``on_end`` is told whether the survey has succeeded, possibly before `start` returns."""
+        """``on_end`` receives the nodes that failed the survey, which is none on success.
+
+        It may be called before `start` returns.
+        """
         self._proposals = proposals
         self._peers = peers
         self._view = view
@@ -50,18 +56,25 @@ class Survey:
         self._on_end = on_end
         self._primaries = frozenset(view.route(partition).primaries)
         self._awaited: set[bytes] = set()
-        self._has_failed = False
+        self._failed: set[bytes] = set()
 
-    def start(self) -> None:
-        """Ask the members. Call it only after all primaries have promised."""
+    def start(self, failed_before: frozenset[bytes]) -> None:
+        """Ask the members. Call it only after all primaries have promised.
+
+        ``failed_before`` is the result of the previous survey under this ballot.
+        """
         others = self._view.local_nodes.keys() - self._primaries
-        if others and others <= self._view.up:
-            self._ask(others, then=self._ask_primaries)
-        else:
-            self._on_end(not others)
+        if down := others - self._view.up:
+            self._on_end(frozenset(down))
+            return
+        ask_others = partial(self._ask, others, then=self._ask_primaries)
+        self._ask(failed_before.intersection(self._view.local_nodes), then=ask_others)
 
     def _ask_primaries(self) -> None:
-        self._ask(self._primaries - {self._view.me}, then=lambda: self._on_end(True))
+        self._ask(self._primaries - {self._view.me}, then=self._end)
+
+    def _end(self) -> None:
+        self._on_end(frozenset(self._failed))
 
     def _ask(self, nodes: Collection[bytes], *, then: Callable[[], None]) -> None:
         if not nodes:
@@ -77,12 +90,12 @@ class Survey:
         self, node: bytes, then: Callable[[], None], reply: Message | DynamoError
     ) -> None:
         if not (isinstance(reply, Promised) and self._knows_all_in(reply)):
-            self._has_failed = True
+            self._failed.add(node)
         self._awaited.remove(node)
         if self._awaited:
             return
-        if self._has_failed:
-            self._on_end(False)
+        if self._failed:
+            self._end()
         else:
             then()
 

@@ -75,6 +75,8 @@ class _Term:
         self.asking: dict[bytes, int] = {}
         """The nodes whose promise is awaited, each with its ticket from `InFlight`."""
         self.is_surveying = False
+        self.failed_survey = frozenset[bytes]()
+        """The nodes that made the last survey fail."""
         self.asked_s = -math.inf
         self.changed = trio.Event()
 
@@ -333,11 +335,12 @@ class BallotTerms:
         ):
             term.is_surveying = True
             on_end = partial(self._on_survey, term)
-            Survey(self._proposals, self._peers, view, term.partition, on_end).start()
+            survey = Survey(self._proposals, self._peers, view, term.partition, on_end)
+            survey.start(term.failed_survey)
 
-    def _on_survey(self, term: _Term, has_succeeded: bool) -> None:
-        term.is_surveying = False
-        if has_succeeded:
+    def _on_survey(self, term: _Term, failed: frozenset[bytes]) -> None:
+        term.is_surveying, term.failed_survey = False, failed
+        if not failed:
             term.proposer.on_survey()
         term.notify()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -13,6 +15,7 @@ from dynamo_py.strong.survey import ANSWER_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.peer.ballots import AskPromise
 from simulated_regions import eventually
 
 ORDERS = "strong/orders"
@@ -85,6 +88,41 @@ def test_a_get_during_a_step_down_overrules_the_former_primary(replicas, value):
         await assert_stays(sim, key, value)
 
     Simulation(nodes=replicas, replicas=replicas, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_a_get_overrules_a_proposal_that_was_inherited_from_a_removed_member():
+    async def main(sim):
+        orders = sim.store.bucket(ORDERS)
+        stepper = min(sim.nodes, key=lambda k: sim.nodes[k].view.me)
+        keys = list(map(str, range(100)))
+        key = next(k for k in keys if primaries_of(sim, k)[-1] not in (1, stepper))
+        partition = partition_of(sim, key)
+        neighbour = next(k for k in keys if k != key and partition_of(sim, k) == partition)
+        await orders.put(key, b"open")
+        former = await hide_proposal(sim, key)
+        proposed, _ = sim.nodes[former].proposals.page(partition, b"")
+        await sim.store.admin.set_replicas(3)
+        while sim.nodes[stepper].view.ring.replicas == 4:
+            await sim.nodes[stepper].membership.changed.wait()
+        sim.crash(former)
+        await eventually(lambda: all(n.view.ring.replicas == 3 for n in sim.nodes.values()))
+        await trio.sleep(2)  # The remaining primaries fetch from each other.
+        await orders.get(neighbour)  # All primaries promise.
+        coordinator, *others = (sim.nodes[k] for k in primaries_of(sim, key))
+        # The former primary was up just long enough for one primary, which the get will not read.
+        lagging = coordinator.coordinators.strong._context.lagging
+        heir = next(node for node in others if node.view.me in lagging)
+        heir.proposals.undecided = list
+        heir.proposals.inherit(partition, 1, proposed, lambda error: None)
+        await trio.sleep(12)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(sim.store.admin.remove, f"n{former}", force=True))
+            await eventually(lambda: len(coordinator.view.nodes) == 3, poll_s=0.001)
+            value = (await orders.get(key)).one()
+        await assert_stays(sim, key, value)
+
+    Simulation(nodes=4, replicas=4, partitions=PARTITIONS).run(main)
 
 
 @pytest.mark.slow
@@ -252,3 +290,28 @@ def test_gets_write_only_while_a_member_cannot_be_surveyed():
         assert not await get_writes(later[1])
 
     Simulation(nodes=4, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_a_failing_survey_is_repeated_only_with_the_member_that_cannot_be_reached():
+    async def main(sim):
+        orders, key = sim.store.bucket(ORDERS), "1"
+        first, *_ = primaries = primaries_of(sim, key)
+        cut_off, reachable = sorted(sim.nodes.keys() - set(primaries))
+        terms, asked = sim.nodes[first].coordinators.strong.terms, []
+        ask = terms._peers.ask
+
+        def record(view, node, message, **options):
+            if isinstance(message, AskPromise) and not message.ballot:
+                asked.append(view.name_of(node))
+            ask(view, node, message, **options)
+
+        terms._peers.ask = record
+        sim.network.block([(f"n{first}", f"n{cut_off}"), (f"n{cut_off}", f"n{first}")])
+        with trio.fail_after(10 * ANSWER_S):
+            while asked.count(f"n{cut_off}") < 3:
+                await orders.get(key)
+                await trio.sleep(1)
+        assert asked.count(f"n{reachable}") == 1
+
+    Simulation(nodes=5, partitions=PARTITIONS).run(main)
