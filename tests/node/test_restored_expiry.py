@@ -79,6 +79,17 @@ async def test_a_merge_keeps_a_later_expire_and_a_replace_undoes_it(
     assert await hours_left(bucket) == {5}
 
 
+@both_kinds
+async def test_a_replace_undoes_a_write_that_only_extends_the_ttl_slightly(store, tmp_path, name):
+    place, bucket = Folder(tmp_path / "backup"), store.bucket(name)
+    await bucket.overwrite("value", b"v", ttl=HOUR_S)
+    await back_up(place, store)
+    await bucket.overwrite("value", b"v", ttl=HOUR_S + 1)
+    assert await restore(place, store, replaces=True) == 1
+    assert await bucket.ttl("value") <= HOUR_S
+    assert await survey(place, store, replaces=True) == {KeyStatus.SAME: 1}
+
+
 @pytest.mark.slow
 @both_kinds
 async def test_the_last_expire_wins_in_any_order_of_merges(store, tmp_path, name):

@@ -84,14 +84,17 @@ class Comparison:
         on_progress: Callable[[int], object] = _ignore,
         *,
         wait_s: float,
+        needs_exact_expiry: bool = False,
     ) -> None:
         """Prepare a comparison with ``expected``.
 
         If replicas are down, reads are retried until ``wait_s`` seconds pass without progress.
+        ``needs_exact_expiry`` turns `STRONG_EXPIRY_ERROR_MS` off.
         """
         self._requests = requests
         self._expected = expected
         self._wait_s = wait_s
+        self._strong_error_ms = 0 if needs_exact_expiry else STRONG_EXPIRY_ERROR_MS
         self._on_key = on_key
         self._on_progress = on_progress
         self.counts: Counter[KeyStatus] = Counter()
@@ -206,7 +209,7 @@ class Comparison:
         return EMPTY if is_hidden else record
 
     def _compare(self, expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
-        status = status_of(expected, record, now_ms)
+        status = status_of(expected, record, now_ms, self._strong_error_ms)
         if status is KeyStatus.SAME:
             self.same_by_restore += original_timestamp_of(record.siblings[0].write_id) > 0
         elif record.siblings:
@@ -229,7 +232,9 @@ def prefixes_for(of_buckets: Sequence[bytes]) -> Sequence[bytes]:
     return of_buckets if len(of_buckets) <= BUCKETS_MAX else [b""]
 
 
-def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
+def status_of(
+    expected: ExpectedKey, record: Record, now_ms: int, strong_error_ms: int
+) -> KeyStatus:
     """Compare the cluster's ``record`` with ``expected``, ignoring values that have expired by
     ``now_ms``."""
     saved, saved_expire = expected.unpacked()
@@ -250,7 +255,7 @@ def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
     # The later `expire` decides if both sides have the same write, or if it follows both writes.
     held_times, saved_times = (written, held_expire), (expected.timestamp, saved_expire)
     may_be_inexact = is_strong(expected.key) and held_expire <= saved_expire
-    error_ms = STRONG_EXPIRY_ERROR_MS if may_be_inexact else 0
+    error_ms = strong_error_ms if may_be_inexact else 0
     is_behind = held_times < saved_times or is_expire_after(saved_expire, *held_times)
     if found == wanted or _differ_only_in_inexact_expiry(found, wanted, error_ms):
         return KeyStatus.SAME_BUT_OLDER if is_behind else KeyStatus.SAME

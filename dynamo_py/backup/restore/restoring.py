@@ -277,7 +277,8 @@ class Restoration:
             restored[key.number] = status in _EQUAL and before not in _EQUAL
 
         is_sparse = self._survey.counts[KeyStatus.EXTRA] > SCANNED_PER_GET * len(self._statuses)
-        result = await self._compare("verified", mark, scans=self.is_exact or not is_sparse)
+        scans = self.is_exact or not is_sparse
+        result = await self._compare("verified", mark, scans=scans, is_written=True)
         self.restored = restored.count(1)
         return result
 
@@ -287,6 +288,7 @@ class Restoration:
         on_key: Callable[[ExpectedKey, KeyStatus, Record], object],
         *,
         scans: bool = True,
+        is_written: bool = False,
         saves_extra_until: float = -1,
     ) -> Comparison:
         """Compare using the widest scan that is needed and that the user is permitted to run. If no
@@ -296,7 +298,15 @@ class Restoration:
             def report(keys: int) -> None:
                 self._on_progress(step, keys)
 
-            return Comparison(self._requests, self._expected, on_key, report, wait_s=self._wait_s)
+            return Comparison(
+                self._requests,
+                self._expected,
+                on_key,
+                report,
+                wait_s=self._wait_s,
+                # A later write of the same value may differ only by a few seconds of its TTL.
+                needs_exact_expiry=self.replaces and not is_written,
+            )
 
         denied = None
         for prefixes in self._scans() if scans else ():
