@@ -132,10 +132,9 @@ def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
             if table.damage != "cut gzip":
                 _require("--" in str(refusal), f"the refusal names no option: {refusal}")
                 _require(table.damage or wishes is table.needed, f"needless refusal: {refusal}")
-                _require(table.has_table_above or not table.is_ordinary, f"refused: {refusal}")
+                _require(not table.is_ordinary, f"refused: {refusal}")
             continue
         _require(table.damage != "cut gzip", "a truncated file is accepted")
-        _require(not table.has_table_above or wishes is table.explicit, "a table is skipped")
         _check_rows(table, reading, is_explicit=wishes is table.explicit)
 
 

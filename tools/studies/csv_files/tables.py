@@ -69,8 +69,6 @@ class GeneratedTable:
     """A complete set of options, so that the reader does not have to guess."""
     is_ordinary: bool = False
     """Whether reading with only the ``needed`` options must produce exactly these rows."""
-    has_table_above: bool = False
-    """Whether data rows precede the header. The reader may only skip them if told to."""
 
     @property
     def suffix(self) -> str:
@@ -149,9 +147,7 @@ def generate_ordinary_table(random: Random) -> GeneratedTable:
         header_line=len(above) + 1 if has_header else None,
     )
     data = text.encode(encoding)
-    return GeneratedTable(
-        data, rows, set(), None, style, needed, explicit, True, above is other_table
-    )
+    return GeneratedTable(data, rows, set(), None, style, needed, explicit, is_ordinary=True)
 
 
 def _style(random: Random) -> Style:

@@ -338,6 +338,11 @@ def test_the_text_format_of_psql_is_unescaped(read):
     ]
 
 
+def test_a_cell_in_the_text_format_of_psql_keeps_its_own_quotes(read):
+    found = read('id\ttitle\tyear\n1\t"Heroes"\t\\N\n2\tLow\t1977\n')
+    assert (found.column("title"), found.column("year")) == (['"Heroes"', "Low"], [None, 1977])
+
+
 def test_escaped_delimiters_are_detected_if_they_explain_long_rows(read):
     assert read("id|a|n\n1|x\\|y|5\n").rows == [{"id": 1, "a": "x|y", "n": 5}]
     assert read("id|a|n\n1|C:\\|5\n").rows == [{"id": 1, "a": "C:\\", "n": 5}]
@@ -355,20 +360,12 @@ def test_windows_paths_keep_their_backslashes(read):
         ("1,Ann\n2,Bob\n", {}, "line 1 looks like data.*--columns"),
         ("1,Ann\n2,Bob\n", {"key": "1"}, "line 1 looks like data.*--columns"),
         ("1,Ann\n2,Bob\n", {"key": "column_1"}, "line 1 looks like data.*--columns"),
-        ("a,Ann\nb,key\nc,Eve\n", {"key": "key"}, "line 1 above it looks like a row"),
-        ("sku,n\nA,1\nB,2\nC,3\n\nid,a,b\n1,x,y\n", {}, "lines 1 to 4 .* table.*--header-line 6"),
-        ("Stock\nsku,a,b\nA,x,y\nB,x,z\n\nid,a\nk,x\n", {}, "lines 2 to 4 .* table"),
-        ("bob,7\nid,age\nann,3\n", {}, "line 1 above it looks like a row"),
-        ("bob,7\nid,age\nann,\n", {}, "line 1 above it looks like a row"),
-        ("7\nid\n8\n", {}, "line 1 above it looks like a row"),
-        ("ann\nbob\neve\nid\njoe\n", {}, "line 1 above it looks like a row"),
-        ("a@x.com,1\nb@x.com,2\nc@x.com,3\nd@x.com,4\n\nid\nk\n", {}, "lines 1 to 4 .* table"),
-        ("1,x\n2,y\nid,a,b\n1,x,y\n", {}, "lines 1 to 2 .* table"),
-        ("sku,a,b\nA,x,\nB,y,z\nC,w,\n\nid,a\nk,x\n", {}, "lines 1 to 4 .* table"),
-        ("order,a,b\n#1001,x,y\n#1002,y,z\n\nid,a\nk,x\n", {}, "lines 1 to 3 .* table"),
-        ("7,Eve,\nid,name,age\n1,Ann,3\n", {}, "line 1 above it looks like a row"),
-        ("sku, n, m\na, 1, 3\nb, 2, 4\n\nid, a\n4, x\n", {}, "lines 1 to 3 .* table"),
-        ("Z,,5\nid,name,age\nA,Ann,3\n", {}, "line 1 above it looks like a row"),
+        ("1,Ann\n2,key\n3,Eve\n", {"key": "key"}, "lines above it look like rows"),
+        ("ann,7\nbob,7\ncy,1\neve,\nid,age\njoe,3\n", {}, "lines above it look like rows"),
+        ("7\nid\n8\n", {}, "lines above it look like rows"),
+        ("ann\nbob\neve\nid\njoe\n", {}, "lines above it look like rows"),
+        ("7,Eve,\nid,name,age\n1,Ann,3\n", {}, "lines above it look like rows"),
+        ("Z,,5\nid,name,age\nA,Ann,3\n", {}, "lines above it look like rows"),
         ("1,a,b\n2,a,b\n3,a,b\n", {"columns": ("id", "a")}, "names 2 columns, but .* 3 cells"),
         ('id,"name\n1,Ann\n', {}, "the header in line 1 cannot be read"),
         (b"id,n\xe4me\n1,Zo\xc3\xab\n", {}, "invalid .* --encoding"),
@@ -387,7 +384,6 @@ def test_a_doubtful_header_is_refused_with_the_option(read, data, wishes, why):
         "Sorted by,id,\nRegion,EU,\nid,city,age\nAnn,Rome,3\n",
         "# fields: name,id,city\nname,id,city\nAnn,a,Rome\n",
         "id,score\nAnn Lee,1\nBob Ray,2\nCy Young,3\n\nid,score,team\nEd Po,5,red\n",
-        ",Sorted by,id,\n,,,\n,id,city,total\n,Ann,Rome,3\n",
         ",id,,Figures\nid,name,year,total\nA,Ann,2024,3\n",
         "Sorted by,id,\nid,2023,2024\nPE,1,2\nDE,1,3\n",
         "Sorted by,id\n\nid,total\nAnn,1\nBob,2\n",
@@ -435,6 +431,7 @@ def test_a_footer_that_names_the_key_is_only_a_rejected_row(read):
         (",0,1\n0,a,b\n", "1", ["b"]),
         ("0\n5\n7\n", "0", [5, 7]),
         ("2023,2024\n5,6\n", "2024", [6]),
+        ("Title\n2019,2024\n5,6\n", "2019", [5]),
         ("Customers\nid\nann\nbob\n", "id", ["ann", "bob"]),
         ("Created,2024-01-01\nBy,Ann\n\nid\n100\n", "id", [100]),
         ("Exported,2024-01-01\nid\nA10\n", "id", ["A10"]),
@@ -446,7 +443,8 @@ def test_a_footer_that_names_the_key_is_only_a_rejected_row(read):
         ("Total,4,6\nid,a,b\nx,1,2\ny,3,4\n", "id", ["x", "y"]),
         ("Station,52.5,13.4\nid,lat,lon\nS1,1.5,2.5\n", "id", ["S1"]),
         ('id\tnote\n100\t"Steps:\n1\ta\n2\tb"\n101\tc\n', "id", [100, 101]),
-        ('id\ta\tb\t\n1\t"x\ty"\t\\N\t\n', "id", [1]),
+        ('id\ta\tb\t\n1\t"x\ty"\t\\N\t\n2\tx\t7\t\n', "id", [1, 2]),
+        ('id\ta\tb\n1\t"x"\t\\N\n2\t"y"\t7\n', "id", [1, 2]),
     ],
 )
 def test_other_tables_that_release_0_3_imported_are_still_read(read, data, key, keys):
@@ -531,11 +529,39 @@ def test_a_row_that_could_be_the_header_is_reported(read, data, line):
     assert f"line {line} as a row, though it contains id (--header-line)" in read(data).said
 
 
-@pytest.mark.parametrize(("value", "count"), [("2020-01-01", 3), ("text", 21)])
-def test_two_columns_of_dates_or_many_pairs_above_the_header_are_a_table(read, value, count):
-    above = "".join(f"user {number},{value}\n" for number in range(count))
-    with pytest.raises(Refused, match="another table"):
-        read(f"who,what\n{above}\nid,name,age\n1,Ann,3\n")
+@pytest.mark.parametrize(
+    "above",
+    [
+        "bob,7\n",
+        "Acme,Sales\n",
+        "7,Eve,\n",
+        "1,x\n2,y\n",
+        "region,n\nN,1\nS,2\nW,3\n\n",
+        "Stock\nsku,a,b\nA,x,y\nB,x,z\n\n",
+        "".join(f"sensor{number},{number}\n" for number in range(50)),
+    ],
+)
+@pytest.mark.parametrize("table", ["id\nann\n", "id,age\nann,3\n", "id,2023,2024\nann,1,2\n"])
+def test_titles_that_look_like_rows_are_skipped_and_listed(tmp_path, read, above, table):
+    """Release 0.3 imported these files."""
+    found = read(above + table)
+    plan, _ = find_plan(tmp_path / "a.csv", ImportOptions(key="id"))
+    assert (found.rows, found.rejected) == (read(table).rows, {})
+    assert [text for _, text in plan.layout.skipped] == list(filter(None, above.splitlines()))
+
+
+@pytest.mark.parametrize(
+    ("data", "key"),
+    [
+        ("Sorted by,id\nid,a,b,c\nann,x,y,z\n", "id"),
+        (",Sorted by,id,\n,,,\n,id,city,total\n,ann,Rome,3\n", "id"),
+        ("Sorted by;id\nAccount;123\nid\nann\n", "id"),
+        ("Account,123,,\n,a,b,c\nann,1,2,3\n", "column_1"),
+    ],
+)
+def test_a_label_of_another_width_is_not_the_header(read, data, key):
+    found = read(data, key=key)
+    assert (found.column(key), found.rejected) == (["ann"], {})
 
 
 def test_the_unnamed_index_of_a_pivot_table_can_be_the_key(read):

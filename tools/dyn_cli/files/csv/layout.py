@@ -9,7 +9,7 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import islice, pairwise
+from itertools import islice
 from typing import BinaryIO, Literal, NamedTuple
 
 import msgspec
@@ -32,8 +32,7 @@ _DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
 """Matches cells that are data rather than column names: numbers, dates, email addresses, NULL and
 UUIDs."""
 _LABELS_MAX = 20
-"""Maximum number of "label, value" rows above the header, not counting the first, that are still
-treated as titles rather than as another table."""
+"""Maximum number of rows in a block that may be labels, if another header follows the block."""
 _LABELS_BETWEEN_MAX = 2
 """Maximum number of rows between a label and the header that repeats it. More may be a table."""
 _COMMENT = re.compile(rb"#(?!\d)")
@@ -44,6 +43,10 @@ _TITLE_BYTES_MAX = 100
 _NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
 _TOTAL = re.compile(rb"(?:grand |sub)?totals?|sum|summe|gesamt|average|mean", re.I)
 """Matches the label of a row of totals, which spreadsheets often have above the header."""
+_TITLE_ROWS_MAX = 2
+"""Maximum number of lines that are taken for titles although they resemble the table's rows."""
+_ALIKE_SHARE_MIN = 0.75
+"""Share of the lines above the header that must resemble the table's rows to count as such."""
 _DELIMITER_NAMES = {"\t": "tabs", ",": "commas"}
 
 
@@ -231,53 +234,129 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     """Return the header row: the first row that contains the column name ``key`` or, if there is
     none, the first row that is not a title.
 
-    Raises `Refused` if that row looks like data, or if the lines above it look like table rows.
+    Raises `Refused` if two rows could be the header, if the file seems to have none, or if the
+    header is in the middle of its table.
     """
+    header = _named_header(rows, key) or _unnamed_header(rows, key)
+    data = [cell for cell in header.cells if _DATA.fullmatch(cell.strip())]
+    is_like_data = bool(data) and _looks_like_next_row(header, rows)
+    if is_like_data and (not _has_column(header, key) or _is_position(key, header)):
+        raise Refused(
+            f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
+            f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line}"
+        )
+    if above := rows.index(header):
+        if _has_name(header, key) and _interrupts_table(rows, above, _column_of(header, key)):
+            raise Refused(
+                f"line {header.line} has the column {key}, but the lines above it look like"
+                f" rows. To skip the lines above, add --header-line {header.line}."
+                f" {NO_HEADER_ADVICE}"
+            )
+        skipped = counted(above, "title")
+        guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
+    elif is_like_data:
+        guesses.append(f"the header in line {header.line}, though it looks like data (--columns)")
+    return header
+
+
+def _named_header(rows: list[CsvRecord], key: str) -> CsvRecord | None:
+    """Return the header if it contains the name ``key``. Raises `Refused` if it is ambiguous."""
+    naming = [row for row in rows if _has_name(row, key)]
+    if not naming:
+        return None
+    first = naming[0]
+    # A label such as "Sorted by,id" is too narrow for the table, or too wide for a single column.
+    full = _first_full_row(rows)
+    if full and full in naming and _is_wider_table(rows[rows.index(full) :], first):
+        return full
+    last_wide = max((row.line for row in rows if len(row.cells) > 1), default=0)
+    alone = next((row for row in naming if last_wide < row.line < rows[-1].line), None)
+    if alone and len(first.cells) > 1:
+        return alone
     width, _ = _usual_width(rows)
-    tabular = [row for row in rows if len(row.cells) >= min(width, 2)]
-    headers = _possible_headers(tabular, key)
+    headers = _possible_headers([row for row in rows if len(row.cells) >= min(width, 2)], key)
     if len(headers) > 1:
         raise Refused(
             f"lines {headers[0].line} and {headers[1].line} both have the column {key}: name the"
             " header's line with --header-line"
         )
-    header = next(iter(headers), None)
-    if header is None and _has_name(rows[0], key):
-        header = rows[0]
-    if header is None and len(rows[-1].cells) == 1:  # Labels may be wider than a single column.
-        header = next((row for row in rows if _has_name(row, key)), None)
-    header = header or next((row for row in rows if not _is_title(row, width)), rows[0])
-    # The key may also be an unnamed column, such as the index of a pivot table.
-    is_named = _has_name(header, key) or not {key, *key.split(",")}.isdisjoint(
-        _unique(list(map(_name, header.cells)))
-    )
-    data = [cell for cell in header.cells if _DATA.fullmatch(cell.strip())]
-    is_doubtful = not is_named or (key in map(_name, data) and not _has_numbered_columns(header))
-    if data and is_doubtful and _looks_like_next_row(header, rows):
-        raise Refused(
-            f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
-            f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line}"
+    if headers:
+        return headers[0]
+    return first if first is rows[0] or len(rows[-1].cells) == 1 else None
+
+
+def _unnamed_header(rows: list[CsvRecord], key: str) -> CsvRecord:
+    """Return the header if the key is an unnamed column, such as the index of a pivot table."""
+    full = _first_full_row(rows)
+    if full and _has_column(full, key):
+        return full
+    width, _ = _usual_width(rows)
+    return next((row for row in rows if not _is_title(row, width)), rows[0])
+
+
+def _first_full_row(rows: list[CsvRecord]) -> CsvRecord | None:
+    """Return the first row that fills more than half of the columns of a table with several."""
+    width, _ = _usual_width(rows)
+    tabular = (row for row in rows if len(row.cells) > 1)
+    return next((row for row in tabular if 2 * len(_filled_columns(row)) > width > 1), None)
+
+
+def _is_wider_table(table: list[CsvRecord], label: CsvRecord) -> bool:
+    """Return whether a header and its first row have cells beyond the last cell of ``label``."""
+    width = _filled_columns(label)[-1] + 1
+    return all(any(map(bytes.strip, row.cells[width:])) for row in table[:2])
+
+
+def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
+    """Return whether the lines above ``rows[at]`` are rows of the same table as the lines below.
+
+    This happens if a file was sorted together with its header, or if it has no header and a cell
+    equals the key's name. A few lines of text, or of labels with one value, are taken for titles.
+    """
+    above, below, width = rows[:at], rows[at + 1 :], len(rows[at].cells)
+    below = [row for row in below if len(row.cells) == width]
+    if not below or _follows_blank_line(rows, at):
+        return False
+    kinds = [{_kind_of(row.cells[column]) for row in below} - {"empty"} for column in range(width)]
+    keys = {_shape_of(row.cells[key_column]) for row in below}
+
+    def is_row(row: CsvRecord) -> bool:
+        return (
+            len(row.cells) == width
+            and not (_COMMENT.match(row.text) or _TOTAL.fullmatch(row.cells[0].strip(b" :")))
+            and 2 * len(filled := _filled_columns(row)) > sum(map(bool, kinds))
+            and _shape_of(row.cells[key_column]) in keys
+            and all(_kind_of(row.cells[each]) in kinds[each] for each in filled if kinds[each])
         )
-    above = [row for row in rows if row.line < header.line]
-    for row in above:
-        if _is_data_row_above(row, header, rows) and not _is_summary(row, header, rows, key):
-            raise Refused(
-                f"line {header.line} has the column {key}, but line {row.line} above it looks like"
-                f" a row. To skip the lines above, add --header-line {header.line}."
-                f" {NO_HEADER_ADVICE}"
-            )
-    if table := _table_among(above):
-        raise Refused(
-            f"line {header.line} looks like the header, but lines {table[0].line} to"
-            f" {table[-1].line} above it look like another table. To skip the lines above, add"
-            f" --header-line {header.line}. To import both tables, split the file"
-        )
-    if above:
-        skipped = counted(len(above), "title")
-        guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
-    elif data and _looks_like_next_row(header, rows):
-        guesses.append(f"the header in line {header.line}, though it looks like data (--columns)")
-    return header
+
+    labels = (cell for row in above for cell in (row.cells[:1] if width == 2 else row.cells))
+    is_short_title = at <= _TITLE_ROWS_MAX and not any(map(_DATA.fullmatch, labels))
+    return not is_short_title and sum(map(is_row, above)) >= _ALIKE_SHARE_MIN * at
+
+
+def _kind_of(cell: bytes) -> Literal["empty", "number", "data", "text"]:
+    if not (cell := cell.strip()):
+        return "empty"
+    return "number" if _NUMBER.fullmatch(cell) else "data" if _DATA.fullmatch(cell) else "text"
+
+
+def _shape_of(key: bytes) -> tuple[str, bool, bool]:
+    return _kind_of(key), bool(re.search(rb"\d", key)), b" " in key.strip()
+
+
+def _has_column(header: CsvRecord, key: str) -> bool:
+    names = _unique(list(map(_name, header.cells)))
+    return _has_name(header, key) or not {key, *key.split(",")}.isdisjoint(names)
+
+
+def _is_position(key: str, header: CsvRecord) -> bool:
+    """Return whether ``key`` seems to be meant as the position of a column, as in ``--key 1``.
+
+    It is a name if the header numbers its columns, as pandas does by default.
+    """
+    names = [_name(header.cells[at]) for at in _filled_columns(header)]
+    numberings = ([str(start + at) for at in range(len(names))] for start in (0, 1))
+    return key in map(str, range(len(header.cells) + 1)) and names not in numberings
 
 
 def _other_possible_header(rows: list[CsvRecord], header: CsvRecord, key: str) -> list[str]:
@@ -362,58 +441,8 @@ def _column_of(row: CsvRecord, key: str) -> int:
 
 
 def _is_data_column(rows: list[CsvRecord], at: int) -> bool:
-    kinds = _kinds_in(rows, at)
-    return bool(kinds) and "text" not in kinds
-
-
-def _kinds_in(rows: list[CsvRecord], at: int) -> frozenset[str]:
-    return frozenset(_kind_of(row.cells[at]) for row in rows if at < len(row.cells)) - {"empty"}
-
-
-def _has_numbered_columns(row: CsvRecord) -> bool:
-    """Return whether the cells are consecutive years, or count from 0 as pandas does by default."""
-    names = [_name(row.cells[at]) for at in _filled_columns(row)]
-    start = int(names[0]) if re.fullmatch(r"(19|20)[0-9]{2}", names[0]) else 0
-    return names == [str(start + at) for at in range(len(names))]
-
-
-def _is_summary(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord], key: str) -> bool:
-    """Return whether ``row``, which resembles the rows below ``header``, is a title or a summary.
-
-    It must be the only such line, and have a label of totals, nothing like a key, or a number or
-    date in a column that has none.
-    """
-    above = [each for each in rows if each.line < header.line]
-    below = [each for each in rows if each.line > header.line]
-    if len(header.cells) == 1:  # A title cannot have fewer cells than the table.
-        shapes = set(map(_shape_of_line, below))
-        # A title of one word resembles a row of text by chance.
-        alike = [each for each in above if _shape_of_line(each) in shapes]
-        return not alike or (len(alike) <= _LABELS_BETWEEN_MAX and not any(map(_has_data, alike)))
-    others = (each for each in above if each is not row)
-    if not _has_name(header, key) or any(_is_data_row_above(each, header, rows) for each in others):
-        return False
-    at = _column_of(header, key)
-    keys = [each.cells[at] for each in below if at < len(each.cells)]
-    is_unlike_keys = _shape_of(row.cells[at]) not in map(_shape_of, keys)
-    has_odd_data = any(_is_odd_data(cell, below, at) for at, cell in enumerate(row.cells))
-    is_total = _TOTAL.fullmatch(row.cells[0].strip(b" :"))
-    return bool(is_total) or ((is_unlike_keys or has_odd_data) and not _has_data(header))
-
-
-def _is_odd_data(cell: bytes, rows: list[CsvRecord], at: int) -> bool:
-    """Return whether ``cell`` is a number or date, and column ``at`` has only other values."""
-    kinds = _kinds_in(rows, at)
-    return bool(kinds) and _kind_of(cell) in {"number", "data"} - kinds
-
-
-def _shape_of(cell: bytes) -> tuple[str, bool]:
-    return _kind_of(cell), bool(re.search(rb"\d", cell))
-
-
-def _shape_of_line(row: CsvRecord) -> tuple[int, str, bool]:
-    first = b"".join(row.cells[:1]).strip()  # A row with a fault has no cells.
-    return len(_filled_columns(row)), _kind_of(first), b" " in first
+    cells = [cell for row in rows if at < len(row.cells) and (cell := row.cells[at].strip())]
+    return bool(cells) and all(map(_DATA.fullmatch, cells))
 
 
 def _follows_blank_line(rows: list[CsvRecord], at: int) -> bool:
@@ -440,14 +469,6 @@ def _has_data(row: CsvRecord) -> bool:
     return any(_DATA.fullmatch(cell.strip()) for cell in row.cells)
 
 
-def _is_remark(row: CsvRecord) -> bool:
-    """Return whether a row with several cells is really a comment, a label ending in a colon, or a
-    sentence that contains delimiters."""
-    has_phrase = any(b" " in cell.strip() for cell in row.cells) and not _has_data(row)
-    is_sentence = has_phrase and all(cell.startswith(b" ") for cell in row.cells[1:])
-    return bool(_COMMENT.match(row.text)) or row.cells[0].rstrip().endswith(b":") or is_sentence
-
-
 def _is_title(row: CsvRecord, width: int) -> bool:
     """Return whether a row looks like a title: it has too few cells for a table of this ``width``,
     or only its first cell is filled."""
@@ -456,113 +477,8 @@ def _is_title(row: CsvRecord, width: int) -> bool:
     return len(row.cells) <= width / 2 or not any(map(bytes.strip, row.cells[1:]))
 
 
-def _is_data_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> bool:
-    """Return whether ``row``, which is above the presumed header, looks like a data row of the
-    table rather than a title or a row of group headings."""
-    width = len(header.cells)
-    if len(row.cells) < width or _is_title(row, width) or _COMMENT.match(row.text):
-        return False
-    below = [each for each in rows if each.line > header.line]
-    last = [each for each in rows if each.line < header.line][-1]
-    has_blank_line = last.end + len(header.text) < header.end
-    if has_blank_line and (not _has_data(rows[0]) or not _DATA.fullmatch(row.cells[0].strip())):
-        # Treat it as a label with values. `_table_among` catches a whole table of such rows.
-        return False
-    if width > 2 and row.cells[0].strip() and not _is_remark(row) and _has_data_like(row, below):
-        return True
-    if _looks_like_next_row(header, rows):  # The header looks like data, except for the key's name.
-        return not _names_groups(row) and 2 * sum(map(bool, row.cells)) > width
-    return _looks_like_next_row(row, below) and all(row.cells)
-
-
-def _has_data_like(row: CsvRecord, below: list[CsvRecord]) -> bool:
-    """Return whether ``row`` resembles the first row in ``below``: most of its cells are filled,
-    and it has numbers, dates and similar data in the same columns."""
-    filled = _filled_columns(row)
-    if not below or len(below[0].cells) != len(row.cells) or 2 * len(filled) <= len(row.cells):
-        return False
-    pairs = ((_kind_of(row.cells[at]), _kind_of(below[0].cells[at])) for at in filled)
-    kinds = [(own, other) for own, other in pairs if other != "empty"]
-    return all(own == other for own, other in kinds) and any(own != "text" for own, _ in kinds)
-
-
-def _kind_of(cell: bytes) -> Literal["empty", "number", "data", "text"]:
-    if not (cell := cell.strip()):
-        return "empty"
-    return "number" if _NUMBER.fullmatch(cell) else "data" if _DATA.fullmatch(cell) else "text"
-
-
 def _filled_columns(row: CsvRecord) -> list[int]:
     return [at for at, cell in enumerate(row.cells) if cell.strip()]
-
-
-def _names_groups(row: CsvRecord) -> bool:
-    """Return whether ``row`` looks like headings for groups of columns.
-
-    Such a row has only names, and a name that spans columns is repeated or followed by empty cells.
-    """
-    cells = [cell.strip() for cell in row.cells]
-    has_span = any(cell in (before, b"") for before, cell in pairwise(cells))
-    return has_span and not any(map(_DATA.fullmatch, cells))
-
-
-def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
-    """Return the first run of consecutive rows that looks like a table with at least two data rows,
-    or an empty list.
-
-    Many reports start with "label, value" lines, so a run with only two columns needs more
-    evidence.
-    """
-    for width, table in _runs_of_rows(rows):
-        body = table if _DATA.fullmatch(table[0].cells[0]) else table[1:]
-        if len(body) < 2 or all(map(_names_groups, body)):
-            continue
-        if len(body) <= _LABELS_MAX and _are_labelled_values(table):
-            continue
-        columns = ([row.cells[at].strip() for row in body] for at in range(width))
-        has_data = any(map(_is_data_of_one_kind, columns))
-        if width > 2 or len(body) > _LABELS_MAX or (has_data and (len(body) > 2 or body is table)):
-            return table
-    return []
-
-
-def _are_labelled_values(rows: list[CsvRecord]) -> bool:
-    """Return whether each row has a distinct label and one value, as in ``Opening balance,12.50``.
-
-    Single words could be the keys of a table, so they count only if the first row is no header.
-    """
-    labels = {re.sub(rb"\d", b"", row.cells[0]).strip() for row in rows}
-    are_phrases = 2 * sum(b" " in each for each in labels) >= len(rows)
-    are_words = _has_data(rows[0]) and all(_kind_of(row.cells[0]) == "text" for row in rows)
-    are_labels = len(labels) == len(rows) and (are_phrases or are_words)
-    return are_labels and all(len(_filled_columns(row)) == 2 for row in rows)
-
-
-def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
-    """Group consecutive rows that have the same width, and return each group with its width.
-
-    Titles and remarks are skipped.
-    """
-    runs: list[tuple[int, list[CsvRecord]]] = []
-    width = 0
-    for row in rows:
-        filled = _filled_columns(row)
-        if len(filled) < 2 or _is_remark(row):
-            width = 0
-            continue
-        # A row whose last cells are empty continues the group only if the group starts with a
-        # header, because spreadsheets also pad label lines with empty cells.
-        has_empty_end = filled[-1] < width <= len(row.cells) and not _has_data(runs[-1][1][0])
-        if filled[-1] + 1 != width and not has_empty_end:
-            width = filled[-1] + 1
-            runs.append((width, []))
-        runs[-1][1].append(row)
-    return runs
-
-
-def _is_data_of_one_kind(cells: list[bytes]) -> bool:
-    """Return whether the cells are all numbers, or all other non-text data such as dates."""
-    return set(map(_kind_of, cells)) in ({"number"}, {"data"})
 
 
 def _looks_like_next_row(header: CsvRecord, rows: list[CsvRecord]) -> bool:

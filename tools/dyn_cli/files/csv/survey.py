@@ -77,6 +77,7 @@ class _Survey:
     width: int
     """The number of columns, up to and including the last column that has a name or a value."""
     keys: _Keys = field(default_factory=_Keys)
+    rows: int = 0
     broken: int = 0
     """The number of rows that cannot be split into the expected columns."""
     quoted: int = 0
@@ -148,12 +149,13 @@ def _choose_quoting(
     is_proven = quoted.doubled >= max(quoted.stray, 1)
     may_be_escaped = bool(quoted.backslash_line) and not quoted.has_other_backslash
     # Text such as C:\new could be a path or an escaped line break. Assume PostgreSQL output only if
-    # the file has no header, or contains \N and does not quote its cells, which psql never does.
-    looks_like_psql = options.columns or (quoted.has_null and quoted.quoted <= quoted.stray)
+    # the file has no header, or contains \N and has a row without a quoted cell. psql never adds
+    # quotes, but some of its cells may have their own.
+    looks_like_psql = options.columns or (quoted.has_null and quoted.quoted < quoted.rows)
     if may_be_escaped and not is_proven and (looks_like_psql or quoted.has_escaped_delimiter):
         escaped = read_with("backslash")
         fits = escaped.broken < quoted.broken or (
-            escaped.broken == quoted.broken and looks_like_psql
+            escaped.broken == quoted.broken and escaped.width <= quoted.width and looks_like_psql
         )
         if fits and not escaped.has_other_backslash:
             guesses.append("backslash escapes and \\N as null, as psql writes them (--quoting)")
@@ -190,6 +192,7 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
     lines: list[int] = []
     block_start = layout.begin
     for record in complete_records(stream, layout, layout.begin, layout.line, is_exported=False):
+        found.rows += 1
         if record.has(b"\\"):
             _add_backslashes(found, record, escaped_text)
             found.has_escaped_delimiter |= b"\\" + delimiter.encode() in record.text
