@@ -65,6 +65,8 @@ class ComparedLoad(NamedTuple):
     in_flight: int
     includes_checkpoint: bool = False
     """Whether each measurement of puts writes enough to start a checkpoint, regardless of time."""
+    adds_keys: bool = False
+    """Whether each measurement of puts writes as many new keys as the setup has records."""
 
     def limits(self, operation: str, seconds: float) -> dict[str, float]:
         """Return the generator's options that end one measurement."""
@@ -82,6 +84,9 @@ SCENARIOS = {
     "alone": ComparedLoad("one at a time", Setup(), 1, 1),
     "secure": ComparedLoad("64 in flight, TLS and users", Setup(is_secure=True), 1, 64),
     "ttl": ComparedLoad("64 in flight, with a ttl", Setup(ttl_ms=3_600_000), 1, 64),
+    "new-keys": ComparedLoad(
+        "64 in flight, new keys with a ttl", Setup(ttl_ms=3_600_000), 1, 64, adds_keys=True
+    ),
     "uncached": ComparedLoad(
         "64 in flight, beyond the cache", UNCACHED, 1, 64, includes_checkpoint=True
     ),
@@ -180,6 +185,9 @@ class Side:
     ) -> SideResult:
         """Run a load. Raises `Failed` if a request fails or a node has exited."""
         before_s = self._usage().cpu_s
+        new_keys: dict[str, object] = {}
+        if operation == "put" and scenario.adds_keys:
+            new_keys = {"fill": 1, "first_key": seed * scenario.setup.records, "contexts": None}
         result = await self._succeed(
             operation,
             connections=scenario.connections,
@@ -187,6 +195,7 @@ class Side:
             warm_up=WARM_UP_S,
             seed=seed,
             **scenario.limits(operation, seconds),
+            **new_keys,
         )
         memory_bytes = self._usage().memory_bytes
         await self._wait_idle()
@@ -205,10 +214,10 @@ class Side:
         return result
 
     async def _generate(self, operation: str, **options: object) -> loadgen.LoadResult:
+        """Run the generator. An option that is None removes this side's default."""
+        options = {name: it for name, it in (self._options | options).items() if it is not None}
         targets = self._cluster.addresses
-        return await loadgen.run(
-            self._generator, "store", operation, targets, **self._options, **options
-        )
+        return await loadgen.run(self._generator, "store", operation, targets, **options)
 
 
 @asynccontextmanager
@@ -252,7 +261,7 @@ async def _take_turns(
 
 
 def _line(label: str, speed: str, cpu: str, rates: str, cpu_us: str, memory: str) -> str:
-    return f"{label:<37}{speed:<21}{cpu:<21}{rates:>17}{cpu_us:>16}{memory:>14}"
+    return f"{label:<41}{speed:<21}{cpu:<21}{rates:>17}{cpu_us:>16}{memory:>14}"
 
 
 HEADING = _line(

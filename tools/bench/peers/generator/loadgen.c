@@ -9,6 +9,7 @@
  *                        --in-flight requests are open, and its latency includes that wait.
  *   --seconds 5          duration after --warm-up 1; stops earlier after --operations N
  *   --records 10000      each request picks an idle record uniformly at random (--seed 1)
+ *   --first-key 0        the number in the key of the first record
  *   --value-bytes 100
  *   --ttl-ms 0           store only: the lifetime of each value that is written
  *   --fill 1             write or read each record once, then exit
@@ -51,7 +52,7 @@ int is_put = 0, is_direct = 0, connections = 1, in_flight = 0, records = 10000, 
 int ttl_ms = 0;
 char *value;
 
-static int is_filling = 0, targets = 0;
+static int is_filling = 0, first_key = 0, targets = 0;
 static long operations_max = 0; /* 0 means no limit */
 static double seconds = 5, warm_up_s = 1;
 static double rate = 0; /* 0 means a closed loop */
@@ -178,7 +179,9 @@ static void set_value(const char *key) {
     memcpy(value, key, value_bytes < KEY_BYTES ? (size_t)value_bytes : KEY_BYTES);
 }
 
-static void write_key(char *key, int record) { snprintf(key, KEY_BUFFER, "k%09d", record); }
+static void write_key(char *key, int record) {
+    snprintf(key, KEY_BUFFER, "k%09d", first_key + record);
+}
 
 int has_value(const request *r, const uint8_t *bytes, size_t n) {
     char key[KEY_BUFFER];
@@ -301,6 +304,7 @@ static void read_option(const char *name, char *given) {
     else if (!strcmp(name, "--warm-up")) warm_up_s = atof(given);
     else if (!strcmp(name, "--operations")) operations_max = atol(given);
     else if (!strcmp(name, "--records")) records = atoi(given);
+    else if (!strcmp(name, "--first-key")) first_key = atoi(given);
     else if (!strcmp(name, "--value-bytes")) value_bytes = atoi(given);
     else if (!strcmp(name, "--ttl-ms")) ttl_ms = atoi(given);
     else if (!strcmp(name, "--fill")) is_filling = atoi(given);
