@@ -58,10 +58,10 @@ Nodes = str | Iterable[str] | Store
 
 CLEAR_BATCH_KEYS = 1_000
 """Maximum number of keys that `CacheEntries.clear` holds in memory."""
-UNCHANGED_MAX = 3
-"""Maximum number of times that a rejected write is retried if reading the key again shows no
-change. A few retries are needed, because the read may miss a write that only the rejecting node
-has. Further rejections must have another cause."""
+UNCHANGED_S_MAX = 2.0
+"""Maximum time for which a rejected write is retried while reading the key again shows no change.
+The read may miss a write that the rejecting node is still replicating. A rejection that lasts
+longer must have another cause."""
 RETRYING_S_MAX = 60.0
 """Maximum time for which a write is retried while other clients keep changing its key."""
 
@@ -320,7 +320,8 @@ class CacheEntries:
         """Read ``key`` and pass its state to ``write``. Retry if another client has changed it."""
         requests = self._low_level.requests
         left, started_s = Countdown(requests, RETRYING_S_MAX), requests.monotonic()
-        held, conflicts, unchanged = self._held(key), 0, 0
+        held, conflicts = self._held(key), 0
+        unchanged_left: Countdown | None = None
         while True:
             try:
                 return write(held)
@@ -333,8 +334,11 @@ class CacheEntries:
                     self._low_level.pause(pause_s)
                 started_s = requests.monotonic()
                 before, held = held, self._held(key)
-                unchanged += held.record == before.record
-                if unchanged > UNCHANGED_MAX:
+                if held.record != before.record:
+                    unchanged_left = None
+                elif unchanged_left is None:
+                    unchanged_left = Countdown(requests, UNCHANGED_S_MAX)
+                elif not unchanged_left():
                     raise
 
     def _held(self, key: str) -> HeldValue:

@@ -21,6 +21,7 @@ from dynamo_py.errors import (
     InvalidRequest,
     NodeUnavailable,
     QuorumNotMet,
+    WrongState,
 )
 from dynamo_py.replica.expiry import with_new_expiry
 from dynamo_py.wire.keys import routing_key
@@ -338,3 +339,20 @@ def test_an_increment_counts_if_a_touch_has_just_made_the_number_expire(monkeypa
         cache.set("n", 5, timeout=100)
         after_the_next_read(monkeypatch, end)
         assert cache.inc("n") == cache.get("n") == 1
+
+
+def test_an_increment_waits_until_reads_show_the_write_that_it_conflicts_with(
+    flask_cache, monkeypatch
+):
+    flask_cache.set_many({"n": 5})
+    read, stale = CacheEntries._held, [flask_cache._entries._held("n")] * 6
+    flask_cache.inc("n")
+    monkeypatch.setattr(CacheEntries, "_held", lambda *args: stale.pop() if stale else read(*args))
+    assert flask_cache.inc("n") == 7
+
+
+def test_a_rejection_that_no_read_explains_is_raised(flask_cache, bucket, monkeypatch):
+    monkeypatch.setattr(entries, "UNCHANGED_S_MAX", 0.01)
+    bucket.set_of("n").add("member")
+    with pytest.raises(WrongState, match="holds a set"):
+        flask_cache.inc("n")
