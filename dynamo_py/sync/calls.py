@@ -335,9 +335,9 @@ class Admin:
         describes each of them.
 
         When the call returns, this store and the nodes of its region use the new properties, except
-        for a node that has not responded within a second. Other regions and clients use them
-        shortly afterwards. If two changes are made concurrently through different nodes, all nodes
-        pick the same winner.
+        for a node that has not responded within a second, or sooner if ``timeout`` is short. Other
+        regions and clients use them shortly afterwards. If two changes are made concurrently
+        through different nodes, all nodes pick the same winner.
 
         Set ``codec`` before the first put, because stored values are not converted. ``index`` lists
         the fields that `Bucket.find` can query. Existing values are indexed in the background.

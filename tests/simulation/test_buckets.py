@@ -130,6 +130,15 @@ def test_a_silent_node_does_not_prevent_a_change_and_a_repeated_change_waits_for
     Simulation(seed=1, nodes=3, partitions=4).run(main)
 
 
+def test_a_slow_node_does_not_make_a_change_with_a_short_timeout_fail():
+    async def main(sim: Simulation) -> None:
+        sim.slow(3, delay_s=0.6 * ANSWER_S)
+        done = await sim.store.admin.set_bucket("carts", r=1, timeout=2 * ANSWER_S)
+        assert done == BucketProperties(r=1)
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
 @pytest.mark.slow
 def test_a_restore_deletes_the_values_that_it_reveals_although_the_nodes_are_far_apart(tmp_path):
     async def main(sim: Simulation) -> None:

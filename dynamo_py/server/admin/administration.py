@@ -79,6 +79,7 @@ class Administration:
         self._peers = peers
         self._slow = slow
         self._wall_ms = wall_ms
+        self._monotonic = monotonic
         self._access_control = access_control
         self._status = ClusterStatus(membership, peers, monotonic=monotonic)
         self.draining = Draining(
@@ -122,6 +123,8 @@ class Administration:
         if isinstance(message, SetBucket | ChangeGrant):  # Bucket-level admins may send these too.
             control = self._access_control
             within = ADMIN_OF_ALL if control is None else control.administers(user)
+            if isinstance(message, SetBucket):
+                return await handler(message, within, deadline - self._monotonic())
             return await handler(message, within)
         if isinstance(message, TakeCut | RenewCut | ReleaseCut):
             return await handler(message, user or "")

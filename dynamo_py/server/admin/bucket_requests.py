@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import trio
@@ -43,14 +44,18 @@ class BucketRequests:
         """Return the entry of every bucket that has ever had properties."""
         return Buckets(self._state.buckets.entries)
 
-    async def set(self, change: SetBucket, within: Scopes = ADMIN_OF_ALL) -> Buckets:
+    async def set(
+        self, change: SetBucket, within: Scopes = ADMIN_OF_ALL, timeout_s: float = math.inf
+    ) -> Buckets:
         """Change a bucket's properties. This node stores the change, and replies once the live
         members of its region use it.
 
-        ``within`` contains the scopes on which the requesting user is an admin. Raises
-        `InvalidRequest` or `WrongState` if the change is not allowed, and `StorageError` if it
-        cannot be stored.
+        ``within`` contains the scopes on which the requesting user is an admin, and ``timeout_s``
+        is how long the client waits. Raises `InvalidRequest` or `WrongState` if the change is not
+        allowed, and `StorageError` if it cannot be stored.
         """
+        # The reply must arrive in time even if a member is silent, because the change is stored.
+        reply_at_s = trio.current_time() + timeout_s / 2
         for is_asked, level in (
             (change.http, LEVEL_WITH_FIELDS),
             (change.indexed, LEVEL_WITH_INDEX),
@@ -79,7 +84,8 @@ class BucketRequests:
                 await self._state.decide(buckets=[entry])
                 log.info("properties of a bucket set", bucket=entry.bucket, version=entry.version)
         if entry.version:  # Even if nothing has changed, because this may be a retry.
-            await self._spread(entry)
+            with trio.move_on_at(reply_at_s):
+                await self._spread(entry)
         return Buckets([entry])
 
     async def _spread(self, entry: BucketEntry) -> None:

@@ -221,8 +221,9 @@ class SetBucket(Request[Buckets], frozen=True):
 
     A field that is None leaves its property unchanged, and 0 or an empty string unsets it.
     `BucketProperties` lists the allowed values. The receiving node replies once the change is on
-    its own disk, and the live members of its region have received it. It waits at most a second for
-    them, and releases before 0.5 do not wait. The request is safe to retry.
+    its own disk, and the live members of its region have received it. It waits for them for at most
+    a second or half of the request's timeout, and releases before 0.5 do not wait. The request is
+    safe to retry.
     """
 
     bucket: str
