@@ -164,6 +164,8 @@ class _PageReader:
         self._expired: set[int] = set()
         self._suspects: dict[tuple[int, bytes], LogState] = {}
         """The states of the logs whose inherited downtime no witness has explained."""
+        self._in_gap: set[tuple[int, bytes]] = set()
+        """The logs that were serving no readers when their partition was last read."""
         self._former_starts: dict[bytes, dict[int, int] | None] = {}
         """The start of each log by member and partition, or None if the member has not answered."""
 
@@ -264,6 +266,7 @@ class _PageReader:
         for address, state in self._suspects.items():
             if self._states.get(address) is not LogState.TRIMMED:
                 self._states[address] = state
+        self._judge_gaps()
         for partition in self._partitions if self._states or self._rounds.silent else ():
             logs = self._logs(partition)
             verdict = self._verdict(partition, logs)
@@ -272,6 +275,27 @@ class _PageReader:
                 verdict = self._verdict(partition, logs)
             if verdict is not Verdict.READ:
                 (self._deferred if verdict is Verdict.DEFER else self._expired).add(partition)
+
+    def _judge_gaps(self) -> None:
+        """Treat a log as late if the last read is in one of its gaps, unless a witness is left.
+
+        The reader may have seen states on a replica that has been lost since, together with the log
+        that would fill the gap.
+        """
+        sweep, self._in_gap = self._sweep, set()
+        for node, listed in self._lists.items():
+            for partition, start, end in listed.gaps:
+                if start < sweep.position.until < end:
+                    # Reading the log now would put the next cursor into the gap.
+                    self._states.setdefault((partition, node), LogState.UNKNOWN)
+                if start < sweep.last_read_of(partition) < end:
+                    self._in_gap.add((partition, node))
+        for partition, node in self._in_gap:
+            if not any(
+                log is LogState.COMPLETE and self._is_witness(partition, other)
+                for other, log in self._logs(partition).items()
+            ):
+                self._states.setdefault((partition, node), LogState.LATE)
 
     def _verdict(self, partition: int, logs: dict[bytes, LogState]) -> Verdict:
         candidates = (
@@ -311,12 +335,18 @@ class _PageReader:
         if not (self._former_starts and _lacks_logs(logs)):
             return False
         late = (node for node, log in logs.items() if log is LogState.LATE)
-        since = max((self._sweep.since(partition, node) for node in late), default=0)
+        since = max((self._needed_from(partition, node) for node in late), default=0)
         return any(
             counts_silent if starts is None else starts.get(partition, math.inf) <= since
             for node, starts in self._former_starts.items()
             if node not in logs
         )
+
+    def _needed_from(self, partition: int, node: bytes) -> int:
+        """Return the latest time at which another log may start to be of use to a late log."""
+        if (partition, node) in self._in_gap:
+            return self._sweep.last_read_of(partition)
+        return self._sweep.since(partition, node)
 
     def _weigh_downtimes(self) -> bool:
         """Decide which signs of a rollback count, and return whether any of them may be an outage.
@@ -346,12 +376,15 @@ class _PageReader:
     def _is_witness(self, partition: int, node: bytes) -> bool:
         """Return whether nothing shows that a node's log missed the partition's last read."""
         sweep = self._sweep
+        if (partition, node) in self._in_gap:
+            return False
         if partition not in sweep.last_read:
             return sweep.has_joined_last_sweep(node)
         return partition not in sweep.unwitnessed and not self._was_absent(partition, node)
 
     def _was_absent(self, partition: int, node: bytes) -> bool:
-        return node in self._lists and partition in self._lists[node].absent
+        is_absent = node in self._lists and partition in self._lists[node].absent
+        return is_absent or (partition, node) in self._in_gap
 
     def _check_cursor(self) -> None:
         asked = self._asked

@@ -11,7 +11,7 @@ from dynamo_py.feed.listing import SORTED_ENTRIES, Listing
 from dynamo_py.feed.sweep import is_before
 from dynamo_py.feed.watches import LogWatches
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.change_log.rows import Coverage
+from dynamo_py.replica.change_log.rows import OPEN, Coverage, left_at
 from dynamo_py.replica.snapshots import PartitionSnapshot
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
@@ -94,6 +94,7 @@ class LogRequests:
         snapshots = self._snapshots_to_list(asked) if asked.cut else {}
         listing = Listing(log.entries, self._replica, asked, snapshots)
         unfit, late, trimmed = [], [], []
+        gaps: list[tuple[int, int, int]] = []
         last_read = dict(asked.last_read)
         lost = asked.promised if log.was_down_at(asked.promised) else 0
         for partition, _, since in asked.partitions:
@@ -116,6 +117,7 @@ class LogRequests:
             if coverage is not None:
                 wanted = min(since, asked.oldest) if coverage.taken_over > since else since
                 listing.add(partition, wanted)
+                gaps += ((partition, start, end) for start, end in coverage.gaps if end > since)
         late += listing.damaged
         undecided = [at for at in self._undecided(asked, snapshots) if is_before(listing.end, *at)]
         restored = log.last_restore(asked.prefix)
@@ -134,6 +136,7 @@ class LogRequests:
             uncut,
             absent,
             log.downtimes_after(earliest),
+            gaps,
         )
 
     def _absent_at(self, times: dict[int, int], promised: int) -> list[int]:
@@ -242,7 +245,8 @@ class LogRequests:
         start, downtimes = max(start, page.lost), log.downtimes_of(coverage)
         has_more = page.until < now
         restores = [] if has_more else list(log.restores.items())
-        reply(LogEntries(page.entries, page.until, has_more, start, downtimes, restores))
+        gaps = coverage.gaps
+        reply(LogEntries(page.entries, page.until, has_more, start, downtimes, restores, gaps))
 
     def _reply_when_committed(self, answer: Message, reply: OnReply) -> None:
         """Delay a reply until the records in it can no longer be lost in a crash."""
@@ -264,6 +268,8 @@ class LogRequests:
     def _check(self) -> None:
         self._watches._check()
         assert self._in_sync_replicas.voting() <= self._log.coverage.keys(), "a replica has no log"
+        for partition in self._in_sync_replicas.voting():
+            assert left_at(self._log.coverage[partition].gaps) == OPEN, "a log in use is idle"
 
 
 def _had_no_owner(

@@ -5,6 +5,8 @@ Most tests keep one replica, so that losing any log expires the cursor.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 import trio
 
@@ -15,6 +17,7 @@ from dynamo_py.maintenance.ownership_transfer.departing_logs import DepartingLog
 from dynamo_py.maintenance.ownership_transfer.receiver import KEEP_S
 from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
+from dynamo_py.replica.change_log.rows import is_within
 from dynamo_py.wire.levels import LEVEL_WITH_CHANGES
 from feeds import cursor_now, is_expired, read_all
 from simulated_feeds import fill, grow, rolling_restart, simulated, until
@@ -168,6 +171,69 @@ async def test_a_reader_waits_for_a_log_that_a_former_primary_still_has(
         return
     await rolling_restart(sim, *([3] if holder == "down" else []))
     assert await changes_since(bucket, cursor) == values
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("heir", ["the same node", "the former primary", "a third node"])
+@pytest.mark.parametrize("is_lost", [False, True])
+@simulated(3, replicas=1)
+async def test_a_former_log_does_not_hide_the_loss_of_a_new_primarys_disk(
+    sim, bucket, monkeypatch, copying, is_lost, heir
+):
+    # The feed of a group reads one partition, so no other log can reveal the loss.
+    bucket, view = sim.store.bucket("sorted/b", codec="json"), sim.nodes[1].view
+    owned = [token for token, owner in enumerate(view.ring.owners) if owner == view.me]
+    groups = (f"g{number}/" for number in range(100))
+    group = next(g for g in groups if view.partition_of(f"sorted/b\0{g}".encode()) in owned[1:])
+    before = await cursor_now(bucket, group)
+    await bucket.put(f"{group}old", 0)
+    ring, copying["fails"] = Ring(sim, monkeypatch), True
+    tokens = await ring.move(1, 2)
+    cursor = await cursor_now(bucket, group)
+    await bucket.put(f"{group}new", 1)
+    seen, cursor = await read_all(bucket, cursor, group)
+    assert seen == [(f"{group}new", 1)]
+    await rolling_restart(sim, 2, wipe=is_lost)
+    if heir != "the same node":
+        await ring.move(2, 1 if heir == "the former primary" else 3, tokens)
+    if not is_lost and heir != "the same node":
+        with pytest.raises(QuorumNotMet):
+            await read_all(bucket, cursor, group)
+    copying["fails"] = False
+    await hand_over(sim)
+    await rolling_restart(sim, 1, 2, 3)
+    assert (await bucket.get(f"{group}new")).exists != is_lost
+    assert (f"{group}old", 0) in (await read_all(bucket, before, group))[0]
+    with pytest.raises(CursorExpired) if is_lost else nullcontext():
+        await read_all(bucket, cursor, group)
+
+
+def outage_counts(sim, time):
+    """Return the number of each partition's logs that have a downtime at ``time``."""
+    counts = [0] * sim.nodes[1].view.ring.partitions
+    for log in (node.copies.change_log for node in sim.nodes.values()):
+        for partition, coverage in log.coverage.items():
+            counts[partition] += is_within(time, log.downtimes_of(coverage))
+    return counts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", [0, KEYS])
+@pytest.mark.parametrize("added", [2, 3, 5])
+@pytest.mark.parametrize("down", [1, 2, 3])
+@simulated(3, partitions=16)
+async def test_concurrent_joins_keep_an_outage_in_exactly_one_log(sim, bucket, down, added, keys):
+    await fill(bucket, keys)
+    await cursor_now(bucket)
+    sim.crash(down)
+    await trio.sleep(20)
+    cursor = await cursor_now(bucket)
+    read_at = max(node.copies.change_log.clock.now() for node in sim.nodes.values())
+    await rolling_restart(sim, down)
+    await grow(sim, added)
+    await hand_over(sim)
+    assert set(outage_counts(sim, read_at)) == {1}
+    assert not await is_expired(bucket, cursor)
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ from dynamo_py.errors import NodeUnavailable, ProtocolError
 from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.change_log.rows import Coverage, Entry, overlaps
+from dynamo_py.replica.change_log.rows import OPEN, Coverage, Entry, Period, as_gaps, overlaps
 from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime
 
 Permit = Callable[[], Awaitable[object]]
@@ -67,7 +67,8 @@ class _Copied(msgspec.Struct):
     giver: bytes
     start: int = 0
     until: int = 0
-    downtimes: tuple[tuple[int, int], ...] = ()
+    downtimes: tuple[Period, ...] = ()
+    gaps: tuple[Period, ...] = ()
 
 
 class LogHandover:
@@ -129,11 +130,12 @@ class LogHandover:
         self._copied.pop(partition, None)
 
     async def _continue_copy(self, partition: int, copied: _Copied) -> None:
-        self._log.start(partition)
+        self._log.start_early(partition)
         own = self._log.coverage[partition]
         latest_start = await self._fetch(partition, copied, trio.lowlevel.checkpoint)
         start = min(copied.start, own.start)
-        await self._replace(partition, own, Coverage(start, own.start, copied.downtimes))
+        gaps = as_gaps((*copied.gaps, *own.gaps), start)
+        await self._replace(partition, own, Coverage(start, own.start, copied.downtimes, gaps))
         if latest_start < start:  # The giver has extended its log since the copy began.
             await self._older.inherit(partition, copied.giver)
 
@@ -144,7 +146,11 @@ class LogHandover:
         copied = _Copied(giver, until=max(own.start, own.taken_over))
         await self._fetch(partition, copied, trio.lowlevel.checkpoint)
         downtimes = (*overlaps(own.downtimes, [(0, copied.start)]), *copied.downtimes)
-        await self._replace(partition, own, Coverage(own.start, self._log.clock.now(), downtimes))
+        theirs = [(0, copied.start), *copied.gaps, (copied.until, OPEN)]
+        replaced = overlaps(own.downtimes, copied.gaps)
+        gaps = as_gaps((*overlaps(own.gaps, theirs), *replaced), own.start)
+        now = self._log.clock.now()
+        await self._replace(partition, own, Coverage(own.start, now, downtimes, gaps))
 
     async def _replace(self, partition: int, own: Coverage, coverage: Coverage) -> None:
         if self._log.coverage.get(partition) is not own:
@@ -195,7 +201,7 @@ class LogHandover:
                 self._store(partition, page.entries)
                 await flush(self._log)
             copied.start, copied.until = max(copied.start, page.start), page.until
-            copied.downtimes = page.downtimes
+            copied.downtimes, copied.gaps = page.downtimes, page.gaps
             if not page.has_more:
                 return page.start
             await permit()

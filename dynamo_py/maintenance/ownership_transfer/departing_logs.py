@@ -11,7 +11,10 @@ earlier, the remaining primary extends its own log backwards:
    change may have arrived here before the own log started, and there only afterwards.
 4. When all these entries are on disk, it declares its log complete from the earlier start.
 
-An interrupted attempt leaves the start of the log unchanged, so it cannot cause a gap.
+An interrupted attempt leaves the start of the log unchanged, so readers cannot miss a change.
+
+A log that starts no earlier can still have served readers during a gap of the own log, or have a
+downtime that no primary knows. The node then only updates its coverage, after step 1.
 
 The receiver of a transfer takes the same steps if the giver may not be the primary that departs.
 Otherwise, a giver that has recently lost its disk could replace a long log with its short log. So
@@ -21,6 +24,7 @@ does a primary to which a former primary offers its log (former_logs.py).
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
 
 import trio
@@ -34,7 +38,16 @@ from dynamo_py.maintenance.change_log.handover import inherit_clock_and_restores
 from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.change_log.rows import PACKED_ENTRIES, Coverage, Entry, Period, overlaps
+from dynamo_py.replica.change_log.rows import (
+    OPEN,
+    PACKED_ENTRIES,
+    Coverage,
+    Entry,
+    Period,
+    as_gaps,
+    left_at,
+    overlaps,
+)
 from dynamo_py.wire.peer.change_log import GetLogEntries, LogEntries
 
 SEARCH_MARGIN = timestamp_at(5000)
@@ -78,7 +91,7 @@ class DepartingLogs:
         return partition in self._locks and self._locks[partition].locked()
 
     async def inherit(self, partition: int, source: bytes) -> Coverage:
-        """Make the partition's log reach back as far as ``source``'s, and return its coverage.
+        """Make the partition's log cover all that ``source``'s covers, and return its coverage.
 
         Raises `DynamoError`.
         """
@@ -89,19 +102,40 @@ class DepartingLogs:
             peers, view = self._anti_entropy.peers, self._anti_entropy.view()
             await inherit_clock_and_restores(self._log, peers, view, source)
             theirs = await self._page(source, partition, self._log.clock.now())
-            if max(theirs.start, self._entries.trimmed) >= own.start:
+            start = max(theirs.start, self._entries.trimmed)
+            downtimes = await self._inherited_downtimes(partition, own, source, theirs)
+            if self._combined(own, theirs, start, downtimes) is own:
                 return own
             if (await self._anti_entropy.exchange(partition, source, repairs_former=True)).failed:
                 raise NodeUnavailable("some records could not be copied")
-            await self._clear_before_start(partition, own)
-            start = await self._copy(partition, own, source, theirs)
-            downtimes = await self._inherited_downtimes(partition, own, theirs)
-            self._check_unchanged(partition, own)
             if start < own.start:
-                own = Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes))
-                self._log.cover(partition, own)
-                await flush(self._log)
+                await self._clear_before_start(partition, own)
+                start = await self._copy(partition, own, source, theirs)
+            elif (await self._page(source, partition, self._log.clock.now())).start > start:
+                raise NodeUnavailable("the other node may have lost its records meanwhile")
+            self._check_unchanged(partition, own)
+            own = self._combined(own, theirs, start, downtimes)
+            self._log.cover(partition, own)
+            await flush(self._log)
             return own
+
+    def _combined(
+        self, own: Coverage, theirs: LogEntries, start: int, downtimes: list[Period]
+    ) -> Coverage:
+        """Return ``own`` with another log from ``start`` on, or ``own`` if that adds nothing.
+
+        A gap remains where neither log has served readers. That includes each of the other log's
+        downtimes that is not among the inherited ``downtimes``.
+        """
+        inherited = _bounds(downtimes)
+        unserved = [(0, start), *theirs.gaps, (theirs.until, OPEN), (left_at(own.gaps), OPEN)]
+        unserved += (each for each in theirs.downtimes if inherited.isdisjoint(each))
+        start = min(start, own.start)
+        kept_from = max(start, self._entries.trimmed)
+        gaps = as_gaps(overlaps([(0, own.start), *own.gaps], unserved), kept_from)
+        if start == own.start and gaps == as_gaps(own.gaps, kept_from) and not downtimes:
+            return own
+        return Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes), gaps)
 
     async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
         """Note the other primaries' downtimes, and copy their clearly longer logs if ``may_copy``.
@@ -144,7 +178,8 @@ class DepartingLogs:
             theirs = logs.get(displaced.get(view.me, b""))
             if own and theirs and own.taken_over == taken_over:
                 downtimes = (*overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
-                self._log.cover(partition, own._replace(downtimes=downtimes))
+                gaps = as_gaps((*own.gaps, *overlaps(own.downtimes, theirs.gaps)), own.start)
+                self._log.cover(partition, own._replace(downtimes=downtimes, gaps=gaps))
 
     async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
         peers, view = self._anti_entropy.peers, self._anti_entropy.view()
@@ -212,20 +247,37 @@ class DepartingLogs:
         return sorted(keys)
 
     async def _inherited_downtimes(
-        self, partition: int, own: Coverage, theirs: LogEntries
+        self, partition: int, own: Coverage, source: bytes, theirs: LogEntries
     ) -> list[Period]:
-        """Return the source's downtimes that no primary has, or during which none was logging.
+        """Return the source's downtimes that no primary has, and that the own log has room for.
 
-        Several primaries may copy the same log. If they all inherited an ordinary outage of its
-        owner, a sweep would mistake that outage for a rollback of a majority.
+        A sweep counts the logs that were down, so each downtime belongs in exactly one log. More
+        copies would make an outage look like the rollback of a majority. No copy, or one log with
+        the simultaneous downtimes of two nodes, would make such a rollback look like an outage.
         """
-        view = self._anti_entropy.view()
-        shared = unique = overlaps(theirs.downtimes, [(0, own.start)])
-        for node in view.preference_list(partition).primaries:
-            if (shared or unique) and node != view.me:
+        view, mine = self._anti_entropy.view(), self._log.downtimes_of(own)
+        primaries = view.preference_list(partition).primaries
+        if source in primaries:
+            return []
+        as_primary = [each for each in theirs.downtimes if each[0] < left_at(theirs.gaps)]
+        # A single log has no other log to outvote a downtime, so its own evidence takes precedence.
+        room = [(0, own.start), *own.gaps] if len(primaries) == 1 else [(0, OPEN)]
+        inherited = [
+            each
+            for each in overlaps(overlaps(as_primary, room), [(0, max(own.start, own.taken_over))])
+            if each[1] > self._entries.trimmed and not overlaps([each], mine)
+        ]
+        for node in primaries:
+            if inherited and node != view.me:
                 other = await self._page(node, partition, self._log.clock.now())
-                shared = overlaps(shared, [(0, other.start), *other.downtimes])
-                # A copy of a downtime may have been cut short, but rarely at both ends.
-                known = {timestamp for period in other.downtimes for timestamp in period}
-                unique = [period for period in unique if known.isdisjoint(period)]
-        return sorted({*shared, *unique})
+                if other.start >= other.until or left_at(other.gaps) != OPEN:
+                    # Its successor, which this node does not know yet, may have the downtimes.
+                    raise NodeUnavailable("another primary has no log in use")
+                known = _bounds(other.downtimes)
+                inherited = [each for each in inherited if known.isdisjoint(each)]
+        return inherited
+
+
+def _bounds(downtimes: Iterable[Period]) -> set[int]:
+    """Return the times that identify ``downtimes``. A copy is rarely cut short at both ends."""
+    return {timestamp for period in downtimes for timestamp in period}

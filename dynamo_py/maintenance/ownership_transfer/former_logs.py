@@ -7,8 +7,9 @@ already stopped its own. Each of these *former logs* takes these steps:
 
 1. It keeps running, and `Cleanup` keeps its replica.
 2. Its node offers it to each primary in turn (`FormerLogs.offer`).
-3. A primary whose log starts later extends that log backwards (`FormerLogs.take`).
-4. It stops when the logs of all primaries reach back as far.
+3. A primary extends its own log backwards, fills its gaps, and inherits the downtimes that no
+   primary has (`FormerLogs.take`).
+4. It stops when all primaries have done so.
 
 Until then, a reader that needs the log waits (`dynamo_py.feed.coordinator`).
 """
@@ -29,7 +30,7 @@ from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.change_log.rows import Coverage
+from dynamo_py.replica.change_log.rows import OPEN, Coverage, left_at
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.peer.change_log import LogsTaken, OfferLogs
@@ -146,6 +147,8 @@ class FormerLogs:
             if (
                 own is None
                 or partition not in mine
+                # The offered log may cover a part of the gap that ends when the replica is in sync.
+                or left_at(own.gaps) != OPEN
                 # This node's successor may already have finished its copy of the log.
                 or self._mirror.covers(partition)
                 # The earlier start is not on disk yet.
@@ -153,7 +156,9 @@ class FormerLogs:
             ):
                 continue
             is_copied = self._taken.get((partition, asked.source)) == (start, own)
-            if is_copied or own.start <= max(start, self._log.entries.trimmed):
+            # A log that has never moved has no gaps, and no room for another node's downtimes.
+            is_longer = own.start <= start and not (own.taken_over or own.gaps)
+            if is_copied or is_longer:
                 taken.append(partition)
             else:
                 self._offers[partition] = asked.source, start

@@ -5,7 +5,8 @@ change that arrives late, as a hint or a repair, would appear behind the readers
 
 A partition is logged from the moment that its replica is in sync, or is confirmed in an ownership
 transfer. Copying a partition to a new primary therefore causes no entries. The log then runs until
-other nodes have taken it over, even if this node is no longer a primary.
+other nodes have taken it over, even if this node is no longer a primary. Readers do not ask this
+node in that time, so it is a *gap* (`Coverage.gaps`).
 
 Each batch stores its number in the log. If a release without a log has written in between, the
 numbers differ at the next start, and the logs of all partitions start again. See
@@ -22,7 +23,7 @@ from dynamo_py.errors import StorageError
 from dynamo_py.replica.change_log import rows
 from dynamo_py.replica.change_log.clock import LogClock
 from dynamo_py.replica.change_log.entries import LOADED_ROWS, EntryStore
-from dynamo_py.replica.change_log.rows import COVERAGE, DOWNTIMES, RESTORES, Coverage
+from dynamo_py.replica.change_log.rows import DOWNTIMES, OPEN, RESTORES, Coverage
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.voting import InSyncReplicas
@@ -56,10 +57,7 @@ class ChangeLog:
         """Called with the addresses of the keys that have just been logged."""
         self._stored_floor = 0
         """The time up to which the clock's promise is on disk."""
-        stored = rows.scan_rows(store, with_prefix(COVERAGE), LOADED_ROWS)
-        self.coverage = {
-            rows.number_in(key): rows.decode_coverage(value) for key, value in stored if value
-        }
+        self.coverage = rows.load_coverage(store, LOADED_ROWS)
         """The coverage of each partition that is being logged. Do not change it directly."""
         self._ever_logged = set(self.coverage)
         self.may_have_readers = bool(self.coverage)
@@ -83,7 +81,8 @@ class ChangeLog:
         for partition in sorted(self._ever_logged):
             coverage = self.coverage.get(partition)
             if coverage is not None and not is_complete:
-                coverage = Coverage(self.clock.now())
+                now, left_at = self.clock.now(), rows.left_at(coverage.gaps)
+                coverage = Coverage(now, gaps=rows.as_gaps([(left_at, OPEN)], now))
             self.cover(partition, coverage)
 
     # --- logging ----------------------------------------------------------------------------------
@@ -127,7 +126,7 @@ class ChangeLog:
         If a reader got this node's promise at that time, the directory has been rolled back since.
         """
         self.clock.now()  # This ends the latest downtime.
-        return any(start < timestamp < end for start, end in self._downtimes)
+        return rows.is_within(timestamp, self._downtimes)
 
     def downtimes_after(self, timestamp: int) -> list[rows.Period]:
         """Return this node's first downtimes that have ended after ``timestamp``."""
@@ -162,8 +161,9 @@ class ChangeLog:
         """Keep the log for this node's successors, with the downtimes that it had as a primary."""
         coverage = self.coverage.get(partition)
         if coverage is not None and self.may_have_readers:
-            downtimes = self.downtimes_of(coverage)
-            self.cover(partition, Coverage(coverage.start, self.clock.now(), downtimes))
+            downtimes, now = self.downtimes_of(coverage), self.clock.now()
+            gaps = rows.as_gaps([*coverage.gaps, (now, OPEN)], self.start_of(coverage))
+            self.cover(partition, Coverage(coverage.start, now, downtimes, gaps))
         else:
             self.stop(partition)
 
@@ -176,9 +176,19 @@ class ChangeLog:
             self.cover(partition, coverage._replace(taken_over=self.clock.now()))
 
     def start(self, partition: int) -> None:
-        """Log the partition from now on, unless it is already being logged."""
-        if partition not in self.coverage:
+        """Serve the partition's readers from now on, with a new log unless one is running."""
+        coverage = self.coverage.get(partition)
+        if coverage is None:
             self.cover(partition, Coverage(self.clock.now()))
+        elif rows.left_at(coverage.gaps) != OPEN:
+            gaps = rows.overlaps(coverage.gaps, [(0, self.clock.now())])
+            self.cover(partition, coverage._replace(gaps=tuple(gaps)))
+
+    def start_early(self, partition: int) -> None:
+        """Log a partition that this node does not serve yet, unless it is already being logged."""
+        if partition not in self.coverage:
+            now = self.clock.now()
+            self.cover(partition, Coverage(now, gaps=((now, OPEN),)))
 
     def stop(self, partition: int) -> None:
         """Stop logging the partition. Its entries stay until they are trimmed."""
@@ -186,7 +196,7 @@ class ChangeLog:
             self.cover(partition, None)
 
     def stop_all(self) -> None:
-        """Stop logging all partitions, because the log has a gap."""
+        """Stop logging all partitions, because entries may be missing."""
         for partition in list(self.coverage):
             self.stop(partition)
 
@@ -199,8 +209,8 @@ class ChangeLog:
             self._ever_logged.add(partition)
             self.may_have_readers |= bool(coverage.taken_over)
         self._stored_floor = 0  # The next reader relies on this row, so it has to cause a commit.
-        value = None if coverage is None else rows.encode(coverage)
-        self.entries.queue(rows.numbered_key(COVERAGE, partition), value)
+        for key, value in rows.coverage_rows(partition, coverage).items():
+            self.entries.queue(key, value)
 
     # --- restores ---------------------------------------------------------------------------------
 
@@ -231,7 +241,8 @@ class ChangeLog:
         self.entries._check()
         assert self._stored_floor <= self.clock.floor
         assert self.coverage.keys() <= self._ever_logged, "`reload` would not store this coverage"
-        for start, taken_over, downtimes in self.coverage.values():
+        for start, taken_over, downtimes, gaps in self.coverage.values():
+            assert gaps == rows.as_gaps(gaps, start)
             assert start <= (taken_over or start) <= self.clock.floor
             assert self.may_have_readers or not taken_over
             assert all(first < last <= taken_over for first, last in downtimes)

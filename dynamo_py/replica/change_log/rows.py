@@ -1,19 +1,21 @@
-"""The stored form of the change log (format 1): rows in a reserved partition of `Space.META`.
+"""The stored form of the change log (format 2): rows in a reserved partition of `Space.META`.
 
     key                           value
-    c + partition                 `Coverage` of the partition's log
+    c + partition                 `Coverage` of the partition's log, without its gaps
     d                             the start and end of each period in which the node was down
+    g + partition                 the whole `Coverage`, if it has gaps
     j                             `JournalRow` of the latest batch that changed no record
     j + slot                      `JournalRow` of a batch that changed records
     r                             the time of the last restore, by prefix
     p + partition + timestamp     `PackedRow`, compressed with zstd, whose last entry has that time
 
-Values are MessagePack, and numbers in keys are big-endian. Earlier releases never read these rows.
+Values are MessagePack, and numbers in keys are big-endian. Format 1 has no ``g`` rows. Release
+0.4 ignores them, and earlier releases never read any of these rows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias
 
@@ -25,7 +27,11 @@ from dynamo_py.storage.engine import KeyRange, RowChange, Space, with_prefix
 
 CHANGES: Final = -3
 """The partition number under which `Space.META` stores the log. The ring never uses it."""
-COVERAGE, DOWNTIMES, JOURNAL, RESTORES, PACKED = b"c", b"d", b"j", b"r", b"p"
+COVERAGE, DOWNTIMES, GAPS, JOURNAL, RESTORES, PACKED = b"c", b"d", b"g", b"j", b"r", b"p"
+OPEN: Final = 2**62
+"""The end of a gap that has not ended yet."""
+GAPS_MAX = 64
+"""Maximum number of gaps in one partition's log. Beyond it, the closest gaps are joined."""
 ROW_OVERHEAD_BYTES = 32
 """Approximate disk space of a packed row, in addition to its value."""
 PACKED_ENTRIES = 1024
@@ -50,10 +56,16 @@ class Coverage(NamedTuple):
     """The time at which the log last moved, or its node gained or lost the partition, or 0."""
     downtimes: tuple[tuple[int, int], ...] = ()
     """The periods in which the earlier owners of the log were not running."""
+    gaps: tuple[Period, ...] = ()
+    """The periods, in order, in which readers were served by other logs than this one.
+
+    The log lacks no entry for them. But a reader may have seen states that have been lost since,
+    and this log would not show it. The last gap is `OPEN` unless the node is a primary in sync.
+    """
 
     def had_no_owner_at(self, timestamp: int) -> bool:
         """Return whether ``timestamp`` is within one of the `downtimes`."""
-        return any(start < timestamp < end for start, end in self.downtimes)
+        return is_within(timestamp, self.downtimes)
 
 
 class JournalRow(msgspec.Struct, array_like=True, gc=False):
@@ -106,6 +118,30 @@ def overlaps(first: Sequence[Period], second: Sequence[Period]) -> list[Period]:
     return sorted((start, end) for start, end in pairs if start < end)
 
 
+def is_within(timestamp: int, periods: Iterable[Period]) -> bool:
+    """Return whether ``timestamp`` is after the start and before the end of any of ``periods``."""
+    return any(start < timestamp < end for start, end in periods)
+
+
+def left_at(gaps: Sequence[Period]) -> int:
+    """Return the start of the open gap, or `OPEN` if there is none."""
+    return gaps[-1][0] if gaps and gaps[-1][1] == OPEN else OPEN
+
+
+def as_gaps(periods: Iterable[Period], after: int) -> tuple[Period, ...]:
+    """Return at most `GAPS_MAX` ordered gaps that contain all of ``periods`` after a time."""
+    gaps: list[Period] = []
+    for start, end in overlaps(list(periods), [(after, OPEN)]):
+        if gaps and start < gaps[-1][1]:
+            gaps[-1] = gaps[-1][0], max(end, gaps[-1][1])
+        else:
+            gaps.append((start, end))
+    while len(gaps) > GAPS_MAX:
+        _, at = min((gaps[at + 1][0] - gaps[at][1], at) for at in range(len(gaps) - 1))
+        gaps[at : at + 2] = [(gaps[at][0], gaps[at + 1][1])]
+    return tuple(gaps)
+
+
 def weight_of(entries: Sequence[Entry]) -> int:
     """Return the number of entries, or a higher number if their keys are long."""
     return max(len(entries), sum(map(len, map(itemgetter(1), entries))) // ENTRY_BYTES)
@@ -153,6 +189,27 @@ def last_in(key: bytes) -> int:
 def packed_range(partition: int) -> KeyRange:
     """Return the keys of a partition's packed rows."""
     return with_prefix(numbered_key(PACKED, partition))
+
+
+def coverage_rows(partition: int, coverage: Coverage | None) -> dict[bytes, bytes | None]:
+    """Return the rows that store a partition's coverage, with None for each row to delete."""
+    return {
+        numbered_key(COVERAGE, partition): encode(coverage[:3]) if coverage else None,
+        numbered_key(GAPS, partition): encode(coverage) if coverage and coverage.gaps else None,
+    }
+
+
+def load_coverage(store: RowStore, page_rows: int) -> dict[int, Coverage]:
+    """Return the stored coverage of each partition, unless one of its rows is damaged."""
+    with_gaps = dict(scan_rows(store, with_prefix(GAPS), page_rows))
+    found = {}
+    for key, value in scan_rows(store, with_prefix(COVERAGE), page_rows):
+        whole = with_gaps.get(GAPS + key[1:], value)
+        if value and whole:
+            plain, coverage = decode_coverage(value), decode_coverage(whole)
+            # They differ if release 0.4 has replaced the log since the gaps were stored.
+            found[number_in(key)] = coverage if coverage[:3] == plain[:3] else plain
+    return found
 
 
 def scan_rows(

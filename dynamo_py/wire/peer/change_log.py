@@ -61,6 +61,9 @@ class ChangedKeys(Message, frozen=True):
     """The partitions whose log was on this node at their ``last_read`` time, but was not read."""
     downtimes: list[tuple[Stamp, Stamp]] = []
     """The first periods since the requested times in which the node was not running."""
+    gaps: list[tuple[Counter, Stamp, Stamp]] = []
+    """Each partition with the start and end of a period since the requested time in which its log
+    served no readers."""
 
 
 @node_request(156, changes_state=False, since=3)
@@ -141,7 +144,7 @@ class WatchLog(Request[Done], frozen=True):
     """The maximum time to wait, in milliseconds."""
 
 
-@message(162, since=3)
+@message(162, since=3, fields_before=(6, 6, 6, 6))
 class LogEntries(Message, frozen=True):
     """The reply to `GetLogEntries`."""
 
@@ -157,6 +160,8 @@ class LogEntries(Message, frozen=True):
     """The periods in which the log's owner was not running. They reveal a rollback."""
     restores: list[tuple[bytes, Stamp]] = []
     """On the last page, each prefix with the time of its last `ExpireCursors`."""
+    gaps: tuple[tuple[Stamp, Stamp], ...] = ()
+    """The periods in which the log served no readers. One that has not ended lasts to 2^62."""
 
 
 @node_request(161, changes_state=False, since=3)
@@ -187,7 +192,7 @@ class LogsTaken(Message, frozen=True):
     """The reply to `OfferLogs`."""
 
     partitions: list[Counter]
-    """The partitions whose log on the replying primary now reaches back as far as it can."""
+    """The partitions whose log on the replying primary now covers all that it can."""
 
 
 @node_request(174, changes_state=True, since=4)
