@@ -129,6 +129,26 @@ async def test_a_log_follows_a_partition_that_moves_without_a_transfer(sim, buck
 
 
 @simulated(2, replicas=1)
+async def test_a_log_that_is_trimmed_during_its_handover_is_not_copied_again(
+    sim, bucket, monkeypatch
+):
+    await cursor_now(bucket)
+    log, inherit, copied = sim.nodes[1].copies.change_log, DepartingLogs.inherit, []
+
+    async def inherit_and_trim(self, partition, source):
+        own = await inherit(self, partition, source)
+        assert partition not in copied
+        copied.append(partition)
+        log.entries.trimmed = log.clock.now()
+        return own
+
+    monkeypatch.setattr(DepartingLogs, "inherit", inherit_and_trim)
+    await Ring(sim, monkeypatch).move(1, 2)
+    await hand_over(sim)
+    assert copied
+
+
+@simulated(2, replicas=1)
 async def test_a_change_that_a_new_primary_stores_before_its_log_starts_is_not_skipped(
     sim, bucket, monkeypatch, copying
 ):

@@ -155,7 +155,9 @@ class FormerLogs:
                 or self._departing.is_extending(partition)
             ):
                 continue
-            is_copied = self._taken.get((partition, asked.source)) == (start, own)
+            taken_from, result = self._taken.get((partition, asked.source), (0, None))
+            # Trimming moves the offered start forward, possibly faster than all primaries can copy.
+            is_copied = result == own and taken_from <= start
             # A log that has never moved has no gaps, and no room for another node's downtimes.
             is_longer = own.start <= start and not (own.taken_over or own.gaps)
             if is_copied or is_longer:
