@@ -273,6 +273,8 @@ class _PageReader:
             if self._may_grow(partition, logs, counts_silent=verdict is Verdict.EXPIRED):
                 logs |= {node: LogState.UNKNOWN for node in logs if logs[node] is LogState.LATE}
                 verdict = self._verdict(partition, logs)
+            if verdict is Verdict.READ and self._would_lack_witness(logs):
+                verdict = Verdict.DEFER
             if verdict is not Verdict.READ:
                 (self._deferred if verdict is Verdict.DEFER else self._expired).add(partition)
 
@@ -285,9 +287,6 @@ class _PageReader:
         sweep, self._in_gap = self._sweep, set()
         for node, listed in self._lists.items():
             for partition, start, end in listed.gaps:
-                if start < sweep.position.until < end:
-                    # Reading the log now would put the next cursor into the gap.
-                    self._states.setdefault((partition, node), LogState.UNKNOWN)
                 if start < sweep.last_read_of(partition) < end:
                     self._in_gap.add((partition, node))
         for partition, node in self._in_gap:
@@ -307,6 +306,13 @@ class _PageReader:
             list(logs.values()),
             is_strict=self._asked.for_backup,
             has_witness=self._sweep.has_witness(partition, candidates),
+        )
+
+    def _would_lack_witness(self, logs: dict[bytes, LogState]) -> bool:
+        """Return whether the next sweep needs a witness, but would see only skipped nodes."""
+        skipped = dict(self._sweep.position.next_backlog.nodes)
+        return _lacks_logs(logs) and all(
+            node in skipped for node, log in logs.items() if log is LogState.COMPLETE
         )
 
     def _needs_longer_logs(self) -> bool:

@@ -11,7 +11,7 @@ from dynamo_py.feed.listing import SORTED_ENTRIES, Listing
 from dynamo_py.feed.sweep import is_before
 from dynamo_py.feed.watches import LogWatches
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.change_log.rows import OPEN, Coverage, left_at
+from dynamo_py.replica.change_log.rows import OPEN, Coverage, is_within, left_at
 from dynamo_py.replica.snapshots import PartitionSnapshot
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
@@ -97,6 +97,7 @@ class LogRequests:
         gaps: list[tuple[int, int, int]] = []
         last_read = dict(asked.last_read)
         lost = asked.promised if log.was_down_at(asked.promised) else 0
+        was_down = log.was_down_at(asked.until)
         for partition, _, since in asked.partitions:
             coverage = log.coverage.get(partition)
             # A successor is not bound by the promises that this node makes during a handover.
@@ -114,6 +115,9 @@ class LogRequests:
                 trimmed.append(partition)
             elif coverage.start > since:
                 late.append(partition)
+            elif was_down or is_within(asked.until, (*coverage.downtimes, *coverage.gaps)):
+                # The next cursor would claim a read at that time, which looks like lost data.
+                unfit.append(partition)
             if coverage is not None:
                 wanted = min(since, asked.oldest) if coverage.taken_over > since else since
                 listing.add(partition, wanted)

@@ -322,3 +322,30 @@ async def test_a_node_that_fails_during_a_sweep_still_explains_a_downtime(
     await rolling_restart(sim, 2, wipe=True)
     await join_in_place_of(sim, 3)
     assert not await is_expired(bucket, cursor)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "changes"),
+    [("crash", "leave"), ("crash", "read, leave"), ("crash", "raise N"), ("pause", "raise N")],
+)
+@simulated(3, replicas=1)
+async def test_a_sweep_that_began_during_an_outage_can_be_resumed(sim, bucket, fault, changes):
+    cursor = await cursor_now(bucket)
+    values = await fill(bucket, KEYS)
+    k = next(k for k, node in sim.nodes.items() if node.view.is_primary(7, node.view.me))
+    sim.crash(k) if fault == "crash" else sim.pause(k)
+    await trio.sleep(10)
+    seen = [await bucket.changes(cursor).poll(20)]
+    sim.restart(k) if fault == "crash" else sim.resume(k)
+    await sim.wait_converged()
+    if "read" in changes:
+        seen += [change async for change in bucket.changes(seen[0].cursor, follow=False)]
+    if "leave" in changes:
+        await sim.store.admin.leave(f"n{k}")
+        await until(lambda: k not in sim.nodes)
+    else:
+        await sim.store.admin.set_replicas(3, force=True)
+    await sim.wait_converged()
+    later, _ = await read_all(bucket, seen[-1].cursor)
+    assert {change.key: change.one() for change in seen} | dict(later) == values

@@ -48,7 +48,8 @@ class ChangedKeys(Message, frozen=True):
     undecided: list[tuple[Counter, bytes]]
     """The strong keys with a pending proposal, which may already have been chosen."""
     unfit: list[Counter]
-    """The partitions whose replica is not in sync, or is being handed over."""
+    """The partitions whose replica is not in sync, is being handed over, or served no readers at
+    the end of the sweep's period."""
     late: list[Counter]
     """The partitions whose log started after the requested time, or is damaged."""
     trimmed: list[Counter]
