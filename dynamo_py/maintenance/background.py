@@ -152,6 +152,8 @@ class Background:
 
     def _on_rollback(self) -> None:
         self._copies.change_log.stop_all()
+        # After a restart, cursors are ahead of the wall clock. No new log may claim to cover them.
+        self._copies.change_log.clock.skip_lost_promises()
         self.bootstrap.restart_all()
 
     def _is_empty(self) -> bool:

@@ -349,3 +349,13 @@ async def test_a_sweep_that_began_during_an_outage_can_be_resumed(sim, bucket, f
     await sim.wait_converged()
     later, _ = await read_all(bucket, seen[-1].cursor)
     assert {change.key: change.one() for change in seen} | dict(later) == values
+
+
+@simulated(2, replicas=1)
+async def test_a_new_log_does_not_cover_a_cursor_that_is_ahead_of_the_wall_clock(sim, bucket):
+    cursor = await cursor_now(bucket)
+    await fill(bucket, KEYS)
+    await rolling_restart(sim, 2)  # The log's clock resumes from its stored promise.
+    _, cursor = await read_all(bucket, cursor)
+    await rolling_restart(sim, 2, wipe=True)
+    assert await is_expired(bucket, cursor)

@@ -48,6 +48,11 @@ class LogClock:
         ahead = (self._hybrid_now() + PROMISE_AHEAD, self._last + PROMISE_AHEAD_MIN)
         self._promised = max(self._promised, *ahead)
 
+    def skip_lost_promises(self) -> None:
+        """Advance the clock beyond any time that a lost data directory can have issued."""
+        self.extend_promise()
+        self.observe(self._promised)
+
     @property
     def floor(self) -> int:
         """The time at which the clock has to resume after a restart."""
