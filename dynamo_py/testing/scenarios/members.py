@@ -61,6 +61,9 @@ async def grow(testbed: Testbed) -> None:
         await trio.sleep(DETECTION_S if is_split else testbed.random.uniform(0, 1))
         while len(testbed.hosts) < GROWN:
             testbed.note(f"grow: n{testbed.sim.add()} joins")
+    # A founder that was alone has no seeds, and would found a second cluster on a new disk.
+    founder = testbed.hosts[0]
+    founder.config = msgspec.structs.replace(founder.config, seeds=testbed.sim.seeds_of(founder))
     testbed.sim.heal()
     await testbed.converge()
 
