@@ -47,6 +47,8 @@ HINT_TARGETS_MAX = 128
 """Maximum number of nodes that `HintTargets` lists. If there are more, it sets ``anybody``."""
 SETTLE_S = 0.2
 """Delay before digests are compared, so that a change that was sent directly can arrive first."""
+OLDER_AFTER_TURNS = 5
+"""Number of attempts after which a node also fetches the state of remote nodes that seem older."""
 RETRY_S = 1.0
 """Delay before the state is fetched again from members whose digest still differs."""
 
@@ -368,7 +370,8 @@ class Membership:
     async def _synchronise(self, nursery: trio.Nursery) -> None:
         while True:
             await trio.sleep(SETTLE_S)
-            if not self._is_fetching_remote and self._nodes_with_other_state(is_remote=True):
+            remote = self._nodes_with_other_state(is_remote=True, includes_older=True)
+            if remote and not self._is_fetching_remote:
                 self._is_fetching_remote = True
                 nursery.start_soon(self._synchronise_remote)
             differing = self._nodes_with_other_state(is_remote=False)
@@ -383,10 +386,14 @@ class Membership:
         try:
             for turn in itertools.count():
                 await trio.sleep(RETRY_S)
-                differing = self._nodes_with_other_state(is_remote=True)
+                differing = self._nodes_with_other_state(is_remote=True, includes_older=True)
                 if not differing:
                     return
-                await self._synchronise_with(*differing[turn % len(differing)])
+                # Older nodes cannot fetch from a node that a removed region has admitted.
+                if turn < OLDER_AFTER_TURNS:
+                    differing = self._nodes_with_other_state(is_remote=True)
+                if differing:
+                    await self._synchronise_with(*differing[turn % len(differing)])
         finally:
             self._is_fetching_remote = False
 
@@ -411,12 +418,14 @@ class Membership:
         except StorageError as error:
             log.debug("entries of what is gone are not dropped yet", reason=error.message)
 
-    def _nodes_with_other_state(self, *, is_remote: bool) -> list[tuple[str, str]]:
+    def _nodes_with_other_state(
+        self, *, is_remote: bool, includes_older: bool = False
+    ) -> list[tuple[str, str]]:
         """Return the name and address of each node that is up and has a different state.
 
-        Nodes with an older ownership table are omitted, because by the same rule they will fetch
-        the state from this node. ``is_remote`` selects the nodes that are not known to be in this
-        region, instead of the nodes that are.
+        Nodes with an older ownership table are omitted by default, because by the same rule they
+        will fetch the state from this node. ``is_remote`` selects the nodes that are not known to
+        be in this region, instead of the nodes that are.
         """
         known, mine = self._comparable_digests(), self._own_digest()
         nodes = [(seen.node, seen.name, seen.peer_address) for seen in self.view.others_up]
@@ -430,7 +439,8 @@ class Membership:
         return [
             (name, address)
             for node, name, address in nodes
-            if (theirs := known.get(node, mine)) != mine and theirs.version >= mine.version
+            if (theirs := known.get(node, mine)) != mine
+            if includes_older or theirs.version >= mine.version
             if (self._sites.get(node) != self._sites.get(self._me)) == is_remote
         ]
 

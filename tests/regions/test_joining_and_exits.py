@@ -82,6 +82,25 @@ async def test_nodes_exit_with_an_error_only_after_a_forced_removal(sim, eu, us,
     assert [isinstance(host.exit_error, NodeRemoved) for host in sim.hosts[2:]] == [force] * 2
 
 
+@in_regions({"eu": 3, "us": 2}, replicas=2)
+async def test_a_node_that_has_joined_a_removed_region_stops(sim, eu, us, monkeypatch):
+    sim.cut("us")
+    await eu.admin.remove_region("us", force=True)
+    late = sim.add(region="us")
+    await eventually(lambda: late in sim.nodes and sim.nodes[late].is_ready)
+    sim.crash(4)
+    sim.crash(5)
+
+    async def fail_to_fetch(name, address):
+        """Each new view closes the links to non-members, possibly before they are open."""
+
+    for number in (1, 2, 3):
+        monkeypatch.setattr(sim.nodes[number].membership, "_synchronise_with", fail_to_fetch)
+    sim.heal()
+    await eventually(lambda: sorted(sim.nodes) == [1, 2, 3])
+    assert isinstance(sim.host(late).exit_error, NodeRemoved)
+
+
 @in_regions(PAIRS, replicas=2)
 async def test_forcing_a_removal_that_a_cut_has_stalled_is_an_error_too(sim, eu, us):
     sim.cut("us")
