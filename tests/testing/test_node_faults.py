@@ -467,14 +467,18 @@ def test_a_disk_is_rolled_back_only_to_a_copy_outdated_for_long_enough():
         host.copy_disk()
         await trio.sleep(5.0)
         await put(sim, w="all")
-        assert faults.rollback(injector_of(sim, 2, outdated_s_min=3.0)) is None
+
+        def roll_back(*known):
+            injector = injector_of(sim, *known, outdated_s_min=3.0)
+            return faults.rollback(replace(injector, victims=(host,)))
+
+        assert roll_back(1, 2) is None
         assert host.is_running
         await trio.sleep(2.9)
-        assert faults.rollback(injector_of(sim, 2, outdated_s_min=3.0)) is None
+        assert roll_back(1, 2) is None
         await trio.sleep(0.2)
-        assert faults.rollback(injector_of(sim, 2, outdated_s_min=3.0)).text.startswith(
-            "rolled back"
-        )
+        assert roll_back(2) is None, "no other node would know its progress"
+        assert roll_back(1, 2).text.startswith("rolled back")
         assert rows(host) == []
 
     simulate(main)
@@ -508,7 +512,8 @@ def test_a_node_detects_the_rollbacks_of_bounded_faults(old_s, is_noticed, caplo
         host.copy_disk()
         await put(sim, w="all")
         await trio.sleep(old_s)
-        faults.rollback(injector_of(sim, 2, outdated_s_min=old_s)).end()
+        injector = replace(injector_of(sim, outdated_s_min=old_s), victims=(sim.host(2),))
+        faults.rollback(injector).end()
         await wait_for(
             lambda: (
                 host.node is not None and host.node.background.rollback_detection.confirmed.is_set()
