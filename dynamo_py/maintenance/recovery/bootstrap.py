@@ -203,12 +203,19 @@ class Bootstrap:
             self._start(partition, (*primaries, *self._in_sync_replicas.sources(partition)))
 
     def start_missing(self) -> None:
-        """At startup, bootstrap each of this node's partitions that has no recorded replica."""
+        """At startup, bootstrap each of this node's partitions that has no recorded replica.
+
+        Also drop the replicas of other partitions. A crash can leave them recorded, because a node
+        stores its own change of the ownership table before it acts on that change.
+        """
         view = self._view()
         for partition in range(view.ring.partitions):
             primaries = view.preference_list(partition).primaries
             if view.me in primaries and not self._in_sync_replicas.is_held(partition):
                 self._start(partition, primaries)
+            elif view.me not in primaries and self._in_sync_replicas.is_held(partition):
+                self._refill.before_drop(partition)
+                self._in_sync_replicas.drop(partition)
 
     def _start(self, partition: int, holders: tuple[bytes, ...]) -> None:
         self._wait_for(partition, holders)

@@ -289,6 +289,7 @@ async def test_after_a_rollback_all_copies_are_filled_again(start, node_id, auto
 async def test_at_the_start_partitions_without_a_recorded_copy_are_filled(start, autojump_clock):
     found = start([0, 1, 2, 3])
     found.in_sync_replicas.hold(0, ())
+    found.in_sync_replicas.hold(1, ())  # A crash has left it, although its token was given away.
     found.bootstrap.start_missing()
     assert found.in_sync_replicas.is_voting(0)
     assert found.in_sync_replicas.incomplete() == [3]
