@@ -153,7 +153,8 @@ class Background:
     def _on_rollback(self) -> None:
         self._copies.change_log.stop_all()
         # After a restart, cursors are ahead of the wall clock. No new log may claim to cover them.
-        self._copies.change_log.clock.skip_lost_promises()
+        has_source = len(self._view().route(0).primaries) > 1
+        self._copies.change_log.clock.skip_lost_promises(has_source=has_source)
         self.bootstrap.restart_all()
 
     def _is_empty(self) -> bool:
@@ -274,6 +275,11 @@ class Background:
 
     def on_placement(self, before: Placement) -> None:
         """Handle a change of the ownership table. ``before`` is the previous placement."""
+        view = self._view()
+        gained = view.placement.partitions_of(view.me) - before.partitions_of(view.me)
+        former = (before.preference_list(partition).primaries for partition in gained)
+        if any(nodes and view.nodes.keys().isdisjoint(nodes) for nodes in former):
+            self._copies.change_log.clock.skip_lost_promises(has_source=False)
         self.bootstrap.on_placement(before)
         # This must come after `bootstrap`, which asks the receiver for its confirmed replicas.
         self.receiver.on_placement()

@@ -359,3 +359,24 @@ async def test_a_new_log_does_not_cover_a_cursor_that_is_ahead_of_the_wall_clock
     _, cursor = await read_all(bucket, cursor)
     await rolling_restart(sim, 2, wipe=True)
     assert await is_expired(bucket, cursor)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_replaced", [False, True])
+@simulated(3, replicas=1)
+async def test_a_new_log_does_not_cover_a_cursor_from_a_fast_clock(sim, bucket, is_replaced):
+    staged = sim.add(is_staged=True)
+    sim.host(1).clock.jump(12)
+    await trio.sleep(10)
+    cursor = await cursor_now(bucket)
+    await fill(bucket, KEYS)
+    _, cursor = await read_all(bucket, cursor)
+    sim.crash(2)
+    await trio.sleep(3)
+    if is_replaced:
+        await sim.store.admin.replace("n2", f"n{staged}", force=True)
+    else:
+        sim.host(2).disk.wipe()
+        sim.restart(2)
+    await trio.sleep(30)
+    assert await is_expired(bucket, cursor)

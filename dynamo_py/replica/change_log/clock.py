@@ -15,6 +15,8 @@ PROMISE_AHEAD = timestamp_at(5000)
 """How far a stored promise reaches beyond the hybrid clock."""
 PROMISE_AHEAD_MIN = timestamp_at(1)
 """How far it reaches beyond this clock, which only counts while it is ahead of the hybrid clock."""
+TOLERATED_LEAD = timestamp_at(15_000)
+"""How far the clock of another node can be ahead without counting as wrong."""
 
 
 class LogClock:
@@ -48,10 +50,15 @@ class LogClock:
         ahead = (self._hybrid_now() + PROMISE_AHEAD, self._last + PROMISE_AHEAD_MIN)
         self._promised = max(self._promised, *ahead)
 
-    def skip_lost_promises(self) -> None:
-        """Advance the clock beyond any time that a lost data directory can have issued."""
+    def skip_lost_promises(self, *, has_source: bool = True) -> None:
+        """Advance the clock beyond any time that a lost data directory can have issued.
+
+        Without a source whose clock it could follow, it also allows for the other nodes' clocks.
+        """
         self.extend_promise()
         self.observe(self._promised)
+        if not has_source:
+            self.observe(self._hybrid_now() + PROMISE_AHEAD + TOLERATED_LEAD)
 
     @property
     def floor(self) -> int:
