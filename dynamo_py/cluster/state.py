@@ -148,7 +148,7 @@ class ClusterState:
         with suppress(DynamoError):
             # The change applies even if the store rejects this write, because the node that made
             # the change has it on disk.
-            self._store.submit((self._row(self._with_decisions()),), _ignore, durable=True)
+            self._store.submit((state_row(self._with_decisions()),), _ignore, durable=True)
         self.on_change(before)
         return True
 
@@ -277,23 +277,24 @@ class ClusterState:
         table = self.table.merged(entries)
         return self.placement.after(table, self.members.ring(table.owners, self.replicas))
 
-    @staticmethod
-    def _row(table: Table) -> RowChange:
-        stored = msgspec.structs.replace(
-            table, members=stored_entries(table.members), buckets=stored_buckets(table.buckets)
-        )
-        # Omit unused trailing fields, so that earlier releases can read the state. Release 0.3 can
-        # read it while the cluster uses the old rule for zones and has no region entries. Release
-        # 0.1 can read it if the cluster also has no users.
-        row = msgspec.structs.astuple(stored)
-        if not (table.spreads_over_zones or table.regions):
-            row = row[:-3] if table.access else row[:-4]
-        return RowChange(Space.META, 0, KEY, _FORMAT + _encode(row))
-
     def _check(self) -> None:
         self.table._check()
         self.buckets._check()
         self.access._check()
+
+
+def state_row(table: Table) -> RowChange:
+    """Return the row that stores a cluster state."""
+    stored = msgspec.structs.replace(
+        table, members=stored_entries(table.members), buckets=stored_buckets(table.buckets)
+    )
+    # Omit unused trailing fields, so that earlier releases can read the state. Release 0.3 can
+    # read it while the cluster uses the old rule for zones and has no region entries. Release
+    # 0.1 can read it if the cluster also has no users.
+    row = msgspec.structs.astuple(stored)
+    if not (table.spreads_over_zones or table.regions):
+        row = row[:-3] if table.access else row[:-4]
+    return RowChange(Space.META, 0, KEY, _FORMAT + _encode(row))
 
 
 def load(store: RowStore) -> Table | None:
@@ -314,7 +315,7 @@ def decode_row(row: bytes) -> Table:
 
 async def save(store: RowStore, table: Table) -> None:
     """Write the cluster state to disk, and wait until it is durable. Raises `StorageError`."""
-    await save_row(store, KEY, ClusterState._row(table).value)
+    await save_row(store, KEY, state_row(table).value)
 
 
 async def save_row(store: RowStore, key: bytes, value: bytes | None) -> None:

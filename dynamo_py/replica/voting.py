@@ -111,7 +111,7 @@ class InSyncReplicas:
         The replica is in sync once `done` has been called for every source.
         """
         self._set_sources(partition, tuple(sorted(set(sources))))
-        self._store_or_skip(_row(partition, self._remaining_sources[partition]))
+        self._store_or_skip(status_row(partition, self._remaining_sources[partition]))
 
     def done(self, partition: int, source: bytes, on_commit: OnCommit) -> None:
         """Record that the replica has finished its bootstrap exchange with ``source``.
@@ -128,14 +128,14 @@ class InSyncReplicas:
                 self._set_sources(partition, remaining)
             on_commit(error)
 
-        self._store.submit((_row(partition, remaining),), on_stored)
+        self._store.submit((status_row(partition, remaining),), on_stored)
 
     def drop(self, partition: int) -> None:
         """Record that this node no longer has a replica of ``partition``."""
         self._in_sync.discard(partition)
         if self._remaining_sources.pop(partition, None) is not None:
             self.on_dropped(partition)
-            self._store_or_skip(RowChange(Space.META, partition, _KEY, None))
+            self._store_or_skip(status_row(partition, None))
 
     def mark_lost(self, partitions: Iterable[int]) -> None:
         """Record that this node may have lost records of partitions that are not in sync here.
@@ -164,8 +164,9 @@ class InSyncReplicas:
             self._store.submit((change,), _ignore)
 
 
-def _row(partition: int, sources: tuple[bytes, ...]) -> RowChange:
-    return RowChange(Space.META, partition, _KEY, _encode(sources))
+def status_row(partition: int, sources: tuple[bytes, ...] | None) -> RowChange:
+    """Return the change that stores a replica's remaining sources, or deletes its status."""
+    return RowChange(Space.META, partition, _KEY, None if sources is None else _encode(sources))
 
 
 def _stored_sources(store: RowStore, partition: int) -> tuple[bytes, ...] | None:

@@ -146,11 +146,11 @@ class DataDirectory:
                     cluster_name=cluster_name,
                     created_ms=now_ms,
                 )
-                replace_file(directory / NODE_FILE, _encoded(identity), files=files)
+                write_identity(directory, identity, files)
             if identity.cluster_id is None and identity.cluster_name != cluster_name:
                 # The node has not joined a cluster yet, so the first name may have been a mistake.
                 identity = msgspec.structs.replace(identity, cluster_name=cluster_name)
-                replace_file(directory / NODE_FILE, _encoded(identity), files=files)
+                write_identity(directory, identity, files)
             if identity.cluster_name != cluster_name:
                 raise WrongState(
                     f"{directory} belongs to the cluster {identity.cluster_name!r},"
@@ -186,7 +186,7 @@ class DataDirectory:
         """
         if not self.has_fields:
             upgraded = msgspec.structs.replace(self._identity, format=FORMAT_WITH_FIELDS)
-            replace_file(self.path / NODE_FILE, _encoded(upgraded), files=self._files)
+            write_identity(self.path, upgraded, self._files)
             self._identity = upgraded
 
     @property
@@ -230,7 +230,7 @@ class DataDirectory:
             )
         if self._identity.cluster_id is None:
             joined = msgspec.structs.replace(self._identity, cluster_id=cluster_id, node_id=node_id)
-            replace_file(self.path / NODE_FILE, _encoded(joined), files=self._files)
+            write_identity(self.path, joined, self._files)
             self._identity = joined
         elif self._identity.node_id != node_id:
             raise WrongState(
@@ -346,5 +346,7 @@ def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity 
         raise StorageError(f"{file} is damaged: {error}; it was left as it is") from error
 
 
-def _encoded(identity: NodeIdentity) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(identity), indent=2) + b"\n"
+def write_identity(directory: Path, identity: NodeIdentity, files: Files = SYSTEM_FILES) -> None:
+    """Replace ``node.json`` atomically and durably. Raises `StorageError`."""
+    content = msgspec.json.format(msgspec.json.encode(identity), indent=2) + b"\n"
+    replace_file(directory / NODE_FILE, content, files=files)

@@ -158,8 +158,8 @@ def _set_store_aside(
         raise StorageError(
             f"{error.message}. Nothing was changed. If the cluster has other nodes, start this one"
             " with the peer address of one of them as seed: it is filled again, and the damaged"
-            " files are kept. If it has none, start it on an empty directory, and write a backup"
-            " into it. `sqlite3 store.sqlite3 .dump` shows what can still be read"
+            " files are kept. If it has none, restore a backup into an empty directory, or copy the"
+            f" intact rows with `dyn-cli salvage {config.data_dir} NEW_DIR`"
         ) from error
     aside = directory.set_store_aside(now_ms)
     log.error(

@@ -145,19 +145,24 @@ def _found_cluster(
     in_sync_replicas = InSyncReplicas(store, config.partitions)
     for partition in range(config.partitions):
         in_sync_replicas.hold(partition, ())
-    cluster_id = random_.getrandbits(128).to_bytes(16, "big")
-    directory = Path(config.data_dir).absolute()
+    table = table_of_founder(config, storage.node_id, random_)
+    directory = str(Path(config.data_dir).absolute())
     log.info(
-        "cluster founded", cluster=config.cluster, id=cluster_id.hex(), directory=str(directory)
+        "cluster founded", cluster=config.cluster, id=table.cluster_id.hex(), directory=directory
     )
+    return table
+
+
+def table_of_founder(config: NodeConfig, node_id: bytes, random_: random.Random) -> Table:
+    """Return the state of a new cluster, whose only member has this configuration and id."""
     return founding_table(
         cluster=config.cluster,
-        cluster_id=cluster_id,
+        cluster_id=random_.getrandbits(128).to_bytes(16, "big"),
         partitions=config.partitions,
         replicas=config.replicas,
         region=config.region,
         founder=MemberEntry(
-            storage.node_id,
+            node_id,
             1,
             MEMBER,
             config.name,

@@ -232,6 +232,12 @@ def _next_record(content: bytes, at: int, after: int) -> _Record | None:
     return None
 
 
+def segment_paths(store: Path) -> list[Path]:
+    """Return the segment files that belong to a store's main file. Raises `OSError`."""
+    prefix = f"{store.name}.log."
+    return sorted(path for path in store.parent.iterdir() if path.name.startswith(prefix))
+
+
 class CommitLog:
     """The commit log of one store, kept in files next to the store's main file.
 
@@ -256,15 +262,22 @@ class CommitLog:
         """Empty segments."""
         self.complete_until: int | None = None
         """The number of the last batch before the first loss that `recover` found, or None."""
+        self.lost_batches = 0
+        """The number of batches that `recover` found to be lost."""
         with self._translating():
-            names = sorted(path.name for path in store.parent.iterdir())
-            prefix = self._path("").name
-            for name in names:
-                if name.startswith(prefix):
-                    self._found.append(self._opened(store.with_name(name)))
+            self._found += map(self._opened, segment_paths(store))
 
-    def recover(self, after: int) -> Iterator[LoggedBatch]:
+    def first_sequence(self) -> int:
+        """Return the number of the oldest intact batch, or 0. Call this only before `recover`."""
+        with self._translating():
+            firsts = (next(segment.batches(0), None) for segment in self._found)
+            return min((first.sequence for first in firsts if first), default=0)
+
+    def recover(self, after: int, closed_at: int = 0) -> Iterator[LoggedBatch]:
         """Yield the batches with numbers above ``after``, in order. You must consume all of them.
+
+        ``closed_at`` is the number of a batch that is known to have been on disk. Without it, a log
+        that has lost its end looks like a log whose last write was interrupted.
 
         Raises `DamagedStore`, without changing anything, if the tables contain no batch but the log
         starts at a later batch. That means that the tables were lost.
@@ -295,11 +308,13 @@ class CommitLog:
                             )
                         is_in_this_segment = batch.follows_damage or not needed
                         damaged = segment if is_in_this_segment else needed[-1]
-                        self._report_lost(damaged, after, batch.sequence - after - 1)
+                        self._report_lost(damaged.path, after, batch.sequence - 1)
                     after = batch.sequence
                     if segment not in needed:
                         needed.append(segment)
                     yield batch
+            if after < closed_at:
+                self._report_lost(needed[-1].path if needed else self._path("*"), after, closed_at)
             for _, segment in firsts:
                 if segment not in needed:
                     segment.empty()
@@ -326,14 +341,15 @@ class CommitLog:
         while len(self._spare) > SPARE_MAX:
             self._spare.pop(0).path.unlink(missing_ok=True)
 
-    def _report_lost(self, segment: _Segment, after: int, batches: int) -> None:
+    def _report_lost(self, path: Path, after: int, last: int) -> None:
+        self.lost_batches += last - after
         if self.complete_until is None:
             self.complete_until = after
         log.error(
             "commit log damaged: acknowledged writes are lost on this node; check its disk."
             " Other nodes that have copies fill them in again",
-            file=str(segment.path),
-            batches_lost=batches,
+            file=str(path),
+            batches_lost=last - after,
             after_batch=after,
         )
 

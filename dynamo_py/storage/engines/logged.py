@@ -107,7 +107,7 @@ class LoggedEngine:
             self._sequence = self._tables.sequence
             self._log = CommitLog(Path(path), is_synced=durability == "commit")
             opened.callback(self._log.close)
-            for batch in self._log.recover(self._sequence):
+            for batch in self._log.recover(self._sequence, self._tables.closed_at):
                 self._make_visible(batch.changes, self._hint_growth(batch.changes))
             if self._log.complete_until is not None:
                 # Rewind to the last batch before the loss, so that other nodes notice the loss.
@@ -116,6 +116,8 @@ class LoggedEngine:
             if self._log.complete_until is not None:
                 # Empty the log now, because the numbers of its batches will be reused.
                 self._move_all()
+                self._tables.mark_closed(self._sequence)
+                self._tables.sync()
             elif self._log.is_scattered:
                 with suppress(StorageError):  # If the disk is full, a later start does it.
                     self._move_all()
@@ -395,6 +397,9 @@ class LoggedEngine:
 
     def close(self) -> None:
         """Close the files. Rows in the log are moved to the tables after the engine is reopened."""
+        with suppress(StorageError):  # The mark is a lower bound, so an older mark stays true.
+            self.sync()
+            self._tables.mark_closed(self._sequence)
         self._log.close()
         self._tables.close()
 

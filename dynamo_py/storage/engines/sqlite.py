@@ -232,6 +232,7 @@ class _Totals(NamedTuple):
     """The tables' row counts and sizes, and the number of the last batch that they contain."""
 
     sequence: int
+    closed_at: int
     rows: dict[Space, int]
     bytes: dict[Space, int]
 
@@ -274,6 +275,16 @@ class SqliteTables:
     def sequence(self) -> int:
         """The batch number last passed to `sync`. All batches up to it are in the tables."""
         return self._totals().sequence
+
+    @property
+    def closed_at(self) -> int:
+        """The batch number last passed to `mark_closed`, or 0."""
+        return self._totals().closed_at
+
+    def total(self, space: Space) -> tuple[int, int]:
+        """Return the recorded number of rows in a space, and the size of their keys and values."""
+        totals = self._totals()
+        return totals.rows[space], totals.bytes[space]
 
     @property
     def hint_bytes(self) -> int:
@@ -463,7 +474,8 @@ class SqliteTables:
         rows = {space: count for space, count, _, _ in found}
         if set(rows) != {BATCHES, *Space}:
             raise DamagedStore(f"{self._path} is damaged: rows of its table of totals are missing")
-        return _Totals(rows.pop(BATCHES) // 2, rows, {space: size for space, _, size, _ in found})
+        sizes = {space: size for space, _, size, _ in found}
+        return _Totals(rows.pop(BATCHES) // 2, sizes.pop(BATCHES), rows, sizes)
 
     # --- writing: the writer thread -------------------------------------------------------
 
@@ -636,6 +648,14 @@ class SqliteTables:
             finally:
                 self._writer.execute("PRAGMA synchronous = NORMAL")
         self._invalidate()
+
+    def mark_closed(self, sequence: int) -> None:
+        """Store the number of a batch that is on disk, in the tables or in the commit log."""
+        if sequence != self.closed_at:
+            with self._transaction():
+                update = f"UPDATE totals SET bytes = ? WHERE space = {BATCHES}"
+                self._writer.execute(update, (sequence,))
+            self._invalidate()
 
     def _invalidate(self) -> None:
         self._reader.invalidate()

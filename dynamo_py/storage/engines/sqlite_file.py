@@ -210,8 +210,8 @@ def _create_tables(writer: sqlite3.Connection) -> None:
         )
     # The size of each table, updated in the same transactions as the tables. The `BATCHES` row
     # holds twice the number of batches. Flipping its lowest bit gives an otherwise empty
-    # transaction something to write, which forces a sync. All totals fit in one page, which every
-    # commit writes.
+    # transaction something to write, which forces a sync. Its ``bytes`` are the number of the last
+    # batch at the last clean shutdown. All totals fit in one page, which every commit writes.
     writer.execute("CREATE TABLE totals (space INTEGER PRIMARY KEY, rows INTEGER, bytes INTEGER)")
     numbers = [BATCHES, *(space.value for space in Space)]
     writer.executemany("INSERT INTO totals VALUES (?, 0, 0)", [(number,) for number in numbers])
@@ -280,7 +280,7 @@ def _allow_shrinking(writer: sqlite3.Connection) -> None:
     A file can shrink only if it was created with ``auto_vacuum``, or completely rewritten with it.
     """
     (setting,) = writer.execute("PRAGMA auto_vacuum").fetchone()
-    (used_bytes,) = writer.execute("SELECT sum(bytes) FROM totals").fetchone()
+    (used_bytes,) = writer.execute("SELECT sum(bytes) FROM totals WHERE space > 0").fetchone()
     if setting == 0 and used_bytes is not None and used_bytes <= REWRITTEN_BYTES_MAX:
         writer.execute("PRAGMA auto_vacuum = INCREMENTAL")
         with suppress(sqlite3.OperationalError):  # The disk is full, or the file is being read.

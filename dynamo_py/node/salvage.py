@@ -1,0 +1,138 @@
+"""Makes a new data directory from the intact rows of a damaged one (``dyn-cli salvage``).
+
+If any row is lost, the rest of the store must not rely on it:
+
+- The replicas are no longer marked as in sync, so they bootstrap from any other primaries.
+- The store counts one more batch than the indexes and the change log have seen. The indexes are
+  then built again, and the feed's cursors expire.
+- If the cluster state is lost, the store becomes a new cluster of one node, because no node can
+  start without that state.
+
+``node.json`` is written last, so no node starts on the result of an interrupted run.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from dynamo_py.causality import decode_record, encode_record
+from dynamo_py.cluster.joining.founding import table_of_founder
+from dynamo_py.cluster.state import KEY, state_row
+from dynamo_py.config import NodeConfig
+from dynamo_py.errors import WrongState
+from dynamo_py.replica.voting import status_row
+from dynamo_py.storage.directory import (
+    DATABASE_FILE,
+    LOCK_FILE,
+    NODE_FILE,
+    OWNER_LOCK_FILE,
+    NodeIdentity,
+    lock_holder,
+    prepare_directory,
+    read_identity,
+    write_identity,
+)
+from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engines.sqlite import SqliteTables
+from dynamo_py.storage.process_lock import is_locked
+from dynamo_py.storage.salvage.rows import CopiedRows, copy_rows
+from ring.hashing import partitions_of
+
+PARTITION_COUNTS = [2**power for power in range(13)]
+"""The possible numbers of partitions."""
+FOUNDER_NAME = "salvaged"
+"""The name of the only node, if the cluster state is lost."""
+
+_NOT_COPIED = (DATABASE_FILE, NODE_FILE, LOCK_FILE, OWNER_LOCK_FILE, "owner.json")
+"""The name prefixes of the files that are rebuilt, or that describe a running process."""
+
+
+class Salvaged(NamedTuple):
+    """The result of `salvage`."""
+
+    rows: CopiedRows
+    records: int
+    """The number of records in the new directory."""
+    is_new_cluster: bool
+    """Whether the members, bucket properties and users were lost."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether there is no sign that anything is lost or outdated."""
+        return self.rows.is_complete and not self.is_new_cluster
+
+
+def salvage(
+    damaged: Path, new: Path, random_: random.Random, on_progress: Callable[[float], None]
+) -> Salvaged:
+    """Create the data directory ``new`` from the directory ``damaged``, which is only read.
+
+    Raises `WrongState` if ``damaged`` is in use or is no data directory, or if ``new`` is not
+    empty. After a `StorageError` or an `OSError`, ``new`` may contain some files.
+    """
+    identity = _check_directories(damaged, new)
+    prepare_directory(new)
+    rows = copy_rows(damaged / DATABASE_FILE, new / DATABASE_FILE, _merged, on_progress)
+    with closing(SqliteTables(new / DATABASE_FILE)) as tables:
+        is_new_cluster = bool(identity.cluster_id) and tables.get(Space.META, 0, KEY) is None
+        result = Salvaged(rows, tables.stats().records, is_new_cluster)
+        if is_new_cluster:
+            identity = _found_cluster(tables, identity, new, random_)
+        elif not result.is_complete:
+            tables.apply([status_row(each, None) for each in range(PARTITION_COUNTS[-1])])
+        tables.sync(tables.sequence + (not result.is_complete))
+    for path in damaged.iterdir():
+        if path.is_file() and not path.name.startswith(_NOT_COPIED):
+            shutil.copy2(path, new / path.name)
+    if is_locked(damaged / LOCK_FILE):
+        raise WrongState(f"a node has started on {damaged} meanwhile: stop it, and empty {new}")
+    write_identity(new, identity)
+    return result
+
+
+def _check_directories(damaged: Path, new: Path) -> NodeIdentity:
+    identity = read_identity(damaged)
+    if identity is None:
+        raise WrongState(f"{damaged} is not a data directory: it has no {NODE_FILE}")
+    if is_locked(damaged / LOCK_FILE):
+        holder = lock_holder(damaged / LOCK_FILE)
+        raise WrongState(f"{damaged} is in use by process {holder}: stop that process first")
+    if new.resolve().is_relative_to(damaged.resolve()):
+        raise WrongState(f"{new} is inside {damaged}: choose a directory elsewhere")
+    if new.is_dir() and {path.name for path in new.iterdir()} - {"lost+found"}:
+        raise WrongState(f"{new} is not empty: choose a new directory")
+    return identity
+
+
+def _merged(first: bytes, second: bytes) -> bytes:
+    return encode_record(decode_record(first).merge(decode_record(second)))
+
+
+def _found_cluster(
+    tables: SqliteTables, identity: NodeIdentity, directory: Path, random_: random.Random
+) -> NodeIdentity:
+    """Store the state of a new cluster, and return the identity of its only node."""
+    config = NodeConfig(name=FOUNDER_NAME, data_dir=str(directory), cluster=identity.cluster_name)
+    config = replace(config, partitions=_partition_count(tables, config.partitions))
+    node_id = random_.randbytes(16)
+    table = table_of_founder(config, node_id, random_)
+    tables.apply([state_row(table)])
+    tables.apply([status_row(partition, ()) for partition in range(config.partitions)])
+    return replace(identity, node_id=node_id.hex(), cluster_id=table.cluster_id.hex())
+
+
+def _partition_count(tables: SqliteTables, default: int) -> int:
+    """Return a number of partitions for which each record is in its key's partition."""
+    counts = PARTITION_COUNTS
+    for partition, key in tables.keys(Space.RECORDS):
+        counts = [each for each in counts if partitions_of([key], each) == [partition]] or counts
+        if len(counts) == 1:
+            break
+    return default if default in counts else counts[-1]

@@ -1,0 +1,180 @@
+"""Reads the pages of a damaged SQLite file, and decides which of them are in use.
+
+SQLite stops at the first damaged page of a table, and changes the files that it opens. This module
+therefore reads the file format itself (https://www.sqlite.org/fileformat2.html).
+
+A free page keeps its old rows, whose checksums are still valid. Copying them would bring back old
+and deleted values. Three structures say whether a page is in use, and any of them may be damaged:
+the pointer map, the list of free pages, and the page's parent in its B-tree.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct, iter_unpack
+
+from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
+
+INDEX_INTERIOR, TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF = 2, 5, 10, 13
+"""The types of B-tree pages. A table without row ids is stored as an index."""
+SECTOR_BYTES = 4096
+"""The unit in which a file is read again after a read error."""
+
+_ROOT, _FREE, _FIRST_OVERFLOW, _LATER_OVERFLOW = 1, 2, 3, 4
+"""The types of pages in the pointer map."""
+_MAP_ENTRY_BYTES = 5
+_LOCK_OFFSET = 2**30
+"""SQLite does not use the page at this offset."""
+_WAL_MAGIC = 0x377F0682
+_WAL_HEADER = Struct(">4I8s2I")
+_FRAME_HEADER = Struct(">2I8s2I")
+
+
+def read_sectors(file: int, at: int, size_bytes: int) -> bytes:
+    """Read a part of a file, with zeros in place of unreadable or missing sectors."""
+    try:
+        return os.pread(file, size_bytes, at).ljust(size_bytes, b"\0")
+    except OSError:
+        if size_bytes <= SECTOR_BYTES:
+            return bytes(size_bytes)
+    end = at + size_bytes
+    starts = range(at, end, SECTOR_BYTES)
+    return b"".join(read_sectors(file, each, min(SECTOR_BYTES, end - each)) for each in starts)
+
+
+class PageFile:
+    """The committed pages of a SQLite file and its write-ahead log. Pages are numbered from 1.
+
+    A missing file has no pages. The constructor raises `OSError` if a file cannot be opened.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._files: list[int] = []
+        self._places: dict[int, tuple[int, int]] = {}
+        """The file and offset of each page whose latest version is in the write-ahead log."""
+        self.page_bytes, self.count = PAGE_BYTES, 0
+        try:
+            with suppress(FileNotFoundError):
+                self._read_header(self._opened(path))
+                self._read_log(self._opened(path.with_name(f"{path.name}-wal")))
+        except BaseException:
+            self.close()
+            raise
+
+    def _opened(self, path: Path) -> int:
+        self._files.append(os.open(path, os.O_RDONLY))
+        return self._files[-1]
+
+    def _read_header(self, file: int) -> None:
+        stated = int.from_bytes(read_sectors(file, 16, 2))
+        if stated >= 512 and stated.bit_count() == 1:
+            self.page_bytes = stated
+        self.count = -(-os.fstat(file).st_size // self.page_bytes)
+
+    def _read_log(self, file: int) -> None:
+        """Find the committed frames of the log. Like SQLite, stop at the first invalid frame."""
+        header = read_sectors(file, 0, _WAL_HEADER.size)
+        magic, _, page_bytes, _, salt, *stored = _WAL_HEADER.unpack(header)
+        order = ">" if magic & 1 else "<"
+        sums = _log_checksum(order, header[:-8], [0, 0])
+        if (magic & ~1, page_bytes, stored) != (_WAL_MAGIC, self.page_bytes, sums):
+            return
+        frame_bytes = _FRAME_HEADER.size + page_bytes
+        uncommitted: dict[int, tuple[int, int]] = {}
+        for at in range(_WAL_HEADER.size, os.fstat(file).st_size, frame_bytes):
+            frame = read_sectors(file, at, frame_bytes)
+            number, count, its_salt, *stored = _FRAME_HEADER.unpack_from(frame)
+            sums = _log_checksum(order, frame[:8] + frame[_FRAME_HEADER.size :], sums)
+            if (its_salt, stored) != (salt, sums):
+                return
+            uncommitted[number] = file, at + _FRAME_HEADER.size
+            if count:
+                self._places |= uncommitted
+                self.count, uncommitted = count, {}
+
+    def read(self, number: int) -> bytes:
+        """Return a page, which consists of zeros if it does not exist or cannot be read."""
+        if not 1 <= number <= self.count:
+            return bytes(self.page_bytes)
+        file, at = self._places.get(number) or (self._files[0], (number - 1) * self.page_bytes)
+        return read_sectors(file, at, self.page_bytes)
+
+    def close(self) -> None:
+        """Close the files."""
+        while self._files:
+            os.close(self._files.pop())
+
+
+def _log_checksum(order: str, data: bytes, sums: list[int]) -> list[int]:
+    first, second = sums
+    for left, right in iter_unpack(f"{order}2I", data):
+        first = (first + left + second) & 0xFFFFFFFF
+        second = (second + right + first) & 0xFFFFFFFF
+    return [first, second]
+
+
+def cell_offsets(page: bytes, *, is_interior: bool) -> Iterator[int]:
+    """Yield the offset of each cell of a B-tree page. A damaged page has arbitrary offsets."""
+    start = 12 if is_interior else 8
+    end = start + 2 * int.from_bytes(page[3:5])
+    return (offset for (offset,) in iter_unpack(">H", page[start:end]) if offset >= start)
+
+
+def pages_in_use(file: PageFile) -> list[int]:
+    """Return the numbers of the pages that may belong to a B-tree, apart from the schema's root.
+
+    A page is omitted if two of the three structures agree that it does not.
+    """
+    maps = _map_pages(file)
+    mapped = bytearray(file.count + 1)
+    for number in maps:
+        types = file.read(number)[::_MAP_ENTRY_BYTES][: file.page_bytes // _MAP_ENTRY_BYTES]
+        types = types[: file.count - number]
+        mapped[number + 1 : number + 1 + len(types)] = types
+    doubts = bytearray(kind in (_FREE, _FIRST_OVERFLOW, _LATER_OVERFLOW) for kind in mapped)
+    for number in _listed_free(file):
+        doubts[number] += 1
+    numbers = [number for number in range(2, file.count + 1) if number not in maps]
+    has_parent = bytearray(kind == _ROOT for kind in mapped)
+    parents = [number for number in numbers if not doubts[number]]
+    while parents:
+        for child in _children(file, parents.pop()):
+            if 1 < child <= file.count and not has_parent[child]:
+                has_parent[child] = True
+                parents += [child] if doubts[child] == 1 else []
+    return [number for number in numbers if doubts[number] + (not has_parent[number]) < 2]
+
+
+def _map_pages(file: PageFile) -> dict[int, None]:
+    """Return the pages of the pointer map, in order. Only a file that can shrink has such a map."""
+    first = file.read(2)
+    is_announced = any(file.read(1)[52:56]) and first[0] not in (INDEX_INTERIOR, INDEX_LEAF)
+    if not (is_announced or first.startswith(bytes([_ROOT, 0, 0, 0, 0]))):
+        return {}
+    unused = _LOCK_OFFSET // file.page_bytes + 1
+    numbers = range(2, file.count, file.page_bytes // _MAP_ENTRY_BYTES + 1)
+    return dict.fromkeys(number + (number == unused) for number in numbers)
+
+
+def _listed_free(file: PageFile) -> set[int]:
+    """Return the pages in the list of free pages, as far as that list is plausible."""
+    free: set[int] = set()
+    trunk = int.from_bytes(file.read(1)[32:36])
+    while 1 < trunk <= file.count and trunk not in free:
+        following, count, *leaves = (number for (number,) in iter_unpack(">I", file.read(trunk)))
+        if count > len(leaves):
+            break
+        free.update(number for number in (trunk, *leaves[:count]) if number <= file.count)
+        trunk = following
+    return free
+
+
+def _children(file: PageFile, number: int) -> list[int]:
+    page = file.read(number)
+    if page[0] not in (INDEX_INTERIOR, TABLE_INTERIOR):
+        return []
+    offsets = (8, *cell_offsets(page, is_interior=True))
+    return [int.from_bytes(page[at : at + 4]) for at in offsets]

@@ -1,0 +1,179 @@
+"""Copies the intact rows of a damaged store into a new store. These are the steps, in order:
+
+    _copy_pages   Copy each row of the pages in use whose checksum is valid.
+    _copy_large   Copy the rows that refer to a large value, whose place is known only now.
+    _replay_log   Apply the intact batches of the commit log.
+
+A row's checksum includes its space, so it also identifies the row's table. No step needs the schema
+or a path from the root of a B-tree.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from itertools import groupby
+from operator import attrgetter
+from pathlib import Path
+from typing import NamedTuple
+
+from dynamo_py.storage.durable_files import create_private
+from dynamo_py.storage.engine import RowChange, Space, last_changes
+from dynamo_py.storage.engines.commit_log import CommitLog, segment_paths
+from dynamo_py.storage.engines.sqlite import CHANGES_PER_STATEMENT_MAX, SqliteTables, checksum
+from dynamo_py.storage.engines.sqlite_file import BATCHES
+from dynamo_py.storage.salvage.cells import Cell, Column, read_row, rows_of
+from dynamo_py.storage.salvage.pages import PageFile, pages_in_use, read_sectors
+
+UNSYNCED_WRITES_MAX = 256
+"""Maximum number of transactions between two checkpoints of the new file's write-ahead log."""
+
+MergeRecords = Callable[[bytes, bytes], bytes]
+
+
+class RowCount(NamedTuple):
+    """The number of rows in a table, and the total size of their keys and values."""
+
+    rows: int = 0
+    size_bytes: int = 0
+
+
+class CopiedRows(NamedTuple):
+    """The result of `copy_rows`."""
+
+    copied: dict[Space, RowCount]
+    """The rows from the tables, without those from the commit log."""
+    expected: dict[Space, RowCount]
+    """The totals that the damaged store had recorded. A space is missing if they are unreadable."""
+    batches: int
+    """The number of batches from the commit log."""
+    lost_batches: int
+    has_outdated_page: bool
+    """Whether some row was found in two versions."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether there is no sign that any row is lost or outdated."""
+        return self.copied == self.expected and not (self.lost_batches or self.has_outdated_page)
+
+
+def copy_rows(
+    damaged: Path, new: Path, merge: MergeRecords, on_progress: Callable[[float], None]
+) -> CopiedRows:
+    """Create the store ``new`` from the intact rows of the store ``damaged``, which is only read.
+
+    ``merge`` combines two versions of a record. ``on_progress`` receives the share of the pages
+    that has been read. Raises `StorageError` or `OSError`.
+    """
+    with closing(PageFile(damaged)) as file, closing(SqliteTables(new)) as tables:
+        return _Copier(file, tables, merge).run(damaged, new, on_progress)
+
+
+class _Copier:
+    """One run of `copy_rows`."""
+
+    def __init__(self, file: PageFile, tables: SqliteTables, merge: MergeRecords) -> None:
+        self._file, self._tables, self._merge = file, tables, merge
+        self._totals: dict[int, RowCount] = {}
+        self._large_values: defaultdict[int, list[Cell]] = defaultdict(list)
+        self._references: list[tuple[int, bytes, int, int]] = []
+        """The partition, key, value id and checksum of each row that has a large value."""
+        self._has_outdated_page = False
+        self._writes = 0
+
+    def run(self, damaged: Path, new: Path, on_progress: Callable[[float], None]) -> CopiedRows:
+        """Run all steps."""
+        self._copy_pages(on_progress)
+        self._copy_large()
+        copied = {space: RowCount(*self._tables.total(space)) for space in Space}
+        expected = {space: self._totals[space] for space in Space if space in self._totals}
+        batches, lost_batches = self._replay_log(damaged, new)
+        return CopiedRows(copied, expected, batches, lost_batches, self._has_outdated_page)
+
+    def _copy_pages(self, on_progress: Callable[[float], None]) -> None:
+        for number in pages_in_use(self._file):
+            rows = (self._examine(*found) for found in rows_of(self._file, number))
+            self._add([row for row in rows if row is not None])
+            on_progress(number / self._file.count)
+
+    def _examine(self, cell: Cell, columns: list[Column]) -> RowChange | None:
+        """Return the cell's row if it is intact and complete, and note the other useful cells."""
+        match columns, cell.has_row_id:
+            case [int(partition), bytes(key), bytes(value), int(stored_sum)], False:
+                return _verified(partition, key, value, stored_sum)
+            case [int(partition), bytes(key), int(value_id), int(stored_sum)], False:
+                self._references.append((partition, key, value_id, stored_sum))
+            case [int(value_id), bytes()], True:
+                self._large_values[value_id].append(cell)
+            case [int(space), int(rows), int(size_bytes)], True:
+                self._totals[space] = RowCount(rows, size_bytes)
+        return None
+
+    def _copy_large(self) -> None:
+        for partition, key, value_id, stored_sum in self._references:
+            for cell in self._large_values.get(value_id, ()):
+                match read_row(self._file, self._file.read(cell.page), cell):
+                    case [_, bytes(value)] if row := _verified(partition, key, value, stored_sum):
+                        self._tables.allows_large_table = True
+                        self._add([row])
+
+    def _add(self, rows: Sequence[RowChange]) -> None:
+        """Store rows, which may already have been found on another page."""
+        changes = []
+        for (space, partition), group in groupby(rows, attrgetter("space", "partition")):
+            its_rows = list(group)
+            known = self._tables.stored_among(space, partition, [row.key for row in its_rows])
+            changes += [self._combined(row) if row.key in known else row for row in its_rows]
+        self._write(changes)
+
+    def _combined(self, row: RowChange) -> RowChange:
+        held = self._tables.get(row.space, row.partition, row.key)
+        assert held is not None
+        assert row.value is not None
+        if held == row.value:
+            return row
+        self._has_outdated_page = True
+        value = self._merge(held, row.value) if row.space is Space.RECORDS else held
+        return RowChange(row.space, row.partition, row.key, value)
+
+    def _write(self, changes: Sequence[RowChange]) -> None:
+        for first in range(0, len(changes), CHANGES_PER_STATEMENT_MAX):
+            self._tables.apply(changes[first : first + CHANGES_PER_STATEMENT_MAX])
+            self._writes += 1
+            if self._writes % UNSYNCED_WRITES_MAX == 0:
+                self._tables.checkpoint()
+
+    def _replay_log(self, damaged: Path, new: Path) -> tuple[int, int]:
+        """Return the numbers of applied and of lost batches."""
+        # Recovery changes the files of the log, so it needs its own copy.
+        for path in segment_paths(damaged):
+            _copy_readable(path, new.with_name(new.name + path.name.removeprefix(damaged.name)))
+        with closing(CommitLog(new, is_synced=False)) as log:
+            before_log = max(0, log.first_sequence() - 1)
+            doubled, closed_at = self._totals.get(BATCHES, (2 * before_log, 0))
+            stored = max(0, doubled // 2)
+            sequence, batches = max(stored, before_log), 0
+            skipped = sequence - stored
+            for batch in log.recover(sequence, closed_at):
+                self._write(list(last_changes(batch.changes).values()))
+                sequence, batches = batch.sequence, batches + 1
+        self._tables.sync(sequence)
+        for path in segment_paths(new):
+            path.unlink()
+        return batches, skipped + log.lost_batches
+
+
+def _verified(partition: int, key: bytes, value: bytes, stored_sum: int) -> RowChange | None:
+    """Return the row, in the space for which its checksum is valid, or None."""
+    for space in Space:
+        if checksum(space, partition, key, value) == stored_sum:
+            return RowChange(space, partition, key, value)
+    return None
+
+
+def _copy_readable(source: Path, target: Path) -> None:
+    create_private(target)
+    with source.open("rb") as file:
+        target.write_bytes(read_sectors(file.fileno(), 0, os.fstat(file.fileno()).st_size))

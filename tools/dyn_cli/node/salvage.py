@@ -1,0 +1,66 @@
+"""The command `salvage`, which copies the intact rows of a damaged data directory."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from dyn_cli.framework.command import command
+from dyn_cli.framework.failures import ExitStatus
+from dyn_cli.framework.options import Settings
+from dyn_cli.framework.output import Answer
+from dyn_cli.framework.terminal import progress_line
+from dynamo_py.node import salvage as salvaging
+from dynamo_py.storage.engine import Space
+
+_DIRECTORY = click.Path(readable=False, path_type=Path)
+_NOUNS = {Space.RECORDS: "records", Space.HINTS: "hints", Space.META: "metadata rows"}
+
+
+@command("salvage")
+@click.argument("damaged_dir", type=_DIRECTORY)
+@click.argument("new_dir", type=_DIRECTORY)
+def salvage(settings: Settings, damaged_dir: Path, new_dir: Path) -> Answer:
+    """Copy the intact rows of a damaged store into a new directory.
+
+    Stop the node first. DAMAGED_DIR is not changed. Exits with 1 if any row is lost.
+    """
+    with progress_line("reading") as show:
+        result = salvaging.salvage(
+            damaged_dir, new_dir, random.SystemRandom(), lambda share: show(f"{share:.0%} read")
+        )
+    rows = result.rows
+    document = {
+        "is_complete": result.is_complete,
+        "tables": {
+            space.name.lower(): {
+                "copied": rows.copied[space].rows,
+                "expected": rows.expected[space].rows if space in rows.expected else None,
+            }
+            for space in Space
+        },
+        "log": {"copied": rows.batches, "expected": rows.batches + rows.lost_batches},
+        "records": result.records,
+        "is_new_cluster": result.is_new_cluster,
+    }
+    status = ExitStatus.DONE if result.is_complete else ExitStatus.ANSWER_IS_NO
+    return Answer(document, _lines(result, new_dir), status)
+
+
+def _lines(result: salvaging.Salvaged, directory: Path) -> Iterator[str]:
+    rows = result.rows
+    for space, noun in _NOUNS.items():
+        total = rows.expected[space].rows if space in rows.expected else "an unknown number of"
+        yield f"copied {rows.copied[space].rows} of {total} {noun} from the tables"
+    batches = rows.batches + rows.lost_batches
+    yield f"copied {rows.batches} of {batches} batches of writes from the commit log"
+    if result.is_new_cluster:
+        yield (
+            "the members, bucket properties and users are lost, so this is now a cluster of one"
+            " node: set the properties and add the users again"
+        )
+    verdict = "nothing is lost" if result.is_complete else "some keys may be missing or outdated"
+    yield f"{directory} has {result.records} records, and {verdict}"
