@@ -248,6 +248,9 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     increment: Increment | None = None
     lag: RegionLag | None = None
     """None if the cluster had only one region. Releases before 0.5 neither write nor read it."""
+    damage: list[str] = []
+    """The damage that was found on nodes with the only replica of some keys. It implies
+    ``degraded``, which earlier releases understand."""
 
     @property
     def time(self) -> str:

@@ -21,6 +21,7 @@ import zstandard
 
 from dynamo_py.backup.chains.positions import check_resumable, current_positions
 from dynamo_py.backup.cuts import Cut, held_cut
+from dynamo_py.backup.damage import find_damage
 from dynamo_py.backup.fencing import read_token_bound
 from dynamo_py.backup.format import (
     CHAIN_FORMAT,
@@ -196,7 +197,9 @@ class RecordCopier:
         self, version: int, began: str, positions: dict[str, LogPosition]
     ) -> Manifest:
         """Return a manifest with this format number for the files that have been written."""
-        run, files, problem = self._run, self._files, self._cut_problem()
+        run, files = self._run, self._files
+        damage = await find_damage(self._requests, run.scope.prefixes[0], wait_s=run.wait_s)
+        problem = "the store is damaged" if damage else self._cut_problem()
         token_bound = await read_token_bound(self._requests, wait_s=run.wait_s)
         time = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self.cut.time_ms)
         return Manifest(
@@ -209,11 +212,12 @@ class RecordCopier:
             run.scope,
             files.settings,
             files.files,
-            self.is_degraded,
+            self.is_degraded or bool(damage),
             token_bound,
             cut="" if problem else time.isoformat(timespec="milliseconds"),
             cut_problem=problem,
             positions=positions,
+            damage=damage,
         )
 
     def _cut_problem(self) -> str:

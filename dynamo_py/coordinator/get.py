@@ -248,7 +248,7 @@ class GetGroup(Group):
             return [PlacementChanged(outcome="not_applied") for _ in self._gets]
         if not tally.is_enough:
             sound = [node for node, records in self._records.items() if any(records)]
-            return [self._not_met(sound) for _ in self._gets]
+            return [self._not_met(sound, at) for at in range(len(self._gets))]
         now_ms, answered = self._wall_ms(), range(self._answered_count)
         # The keys that did not fit into one reply are retried individually.
         left_out = self._gets[self._answered_count :]
@@ -265,14 +265,14 @@ class GetGroup(Group):
         """See `Group.deliver`."""
         self._answer(self._numbers, outcomes)
 
-    def _fetched_singly(self, at: int, now_ms: int) -> Fetched | QuorumNotMet:
+    def _fetched_singly(self, at: int, now_ms: int) -> Fetched | DynamoError:
         """Count the quorum for one key alone, because some node did not count for all keys."""
         answered = {
             node: record for node, records in self._records.items() if (record := records[at])
         }
         primaries = sum(node in self._primaries for node in answered)
         if len(answered) < self._needs.answers or primaries < self._needs.primaries:
-            return self._not_met(answered)  # Some of this key's records are damaged.
+            return self._not_met(answered, at)  # Some of this key's records are damaged.
         voters = [n for n in self._primaries if n in answered and answered[n].complete]
         is_degraded = len(voters) < self._needs.answers or self._has_pending_hints(voters)
         names = [self._view.name_of(node) for node in answered]
@@ -282,7 +282,13 @@ class GetGroup(Group):
         """Return whether any of ``nodes`` is missing writes that other nodes hold as hints."""
         return not self._view.hinted.isdisjoint(nodes)
 
-    def _not_met(self, answered: Collection[bytes]) -> QuorumNotMet:
+    def _not_met(self, answered: Collection[bytes], at: int) -> DynamoError:
+        if all(self._records.get(node, [])[at : at + 1] == [None] for node in self._primaries):
+            return Damaged(
+                "every replica of this key is damaged on disk: write the key again without reading"
+                " it, or restore it from a backup",
+                outcome="not_applied",
+            )
         primaries = sum(node in self._primaries for node in answered)
         down = missing_nodes(self._view, self._gets[0].partition, self._needs)
         return QuorumNotMet(

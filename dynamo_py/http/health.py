@@ -38,6 +38,8 @@ class Health(Resource):
         node, reason = self.node, self.node.why_not_serving()
         if node.is_drained:
             respond(text_response("drained", 503))
+        elif node.is_damaged:
+            respond(text_response("damaged: `dyn-cli scrub` shows the details", 503))
         elif not node.is_ready:
             respond(text_response("starting", 503))
         elif reason:

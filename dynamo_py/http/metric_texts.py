@@ -36,6 +36,8 @@ METRIC_TEXTS = {
     "commit_seconds_total": "Total time spent in commits.",
     "commits_total": "Commits to the node's store.",
     "committed_changes_total": "Rows written by commits.",
+    "damage_found_total": "Parts of the store that a scrub has found damaged.",
+    "damaged_parts": "Parts of the store with damage that has not been repaired.",
     "disk_full": "1 while the disk is full and the node rejects all writes except deletes.",
     "dot_clashes_total": "Writes for which two replicas hold different values.",
     "event_loop_lag_seconds": "Longest delay of the event loop in the last minute.",
@@ -96,6 +98,7 @@ METRIC_TEXTS = {
         "Certificate revocation lists that are past their next update time."
     ),
     "slow_probes_total": "Requests sent to a slow node to test whether it is still slow.",
+    "scrubbed_rows_total": "Stored rows that scrubs have verified.",
     "stored_bytes": "Bytes stored on this node.",
     "tokens": "Tokens on the ring that this node owns.",
     "tombstones_collected_total": "Keys that tombstone collection has purged completely.",

@@ -42,6 +42,8 @@ from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
 from dynamo_py.maintenance.roll_call import DamageTimes
+from dynamo_py.maintenance.scrub.damage import KnownDamage
+from dynamo_py.maintenance.scrub.scrubber import Scrubber
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector
@@ -97,6 +99,7 @@ class Background:
         )
         self._construct_handovers(proposals, in_sync_replicas, peers)
         self.log_trimmer = self._log_trimmer(config, clock)
+        self.scrubber = self._scrubber(in_sync_replicas, environment, clock)
         self.regrouping = Regrouping(copies, throttle, self._view)
         self.exchange_scheduler = ExchangeScheduler(
             self.anti_entropy, self.bootstrap, interval_s=config.exchange_interval_s
@@ -149,6 +152,20 @@ class Background:
             wall_ms=clock.wall_ms,
             is_disk_full=lambda: self._copies.store.disk.is_full,
         )
+
+    def _scrubber(
+        self, replicas: InSyncReplicas, environment: Environment, clock: Clock
+    ) -> Scrubber:
+        scrubber = Scrubber(
+            self._copies.store,
+            KnownDamage(self._copies, replicas, self.index_builder, self._view),
+            offload=environment.offload,
+            permit=self.throttle.permit,
+            wall_ms=clock.wall_ms,
+        )
+        self._copies.on_damage.subscribe(scrubber.on_damage)
+        replicas.on_in_sync.subscribe(scrubber.on_in_sync)
+        return scrubber
 
     def _on_rollback(self) -> None:
         self._copies.change_log.stop_all()
@@ -227,6 +244,8 @@ class Background:
             await self.rollback_detection.confirmed.wait()
             for name, loop in loops:
                 nursery.start_soon(run, name, loop)
+            if self.scrubber.has_files:
+                nursery.start_soon(run, "scrub", self.scrubber.run)
 
     def configure(self, config: NodeConfig) -> None:
         """Apply new settings for anti-entropy, tombstone collection and the change log."""
@@ -296,6 +315,7 @@ class Background:
             **self.exchange_scheduler.metrics(),
             **self.hint_delivery.metrics(),
             **self.tombstone_collector.metrics(),
+            **self.scrubber.metrics(),
             "change_log_bytes": self._copies.change_log.entries.size_bytes,
         }
 

@@ -64,6 +64,11 @@ class IndexBuilder:
             if self._parts.want(view.buckets.indexed()):
                 self._changed.set()
 
+    def start_again(self) -> None:
+        """Build all indexes again, because their entries are damaged."""
+        self._parts.mark_unbuilt()
+        self._changed.set()
+
     async def run(self) -> None:
         """Build missing index entries and remove obsolete entries, until cancelled."""
         while True:

@@ -163,7 +163,7 @@ class Node:
                     if (http := self.ports.listening.get("http")) is not None:
                         bound = self.connections.bound_http
                         nursery.start_soon(serve_http, http, self, self._started, bound)
-                    self._join(await self._cluster_state(nursery))
+                    await self._join(await self._cluster_state(nursery))
                     nursery.start_soon(self.removal.run)
                     nursery.start_soon(self._second_cluster.run)
                     nursery.start_soon(self._discovery.run, self.membership)
@@ -215,7 +215,7 @@ class Node:
             self.links.keep(address for address, found in clusters if found == state.cluster_id)
         return state
 
-    def _join(self, state: ClusterState) -> None:
+    async def _join(self, state: ClusterState) -> None:
         """Construct the parts that need the cluster state, and connect them to each other."""
         config, connections, me = self.config, self.connections, self._storage.node_id
         warnings = ignored_settings(config, state, me)
@@ -265,6 +265,7 @@ class Node:
             warnings=warnings,
             is_draining=lambda: self.client_service.administration.draining.is_asked,
         )
+        await self.background.scrubber.start()
         self._construct_regions()
         self._construct_request_path(peers)
         self._subscribe_and_join()
@@ -561,6 +562,11 @@ class Node:
     def is_disk_full(self) -> bool:
         """Whether the disk is full, so that this node rejects all writes except deletes."""
         return self.committer.disk.is_full
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether a scrub has found damage in the store that has not been repaired."""
+        return self.has_cluster and bool(self.background.scrubber.damage.parts)
 
     @property
     def is_drained(self) -> bool:

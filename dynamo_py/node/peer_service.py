@@ -44,6 +44,7 @@ from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync
+from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.messages import Message
@@ -163,6 +164,7 @@ class PeerService:
                 GetNodeFacts: lambda asked: stats(),
                 GetHints: lambda asked: background.hint_delivery.report(),
                 GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
+                Scrub: partial(_scrub_report, background, membership),
                 GetActivity: lambda asked: activity(),
                 GetRegionReport: lambda asked: _region_report(regions, home),
             },
@@ -193,6 +195,11 @@ class PeerService:
 
     def _check(self) -> None:
         self._replicas._check()
+
+
+def _scrub_report(background: Background, membership: Membership, asked: Scrub) -> ScrubReport:
+    name = membership.view.name_of(membership.view.me)
+    return ScrubReport([background.scrubber.report(name, dict(asked.runs).get(name, 0))], [], [])
 
 
 def _region_report(regions: RegionService, home: HomeService) -> RegionReport:

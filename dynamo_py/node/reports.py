@@ -61,6 +61,7 @@ class NodeReports:
         """Return the stats that this node contributes to the cluster's status."""
         view, store, connections = self._membership.view, self._copies.store, self._connections
         stored, is_spare = store.stats(), self._background.target_ring.is_spare
+        damage = self._background.scrubber.damage.summary()
         return NodeFacts(
             self._name,
             view.table.version,
@@ -79,12 +80,13 @@ class NodeReports:
                 *self._warnings,
                 *([spare_warning(view.ring.partitions)] if is_spare else []),
                 *connections.security.warnings(connections.ports.addresses),
-                *filter(None, [store.disk.why_broken]),
+                *filter(None, [store.disk.why_broken, damage]),
             ],
             self._is_draining(),
             is_spare,
             self._background.step_preparation.stored_counts,
             self._background.step_preparation.work,
+            is_damaged=bool(damage),
         )
 
     def metrics(self) -> dict[str, float]:

@@ -43,6 +43,7 @@ class InSyncReplicas:
         self._remaining_sources: dict[int, tuple[bytes, ...]] = {}
         self._in_sync: set[int] = set()
         """The partitions whose replicas have no remaining sources."""
+        self._distrusted = frozenset[int]()
         self.is_suspended = False
         """Whether all replicas are treated as not in sync, regardless of their stored status."""
         self.on_in_sync: Subscribers[[int]] = Subscribers()
@@ -69,11 +70,20 @@ class InSyncReplicas:
 
     def voting(self) -> Set[int]:
         """Return the partitions for which `is_voting` is true. Do not keep the result."""
-        return frozenset() if self.is_suspended else self._in_sync
+        if self.is_suspended:
+            return frozenset()
+        return self._in_sync - self._distrusted if self._distrusted else self._in_sync
 
     def is_voting(self, partition: int) -> bool:
         """Return whether the partition's replica is in sync, and counts towards read quorums."""
-        return not self.is_suspended and partition in self._in_sync
+        is_trusted = not self.is_suspended and partition not in self._distrusted
+        return is_trusted and partition in self._in_sync
+
+    def distrust(self, partitions: Iterable[int]) -> None:
+        """Set the replicas that do not count towards read quorums, because they are damaged."""
+        before, self._distrusted = self._distrusted, frozenset(partitions)
+        for partition in sorted(before & self.voting()):
+            self.on_in_sync(partition)
 
     def is_held(self, partition: int) -> bool:
         """Return whether this node has a replica of ``partition``, in sync or not."""

@@ -37,10 +37,9 @@ the next `Engine.sync` (``interval``), or at an unspecified time (``none``)."""
 
 
 class DamagedStore(StorageError):
-    """The engine cannot be opened, because one of its files is damaged or missing.
+    """One of the engine's files is malformed or missing. Clients receive a plain `StorageError`.
 
-    This is raised only while the engine is being opened, so clients never see it. The files are
-    left unchanged.
+    If this is raised while the engine is being opened, the files are left unchanged.
     """
 
 

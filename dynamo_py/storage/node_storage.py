@@ -14,7 +14,6 @@ from typing import Protocol
 import msgspec
 
 from dynamo_py.config import NodeConfig
-from dynamo_py.errors import StorageError
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Environment, SyncFile
 from dynamo_py.storage.directory import DataDirectory
@@ -155,7 +154,7 @@ def _set_store_aside(
 ) -> None:
     """Move a damaged store aside. Raises `StorageError` if there is no seed to bootstrap from."""
     if not set(config.seeds) - {config.peer_listen}:
-        raise StorageError(
+        raise DamagedStore(
             f"{error.message}. Nothing was changed. If the cluster has other nodes, start this one"
             " with the peer address of one of them as seed: it is filled again, and the damaged"
             " files are kept. If it has none, restore a backup into an empty directory, or copy the"

@@ -32,6 +32,7 @@ from dynamo_py.wire.client import (
     fencing,
     finding,
     members,
+    scrub,
     settings,
     users,
     values,
@@ -80,7 +81,7 @@ PROTOCOL_VERSION = 1
 
 TOPICS = (
     *(values, finding, changes, cuts, buckets),
-    *(cluster, members, region_requests, settings, activity, users, backups, fencing),
+    *(cluster, members, region_requests, settings, activity, users, backups, fencing, scrub),
     *(replicas, index, change_log, snapshots, ballots),
     *(membership, anti_entropy, tombstones, transfers, regions, home),
 )

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import random
 import shutil
-import sqlite3
 from contextlib import closing
 
 import pytest
 
+from damaged_stores import lose_rows, move_log_into_tables
 from dyn_cli.main import run
 from dynamo_py import CursorExpired, WrongState
 from dynamo_py.cluster.state import KEY
@@ -24,12 +24,6 @@ PAGE_BYTES = 8192
 
 def value_of(number):
     return {"n": number % 3, "text": f"value-{number:04}" * 10}
-
-
-def move_log_into_tables(directory):
-    with closing(LoggedEngine(directory / "store.sqlite3")) as engine:
-        while engine.checkpoint():
-            pass
 
 
 @pytest.fixture(scope="module")
@@ -103,8 +97,7 @@ def test_only_the_keys_of_damaged_pages_are_lost(healthy, old, capsys):
 
 @pytest.mark.slow
 def test_lost_index_entries_are_built_again(old, capsys):
-    with closing(sqlite3.connect(old / "store.sqlite3")) as connection, connection:
-        assert connection.execute("DELETE FROM meta WHERE partition = -2").rowcount
+    lose_rows(old, "meta WHERE partition = -2")
     assert salvaged(old, capsys)[0] == 1
     with open_node(old.with_name("new")) as node:
         assert len(list(node.store.bucket("b", codec="json").find("n", 1))) == KEYS // 3

@@ -80,6 +80,7 @@ from dynamo_py.wire.client.regions import (
     RemoveRegion,
     SetHome,
 )
+from dynamo_py.wire.client.scrub import Scrub
 from dynamo_py.wire.client.settings import GetConfig, SetConfig
 from dynamo_py.wire.client.users import (
     ADD,
@@ -114,6 +115,7 @@ REQUESTS: dict[str, list[Message]] = {
         GetCopy(KEY, 0, with_record=True),
         Scan(0, CARTS, b"", 10, Quorum(), 0),
         Explain(KEY),
+        Scrub(CARTS, [], []),
         ReadChanges(CARTS),
         AwaitChanges(CARTS, 0, 0),
         ConfirmEverywhere(KEY, is_key=True),

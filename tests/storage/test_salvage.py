@@ -173,5 +173,5 @@ def test_two_versions_of_a_record_are_merged(tmp_path):
     end = start + PAGE_BYTES
     store.write_bytes(new[:start] + old[start:end] + new[end:])
     result, found = salvaged(store, lambda *values: b"merged")
-    assert (result.has_outdated_page, result.is_complete) == (True, False)
+    assert (result.differs, result.is_complete) == (True, False)
     assert b"merged" in found.values()

@@ -139,10 +139,12 @@ groups:
           runbook_url: docs/METRICS.md#metrics
 
       - alert: DynamoDataDamaged
-        expr: increase(dynamo_hints_lost_total[10m]) + increase(dynamo_dot_clashes_total[10m]) > 0
+        expr: >-
+          dynamo_damaged_parts > 0 or increase(dynamo_damage_found_total[10m]) > 0
+          or increase(dynamo_hints_lost_total[10m]) + increase(dynamo_dot_clashes_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has read corrupt data. Check its disk"
+          summary: "{{ $labels.instance }} has damaged data. Check its disk, and run dyn-cli scrub"
           runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
 
       - alert: DynamoClockWrong

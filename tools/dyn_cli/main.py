@@ -57,6 +57,7 @@ COMMANDS = LazyCommands(
         "bucket": "dyn_cli.data.buckets:bucket_commands",
         "backup": "dyn_cli.backups.backup:backup",
         "restore": "dyn_cli.backups.restore:restore",
+        "scrub": "dyn_cli.node.scrub:scrub",
         "salvage": "dyn_cli.node.salvage:salvage",
         "top": "dyn_cli.cluster.top:top",
         "hints": "dyn_cli.cluster.hints:hints",

@@ -242,6 +242,8 @@ def _todo(found: Situation) -> Iterator[tuple[Tone, str]]:
             Tone.DANGER,
             f"free up disk space on {_names(full)}, which can only accept deletes until then",
         )
+    if damaged := [node for node in found.nodes if node.is_damaged]:
+        yield Tone.DANGER, f"run `dyn-cli scrub`, because data on {_names(damaged)} is damaged"
     for node in found.nodes:
         if node.ahead_ms:
             side = "ahead" if node.ahead_ms > 0 else "behind"

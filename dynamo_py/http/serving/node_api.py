@@ -62,6 +62,11 @@ class NodeApi(Protocol):
         ...
 
     @property
+    def is_damaged(self) -> bool:
+        """Whether the node's store has known damage."""
+        ...
+
+    @property
     def is_disk_full(self) -> bool:
         """Whether the disk is full, so that the node rejects all writes except deletes."""
         ...

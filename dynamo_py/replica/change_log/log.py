@@ -79,11 +79,15 @@ class ChangeLog:
         if self.restores:
             self.entries.queue(RESTORES, rows.encode(self.restores))
         for partition in sorted(self._ever_logged):
-            coverage = self.coverage.get(partition)
-            if coverage is not None and not is_complete:
-                now, left_at = self.clock.now(), rows.left_at(coverage.gaps)
-                coverage = Coverage(now, gaps=rows.as_gaps([(left_at, OPEN)], now))
-            self.cover(partition, coverage)
+            self.cover(partition, self.coverage.get(partition))
+        if not is_complete:
+            self.start_again()
+
+    def start_again(self) -> None:
+        """Make all running logs start now, because some of their entries may be lost."""
+        for partition, coverage in sorted(self.coverage.items()):
+            now, left_at = self.clock.now(), rows.left_at(coverage.gaps)
+            self.cover(partition, Coverage(now, gaps=rows.as_gaps([(left_at, OPEN)], now)))
 
     # --- logging ----------------------------------------------------------------------------------
 

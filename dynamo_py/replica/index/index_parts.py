@@ -157,6 +157,12 @@ class IndexParts:
             self.is_swept = False
             self.save()
 
+    def mark_unbuilt(self) -> None:
+        """Record that any entry may be missing or stale."""
+        self.parts = {part_id: Part(part.codec) for part_id, part in self.parts.items()}
+        self.is_swept = False
+        self.save()
+
     def mark_swept(self) -> None:
         """Record that all stale entries have been removed from the index."""
         self.is_swept = True

@@ -40,7 +40,7 @@ from dynamo_py.replica.trees.range_digests import (
 )
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.runtime.subscribers import Subscribers
-from dynamo_py.storage.engine import ALL_KEYS, Space
+from dynamo_py.storage.engine import ABOVE_ALL, ALL_KEYS, DamagedStore, RowPage, Space
 
 PAGE_ROWS = 200
 """Number of rows that one `Trees.build_page` reads. With 1 KiB values, this takes about 1 ms."""
@@ -237,7 +237,10 @@ class Trees:
         if tree is None or tree.cursor is None:
             self._hash_more(partition)
             return
-        page = self._store.scan(Space.RECORDS, partition, tree.cursor, PAGE_ROWS)
+        try:
+            page = self._store.scan(Space.RECORDS, partition, tree.cursor, PAGE_ROWS)
+        except DamagedStore:  # Trying again would keep the other trees from being built.
+            page = RowPage((), damaged_keys=(ABOVE_ALL,))
         for key, record in page.rows:
             tree.add(key, record)
         tree.cursor = page.next_start

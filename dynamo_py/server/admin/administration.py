@@ -42,8 +42,10 @@ from dynamo_py.wire.client.cluster import (
 )
 from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
 from dynamo_py.wire.client.members import DrainNode
+from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.users import ChangeGrant
 from dynamo_py.wire.key_requests import ABOUT_KEYS
+from dynamo_py.wire.levels import LEVEL_WITH_SCRUBS
 from dynamo_py.wire.messages import Done, Message, Request
 from dynamo_py.wire.rights import ADMIN_OF_ALL
 
@@ -92,6 +94,7 @@ class Administration:
             GetRing: self._ring,
             GetStatus: lambda asked: self.status(),
             **dict.fromkeys((GetHints, GetSync, GetActivity, GetTransfers), self._report),
+            Scrub: self._scrub,
             Explain: self._explain,
             DrainNode: self._drain,
             ExpireCursors: self._expire_cursors,
@@ -136,6 +139,18 @@ class Administration:
 
     async def _report(self, asked: Request[Message]) -> Message:
         return await report_of_all(self._peers, self._membership.view, asked)
+
+    async def _scrub(self, asked: Scrub) -> ScrubReport:
+        view = self._membership.view
+        members = [view.member_named(name) for name in asked.nodes] or list(view.nodes.values())
+        older = {seen.node for seen in members if 0 <= seen.level < LEVEL_WITH_SCRUBS}
+        able = {seen.node for seen in members} - older
+        found = await ask_members(self._peers, view, able & view.up, asked)
+        return ScrubReport(
+            sorted(each for report in found.values() for each in report.nodes),
+            sorted(map(view.name_of, older)),
+            sorted(map(view.name_of, able - found.keys())),
+        )
 
     async def _ring(self, asked: GetRing) -> Ring:
         view = self._membership.view

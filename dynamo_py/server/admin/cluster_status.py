@@ -97,6 +97,7 @@ class ClusterStatus:
             found is not None and found.disk_full,
             ahead_ms,
             view.regions[seen.region].name,
+            found is not None and found.is_damaged,
         )
 
 

@@ -46,7 +46,9 @@ from dynamo_py.storage.engine import (
 )
 from dynamo_py.storage.engines.commit_log import CommitLog
 from dynamo_py.storage.engines.memtable import MISSING, Memtable, Missing
+from dynamo_py.storage.engines.scrub import WHOLE, TableScrub
 from dynamo_py.storage.engines.sqlite import ROW_BYTES, SqliteTables
+from dynamo_py.storage.engines.sums import adding
 from dynamo_py.storage.overlay import cut, overlaid
 
 COUNTED_ROWS = {Space.RECORDS: 200, Space.HINTS: 25, Space.META: 25}
@@ -102,6 +104,12 @@ class LoggedEngine:
         with ExitStack() as opened:
             self._tables = SqliteTables(path)
             opened.callback(self._tables.close)
+            self.scrub = TableScrub(
+                Path(path),
+                self._tables,
+                self._checkpoint_lock,
+                is_replaced=lambda address: self._newer(*address) is not MISSING,
+            )
             stored = self._tables.stats()
             self._hints, self._hint_bytes = stored.hints, self._tables.hint_bytes
             self._sequence = self._tables.sequence
@@ -114,6 +122,7 @@ class LoggedEngine:
                 self._sequence = self._log.complete_until
             self._set_full()
             if self._log.complete_until is not None:
+                self._tables.execute([(adding(1), (*WHOLE, self._log.lost_batches, 0))])
                 # Empty the log now, because the numbers of its batches will be reused.
                 self._move_all()
                 self._tables.mark_closed(self._sequence)
@@ -345,7 +354,8 @@ class LoggedEngine:
             if not self._step:  # Otherwise, the previous step failed and is retried.
                 self._step = _next_step(self._to_move, rows)
             if self._step:
-                self._tables.apply(self._step)
+                with self.scrub.following(self._step):
+                    self._tables.apply(self._step)
                 self._moved_rows += len(self._step)
                 for first in range(0, len(self._step), DROPPED_ROWS):
                     with self._visibility_lock:

@@ -63,6 +63,13 @@ from dynamo_py.storage.engines.sqlite_file import (
     version_of,
 )
 from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
+from dynamo_py.storage.engines.sums import (
+    CLAIM_WRITES,
+    COUNT_CHANGE,
+    STORED_CHECKSUM,
+    adding,
+    prepare_sums,
+)
 
 CHANGES_PER_STATEMENT_MAX = 4096
 """Maximum number of changes per statement. Each needs 5 of the 32,766 variables SQLite allows."""
@@ -118,6 +125,16 @@ def _for_each_space(statement: str) -> dict[Space, str]:
 _ROW = " FROM {table} WHERE partition = ? AND key = ?"
 _SELECT = _for_each_space("SELECT value, checksum" + _ROW)
 _LENGTH = _for_each_space(f"SELECT {_VALUE_BYTES}" + _ROW)
+_CHECKSUM = _for_each_space(f"SELECT coalesce({STORED_CHECKSUM}, 0)" + _ROW)
+_WHOLE_ROWS = f"SELECT partition, key, {_VALUE}, {STORED_CHECKSUM} FROM {{table}}"
+ROWS_AFTER = _for_each_space(f"{_WHOLE_ROWS} WHERE partition = ? AND key > ? ORDER BY key")
+"""The queries for a partition's rows after a key, in the form that `is_intact_row` accepts."""
+_NEIGHBOURS = [
+    f"{_WHOLE_ROWS} WHERE partition = ? AND key {side} ? ORDER BY key {order} LIMIT 1".format(
+        table=TABLES[Space.RECORDS]
+    )
+    for side, order in ((">", "ASC"), ("<", "DESC"))
+]
 _SCAN = {
     is_reversed: _for_each_space(
         f"SELECT key, {_VALUE}, checksum, coalesce({_VALUE_BYTES}, 0) FROM {{table}}"
@@ -209,7 +226,7 @@ def _triggers(space: Space, table: str) -> Iterator[str]:
         ("remove", f"{space} AND NEW.value IS NULL", 0, 0, _REMOVE),
     ):
         value = "NEW.value" if steps is _STORE else "last_insert_rowid()"
-        body = (_TOTALS + steps).format(
+        body = (COUNT_CHANGE + _TOTALS + steps).format(
             table=table, space=space, rows=rows, bytes=bytes_, value=value
         )
         yield (
@@ -226,6 +243,18 @@ def _triggers(space: Space, table: str) -> Iterator[str]:
 
 _CHECKSUM_HEADER = Struct(">BqI")
 _address_of = attrgetter("space", "partition", "key")
+_partition_of = attrgetter("partition")
+
+
+class _Replaced(NamedTuple):
+    """The stored rows of one partition that a batch replaces or removes."""
+
+    partition: int
+    rows: int
+    checksums: int
+    size_bytes: int
+    """The size of the keys and values, which is incomplete if any value is large."""
+    has_large: int
 
 
 class _Totals(NamedTuple):
@@ -246,9 +275,12 @@ class SqliteTables:
 
     def __init__(self, path: Path | str) -> None:
         self._path = Path(path)
+        self.suspect_partitions = frozenset[int]()
+        """The partitions with damaged records, in which a lookup can miss an existing key."""
         with opening(self._path), ExitStack() as opened:
             self._writer = open_writer(self._path)
             opened.callback(self._writer.close)
+            prepare_sums(self._writer)
             self._writer.execute(_CHANGES)
             for space, table in TABLES.items():
                 for trigger in _triggers(space, table):
@@ -296,10 +328,24 @@ class SqliteTables:
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
         """Return a row's value, or None. See `Engine.get`."""
         row = self._reader.row(_SELECT[space], (partition, key), has_value=True)
-        return None if row is None else _checked_value(space, partition, key, row)
+        if row is not None:
+            return _checked_value(space, partition, key, row)
+        if partition in self.suspect_partitions and space is Space.RECORDS:
+            # A search that a damaged key has misled always ends next to that key.
+            for row in self._reader.each_row((query, (partition, key)) for query in _NEIGHBOURS):
+                if row is not None and not is_intact_row(space, row):
+                    raise Damaged(f"a damaged row of records may have had this key: {key!r:.80}")
+        return None
+
+    def stored_checksum(self, space: Space, partition: int, key: bytes) -> int | None:
+        """Return the checksum that is stored with a row, or None if there is no row."""
+        row = self._reader.row(_CHECKSUM[space], (partition, key))
+        return None if row is None else row[0]
 
     def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
         """Return several records, with one query per `READ_ROWS_MAX`. See `Engine.get_records`."""
+        if suspects := self.suspect_partitions:
+            addresses = [each for each in addresses if each[0] not in suspects]
         if len(addresses) == 1:  # The query for a single row is cheaper.
             try:
                 return {addresses[0]: self.get(Space.RECORDS, *addresses[0])}
@@ -514,20 +560,31 @@ class SqliteTables:
 
         This updates the totals once, whereas the triggers do that for each row.
         """
-        old_rows, old_bytes, has_large = self._replaced_by(changes)
-        if has_large:  # Only the triggers remove large values.
+        replaced = self._replaced_by(changes)
+        if any(each.has_large for each in replaced):  # Only the triggers remove large values.
             self._store(changes)
             return
         stored: list[object] = []
         removed: list[object] = []
         space, size_bytes = changes[0].space, 0
-        for change in changes:
-            partition, key, value = change.partition, change.key, change.value
-            if value is None:
-                removed += (partition, key)
-            else:
-                stored += (partition, key, value, checksum(space, partition, key, value))
-                size_bytes += len(key) + len(value)
+        sums = [(space, each.partition, -each.rows, -each.checksums) for each in replaced]
+        for partition, its_changes in groupby(changes, _partition_of):
+            first, checksums = len(stored), 0
+            for change in its_changes:
+                key, value = change.key, change.value
+                if value is None:
+                    removed += (partition, key)
+                else:
+                    sum_ = checksum(space, partition, key, value)
+                    stored += (partition, key, value, sum_)
+                    checksums += sum_
+                    size_bytes += len(key) + len(value)
+            if len(stored) > first:
+                sums.append((space, partition, (len(stored) - first) // 4, checksums))
+        if sums:
+            self._writer.execute(adding(len(sums)), [*chain(*sums)])
+        old_rows = sum(each.rows for each in replaced)
+        old_bytes = sum(each.size_bytes for each in replaced)
         if stored:
             self._writer.execute(
                 f"INSERT INTO {TABLES[space]} (partition, key, value, checksum)"
@@ -543,11 +600,8 @@ class SqliteTables:
             (len(stored) // 4 - old_rows, size_bytes - old_bytes, space),
         )
 
-    def _replaced_by(self, changes: Sequence[RowChange]) -> tuple[int, int, bool]:
-        """Return the number and size of the rows that sorted ``changes`` will replace or remove.
-
-        The third result is whether any of them has a large value. The size is then incomplete.
-        """
+    def _replaced_by(self, changes: Sequence[RowChange]) -> list[_Replaced]:
+        """Return, for each partition, the rows that sorted ``changes`` will replace or remove."""
         space = changes[0].space
         addresses = [(change.partition, change.key) for change in changes]
         ranges: list[object] = []
@@ -558,14 +612,15 @@ class SqliteTables:
         if len(ranges) <= 3 * RANGES_MAX:
             query = " UNION ALL ".join([_ANY_BETWEEN[space]] * (len(ranges) // 3))
             if self._writer.execute(query + " LIMIT 1", ranges).fetchone() is None:
-                return 0, 0, False
-        count, size_bytes, has_large = self._writer.execute(
-            "SELECT count(*), coalesce(sum(length(key) + length(value)), 0),"
-            f" max(typeof(value) = 'integer') FROM (VALUES {_marks(len(addresses), 2)})"
-            f" CROSS JOIN {TABLES[space]} ON partition = column1 AND key = column2",
+                return []
+        found = self._writer.execute(
+            f"SELECT column1, count(*), total({STORED_CHECKSUM}),"
+            " total(length(key) + length(value)), max(typeof(value) = 'integer')"
+            f" FROM (VALUES {_marks(len(addresses), 2)}) CROSS JOIN {TABLES[space]}"
+            " ON partition = column1 AND key = column2 GROUP BY column1",
             [*chain(*addresses)],
-        ).fetchone()
-        return count, size_bytes, bool(has_large)
+        )
+        return [_Replaced(*map(int, row)) for row in found.fetchall()]
 
     def _store(self, changes: Sequence[RowChange]) -> None:
         parameters: list[object] = []
@@ -652,10 +707,19 @@ class SqliteTables:
     def mark_closed(self, sequence: int) -> None:
         """Store the number of a batch that is on disk, in the tables or in the commit log."""
         if sequence != self.closed_at:
-            with self._transaction():
-                update = f"UPDATE totals SET bytes = ? WHERE space = {BATCHES}"
-                self._writer.execute(update, (sequence,))
-            self._invalidate()
+            self.execute([(f"UPDATE totals SET bytes = ? WHERE space = {BATCHES}", (sequence,))])
+
+    def execute(self, statements: Sequence[tuple[str, Sequence[object]]]) -> None:
+        """Run statements that change only the totals and the sums, in one transaction."""
+        with self._transaction():
+            for statement, parameters in statements:
+                self._writer.execute(statement, parameters)
+        self._invalidate()
+
+    def sums(self) -> dict[tuple[int, int], tuple[int, int]]:
+        """Return the number of rows and the sum of checksums, by space and non-empty partition."""
+        query = "SELECT space, partition, rows, checksums FROM sums WHERE space > 0 AND rows"
+        return {row[:2]: row[2:] for row in self._reader.rows(query, ())}
 
     def _invalidate(self) -> None:
         self._reader.invalidate()
@@ -668,6 +732,7 @@ class SqliteTables:
             self._writer.execute(
                 f"UPDATE totals SET rows = {number} * 2 + 1 - rows % 2 WHERE space = {BATCHES}"
             )
+            self._writer.execute(CLAIM_WRITES)
 
     def checkpoint(self) -> None:
         """Checkpoint SQLite's own log so that it can be reused, unless another program reads it."""
@@ -730,6 +795,14 @@ class SqliteTables:
         for space in TABLES:
             counted = self._reader.row(_COUNT[space], ())
             assert counted == (totals.rows[space], totals.bytes[space]), (space, counted, totals)
+        counted_sums = {
+            (space, row[0]): row[1:]
+            for space, table in TABLES.items()
+            for row in self._reader.rows(
+                f"SELECT partition, count(*), sum(checksum) FROM {table} GROUP BY partition", ()
+            )
+        }
+        assert counted_sums == self.sums()
         references = " UNION ALL ".join(f"SELECT value FROM {table}" for table in TABLES.values())
         unused = self._reader.row(
             f"SELECT count(*) FROM {LARGE_TABLE} WHERE id NOT IN ({references})", ()
@@ -774,6 +847,13 @@ def _is_intact(
     value: object, space: Space, partition: int, key: bytes, stored_checksum: object
 ) -> TypeGuard[bytes]:
     return isinstance(value, bytes) and checksum(space, partition, key, value) == stored_checksum
+
+
+def is_intact_row(space: Space, row: Row) -> bool:
+    """Return whether a partition, key, value and checksum fit together. They may have any types."""
+    partition, key, value, stored_checksum = row
+    is_typed = type(partition) is int and type(key) is bytes
+    return is_typed and _is_intact(value, space, partition, key, stored_checksum)
 
 
 def _checked_value(space: Space, partition: int, key: bytes, row: Row) -> bytes:

@@ -72,13 +72,7 @@ def opening(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        if _is_damage(error):
-            raise DamagedStore(translated(error, path).message) from error
         raise translated(error, path) from error
-    except StorageError as error:
-        if isinstance(error.__cause__, sqlite3.Error) and _is_damage(error.__cause__):
-            raise DamagedStore(error.message) from error.__cause__
-        raise
 
 
 def open_writer(path: Path) -> sqlite3.Connection:
@@ -237,7 +231,7 @@ def begin_large_table(writer: sqlite3.Connection) -> None:
     writer.execute(f"PRAGMA user_version = {FORMAT_WITH_LARGE_TABLE}")
 
 
-def _damage_marker(path: Path) -> Path:
+def damage_marker(path: Path) -> Path:
     """Return the path of the empty marker file that records damage found while in use."""
     return path.with_name(f"{path.name}-damaged")
 
@@ -247,7 +241,7 @@ def _check_if_marked(writer: sqlite3.Connection, path: Path) -> None:
 
     The full check runs only in that case, because it takes at least a second per GB.
     """
-    marker = _damage_marker(path)
+    marker = damage_marker(path)
     if marker.exists():
         (found,) = writer.execute("PRAGMA quick_check(1)").fetchone()
         if found != "ok":
@@ -265,7 +259,7 @@ def translated_in_use(error: sqlite3.Error | MemoryError, path: Path) -> Storage
         return StorageError(f"{path} was not read or written: {explanation(error)}")
     if _is_damage(error):
         with suppress(OSError):
-            _damage_marker(path).touch()
+            damage_marker(path).touch()
     return translated(error, path)
 
 
@@ -296,7 +290,7 @@ def translated(error: sqlite3.Error, path: Path) -> StorageError:
     if primary == sqlite3.SQLITE_FULL:
         return DiskFull(f"no room left to write {path}: free some space on its disk")
     if _is_damage(error):
-        return StorageError(f"{path} is damaged: check its disk ({error})")
+        return DamagedStore(f"{path} is damaged: check its disk ({error})")
     if primary in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
         return StorageError(f"{path} is held by another program ({error})")
     return StorageError(f"{path} could not be read or written ({error})")

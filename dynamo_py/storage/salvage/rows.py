@@ -24,6 +24,7 @@ from dynamo_py.storage.engine import RowChange, Space, last_changes
 from dynamo_py.storage.engines.commit_log import CommitLog, segment_paths
 from dynamo_py.storage.engines.sqlite import CHANGES_PER_STATEMENT_MAX, SqliteTables, checksum
 from dynamo_py.storage.engines.sqlite_file import BATCHES
+from dynamo_py.storage.engines.sums import FOREIGN_WRITES, LOST_BATCHES, NO_SPACE
 from dynamo_py.storage.salvage.cells import Cell, Column, read_row, rows_of
 from dynamo_py.storage.salvage.pages import PageFile, pages_in_use, read_sectors
 
@@ -50,13 +51,16 @@ class CopiedRows(NamedTuple):
     batches: int
     """The number of batches from the commit log."""
     lost_batches: int
-    has_outdated_page: bool
-    """Whether some row was found in two versions."""
+    differs: bool
+    """Whether the rows do not match the recorded sums, or some row was found in two versions."""
 
     @property
     def is_complete(self) -> bool:
         """Whether there is no sign that any row is lost or outdated."""
-        return self.copied == self.expected and not (self.lost_batches or self.has_outdated_page)
+        lacks_rows = any(
+            self.copied[each].rows < self.expected[each].rows for each in self.expected
+        )
+        return not (lacks_rows or self.differs or self.lost_batches)
 
 
 def copy_rows(
@@ -77,10 +81,11 @@ class _Copier:
     def __init__(self, file: PageFile, tables: SqliteTables, merge: MergeRecords) -> None:
         self._file, self._tables, self._merge = file, tables, merge
         self._totals: dict[int, RowCount] = {}
+        self._sums: dict[tuple[int, int], tuple[int, int]] = {}
         self._large_values: defaultdict[int, list[Cell]] = defaultdict(list)
         self._references: list[tuple[int, bytes, int, int]] = []
         """The partition, key, value id and checksum of each row that has a large value."""
-        self._has_outdated_page = False
+        self._has_two_versions = False
         self._writes = 0
 
     def run(self, damaged: Path, new: Path, on_progress: Callable[[float], None]) -> CopiedRows:
@@ -89,8 +94,17 @@ class _Copier:
         self._copy_large()
         copied = {space: RowCount(*self._tables.total(space)) for space in Space}
         expected = {space: self._totals[space] for space in Space if space in self._totals}
+        differs = self._has_two_versions or not self._match_sums(copied == expected)
         batches, lost_batches = self._replay_log(damaged, new)
-        return CopiedRows(copied, expected, batches, lost_batches, self._has_outdated_page)
+        lost_batches += self._sums.get((NO_SPACE, LOST_BATCHES), (0, 0))[0]
+        return CopiedRows(copied, expected, batches, lost_batches, differs)
+
+    def _match_sums(self, default: bool) -> bool:
+        """Return whether the copy matches the recorded sums, or ``default`` if there are none."""
+        if self._sums.get((NO_SPACE, FOREIGN_WRITES)) != (0, 0):
+            return default
+        recorded = {part: sums for part, sums in self._sums.items() if part[0] and sums[0]}
+        return recorded == self._tables.sums()
 
     def _copy_pages(self, on_progress: Callable[[float], None]) -> None:
         for number in pages_in_use(self._file):
@@ -109,6 +123,8 @@ class _Copier:
                 self._large_values[value_id].append(cell)
             case [int(space), int(rows), int(size_bytes)], True:
                 self._totals[space] = RowCount(rows, size_bytes)
+            case [int(space), int(partition), int(rows), int(checksums), int(), int()], False:
+                self._sums[space, partition] = rows, checksums
         return None
 
     def _copy_large(self) -> None:
@@ -134,7 +150,7 @@ class _Copier:
         assert row.value is not None
         if held == row.value:
             return row
-        self._has_outdated_page = True
+        self._has_two_versions = True
         value = self._merge(held, row.value) if row.space is Space.RECORDS else held
         return RowChange(row.space, row.partition, row.key, value)
 

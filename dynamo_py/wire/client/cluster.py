@@ -76,7 +76,7 @@ class GetRing(Request[Ring], frozen=True):
 UNKNOWN_AGE = -1
 
 
-@part(fields_before=(14, 19, 19))
+@part(fields_before=(14, 19, 19, 20))
 class NodeStatus(Message, frozen=True):
     """The status of one member, as seen by the replying node.
 
@@ -130,6 +130,8 @@ class NodeStatus(Message, frozen=True):
     it is behind. It is 0 if the difference is small enough to be tolerated."""
     region: str = "main"
     """The name of the node's region. Its tokens belong to that region's ring."""
+    is_damaged: bool = False
+    """Whether the node's store has known damage, which one of the status's warnings describes."""
 
 
 @message(19, fields_before=(8,))

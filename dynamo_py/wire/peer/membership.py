@@ -295,7 +295,7 @@ class ElectFounder(Request[FounderVote], frozen=True):
     ballots."""
 
 
-@message(23, fields_before=(12, 15, 15))
+@message(23, fields_before=(12, 15, 15, 18))
 class NodeFacts(Message, frozen=True):
     """The reply to `GetNodeFacts`, with one node's contribution to the cluster status."""
 
@@ -343,6 +343,8 @@ class NodeFacts(Message, frozen=True):
     if they have not been changing since the node started."""
     replica_work: str = ""
     """The node's remaining work for a change of the number of replicas, or empty if it has none."""
+    is_damaged: bool = False
+    """Whether the node's store has known damage, which one of its ``warnings`` describes."""
 
 
 @node_request(22, changes_state=False)

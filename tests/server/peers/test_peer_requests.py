@@ -17,6 +17,7 @@ from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync, HintFigures, PairSync, Sync
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import DrainNode
+from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
 from dynamo_py.wire.client.values import Get, Put, Quorum, Scan
 from dynamo_py.wire.codec import encode_body
@@ -61,6 +62,7 @@ REPORTS = {
     GetHints: lambda asked: HINTS,
     GetSync: lambda asked: SYNC if asked.compare else Sync([], []),
     GetActivity: lambda asked: ACTIVITY,
+    Scrub: lambda asked: ScrubReport([], [], []),
 }
 
 

@@ -25,7 +25,8 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
     """Return the summary of a new backup.
 
     ``saved_buckets`` are the buckets that have keys in any state of the backup's chain. The exit
-    status is 1 if a bucket or prefix that the user named has no keys in any of those states.
+    status is 1 if a bucket or prefix that the user named has no keys in any of those states, or if
+    the store is damaged.
     """
     done = "saved"
     _note_if_no_cut(manifest)
@@ -38,6 +39,8 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
             )
         done = f"and {counted(manifest.deleted, 'delete')} saved in an increment"
     answer = _answer(manifest, manifest.keys, done, _run_fields(manifest))
+    if manifest.damage:
+        return answer._replace(status=ExitStatus.ANSWER_IS_NO)
     prefix = manifest.scope.prefix
     missing = [bucket for bucket in manifest.scope.buckets if bucket not in saved_buckets]
     if missing or (prefix and not saved_buckets):
@@ -101,6 +104,16 @@ def _note_if_behind(chain: Chain) -> None:
             return
 
 
+def why_degraded(manifest: Manifest) -> str:
+    """Return the explanation for a backup that may lack acknowledged writes."""
+    if not manifest.damage:
+        return DEGRADED
+    return (
+        f"keys may be missing or outdated, because the store was damaged ({manifest.damage[0]}):"
+        " keep your earlier backups, and run `dyn-cli scrub`"
+    )
+
+
 def cut_fields(manifest: Manifest) -> dict[str, object]:
     """Return the JSON fields that say which time a backup shows, and how exactly."""
     cut = {"time": manifest.time, "cut": bool(manifest.cut), "cut_problem": _cut_problem(manifest)}
@@ -139,12 +152,13 @@ def _answer(manifest: Manifest, keys: dict[str, int], done: str, more: dict[str,
     """Return a summary with the number of keys in each bucket."""
     total = sum(keys.values())
     if manifest.degraded:
-        note(DEGRADED)
+        note(why_degraded(manifest))
     time = f"{manifest.cut} (a consistent cut)" if manifest.cut else f"{manifest.began} or later"
     if manifest.lag and manifest.lag.gaps:
         time += f" in region {manifest.lag.region}, which was {describe_lag(manifest.lag)}"
     return Answer(
         {"buckets": keys, "keys": total, "began": manifest.began, "degraded": manifest.degraded}
+        | {"damage": manifest.damage}
         | cut_fields(manifest)
         | more,
         (

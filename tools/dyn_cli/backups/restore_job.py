@@ -13,7 +13,7 @@ import click
 from msgspec.structs import replace
 
 from dyn_cli.backups import backup_report, restore_report
-from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, describe_faults
+from dyn_cli.framework.bulk_options import WAIT_S, describe_faults
 from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import AnswerIsNo, Refused
@@ -86,7 +86,7 @@ def run_restore(
         note(f"using the state as of {manifest.time}, from {chain.last.place}")
     backup_report.note_limits(chain)
     if manifest.degraded:
-        note(f"this backup is degraded: {DEGRADED}")
+        note(f"this backup is degraded: {backup_report.why_degraded(manifest)}")
     wanted = Wanted(scope, flags.replace or (flags.verify and not flags.merge), rename_to)
 
     async def run(store: Store) -> Answer:

@@ -1,0 +1,28 @@
+"""Verifies the source of a backup, if no second replica would have revealed missing or old rows."""
+
+from __future__ import annotations
+
+from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.client.scrubbing import scrub
+from dynamo_py.errors import NodeUnavailable, ProtocolError
+from dynamo_py.wire.client.cluster import GetRing
+
+
+async def find_damage(requests: Requests, prefix: bytes, *, wait_s: float) -> list[str]:
+    """Scrub the client's region if it keeps only one replica, and describe any damage.
+
+    Call this after reading the keys, so that it also covers damage that occurred meanwhile. The
+    user must be allowed to read ``prefix``. Raises `NodeUnavailable` if a node does not finish.
+    """
+    ring = await ask_for(requests, GetRing(), timeout_s=wait_s)
+    owners = sorted({ring.nodes[at].name for at in ring.owners if at >= 0})
+    if min(ring.replicas, len(owners)) != 1:
+        return []
+    try:
+        report = await scrub(requests, owners, prefix=prefix, wait_s=wait_s, on_progress=bool)
+    except ProtocolError:  # The node's release cannot scrub.
+        return []
+    if report.silent:
+        names = ", ".join(report.silent)
+        raise NodeUnavailable(f"the data of {names} could not be verified", outcome="not_applied")
+    return [f"{each.node}: {line}" for each in report.nodes for line in each.damage + each.repaired]

@@ -1,0 +1,50 @@
+"""Runs a scrub on the nodes, and waits for its result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.errors import DynamoError
+from dynamo_py.wire.client.scrub import NodeScrub, Scrub, ScrubReport
+
+POLL_S, POLL_S_MAX = 0.01, 0.5
+"""Polling backs off exponentially from `POLL_S` to `POLL_S_MAX`."""
+
+
+async def scrub(
+    requests: Requests,
+    nodes: Sequence[str],
+    *,
+    prefix: bytes = b"",
+    wait_s: float,
+    on_progress: Callable[[float], object],
+) -> ScrubReport:
+    """Scrub the named nodes, or all members, and return the result of those that have finished.
+
+    The user must be allowed to read ``prefix``. A node that does not reply for ``wait_s`` seconds
+    is reported as silent. ``on_progress`` receives the share of the rows that has been verified.
+    """
+    latest: dict[str, NodeScrub] = {}
+    older: set[str] = set()
+    heard_s, pause_s = requests.monotonic(), POLL_S
+    while True:
+        asked = Scrub(prefix, list(nodes), [(name, each.run) for name, each in latest.items()])
+        try:
+            report = await ask_for(requests, asked, timeout_s=wait_s)
+        except DynamoError as error:
+            if not error.retryable or requests.monotonic() >= heard_s + wait_s:
+                raise
+        else:
+            latest |= {each.node: each for each in report.nodes}
+            older.update(report.older)
+            running = [each.node for each in report.nodes if not each.is_finished]
+            nodes = running + report.silent
+            heard_s = requests.monotonic() if running else heard_s
+            if not nodes or requests.monotonic() >= heard_s + wait_s:
+                finished = sorted(each for each in latest.values() if each.is_finished)
+                return ScrubReport(finished, sorted(older), report.silent)
+            total = sum(each.rows_total for each in latest.values())
+            on_progress(min(1, sum(each.rows for each in latest.values()) / max(1, total)))
+        await requests.pause(pause_s)
+        pause_s = min(2 * pause_s, POLL_S_MAX)

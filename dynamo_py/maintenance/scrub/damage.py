@@ -1,0 +1,151 @@
+"""Keeps track of the damaged parts of a store, describes them, and repairs them if it can.
+
+    damaged part        reads meanwhile                        remedy
+    records             the replica is not in sync, unless     the replica bootstraps again, if
+                        only known rows are affected           another node has the partition
+    secondary index     no replica is in sync                  the index is built again
+    change log          no replica is in sync                  the log starts again
+    due index           unaffected                             the index is built again
+    other metadata      the replica is not in sync             none
+    hints               unaffected                             none
+    an unknown part     unaffected                             all of the above
+
+A remedy adds and replaces rows, so it cannot repair a malformed page.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.maintenance.index_builder import IndexBuilder
+from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.change_log.rows import CHANGES
+from dynamo_py.replica.index.index import ENTRIES
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engines.scrub import WHOLE, Part, Verdict
+
+DESCRIBED_MAX = 10
+"""Maximum number of parts that a report describes."""
+
+_INDEX, _CHANGE_LOG = Part(Space.META, ENTRIES), Part(Space.META, CHANGES)
+_PROBLEMS = {
+    Verdict.BAD_ROWS: "rows fail their checksums",
+    Verdict.DIFFERS: "rows are missing or outdated",
+    Verdict.MALFORMED: "a page is malformed",
+}
+
+log = get_logger(__name__)
+
+
+def description_of(part: Part, verdict: Verdict) -> str:
+    """Describe the damage of a part, as in ``a page is malformed in the change log``."""
+    names = {WHOLE: "the store", _INDEX: "the secondary index", _CHANGE_LOG: "the change log"}
+    if part in names:
+        name = names[part]
+    elif part.space != Space.META:
+        name = f"the {Space(part.space).name.lower()} of partition {part.partition}"
+    else:
+        name = "the due index" if part.partition <= FIRST_PARTITION else "the metadata"
+    return f"{_PROBLEMS[verdict]} in {name}"
+
+
+class KnownDamage:
+    """The damage that scrubs have found on this node."""
+
+    def __init__(
+        self,
+        copies: StoredCopies,
+        in_sync_replicas: InSyncReplicas,
+        index_builder: IndexBuilder,
+        view: Callable[[], ClusterView],
+    ) -> None:
+        self._copies, self._replicas = copies, in_sync_replicas
+        self._index_builder = index_builder
+        self._view = view
+        self.parts: dict[Part, Verdict] = {}
+        """The parts that are not intact. Do not change this directly."""
+        self.found_count = 0
+        """The number of times that a part was found damaged since the node started."""
+        self.repaired: deque[tuple[int, str]] = deque(maxlen=DESCRIBED_MAX)
+        """The latest damage that has disappeared, each with the id of the scrub that reports it."""
+
+    def set(self, part: Part, verdict: Verdict, run: int) -> None:
+        """Record the latest verdict about a part. The scrub ``run`` will report a repair."""
+        before = self.parts.pop(part, Verdict.INTACT)
+        if verdict:
+            self.parts[part] = verdict
+        if verdict is before:
+            return
+        if verdict:
+            self.found_count += 1
+            log.error("the store is damaged", reason=description_of(part, verdict))
+        elif before is Verdict.DIFFERS:
+            self.repaired.append((run, description_of(part, before)))
+        self._replicas.distrust(
+            partition for each in self.parts.items() for partition in self._unreliable(*each)
+        )
+
+    def _unreliable(self, part: Part, verdict: Verdict) -> range:
+        """Return the partitions whose reads may be wrong without an error."""
+        if part in (_INDEX, _CHANGE_LOG) and verdict is Verdict.DIFFERS:
+            return range(self._view().ring.partitions)
+        if part.space in (Space.RECORDS, Space.META) and verdict is not Verdict.BAD_ROWS:
+            return range(max(0, part.partition), part.partition + 1)
+        return range(0)
+
+    def _has_other_replicas(self) -> bool:
+        return len(self._view().route(0).primaries) > 1
+
+    def start_remedy(self, part: Part) -> bool:
+        """Start to replace the rows of a damaged part. Return False if that is not possible."""
+        copies, partitions = self._copies, range(self._view().ring.partitions)
+        if part == WHOLE:
+            if self.parts[part] is Verdict.MALFORMED or not self._has_other_replicas():
+                return False
+            for partition in partitions:
+                self.start_remedy(Part(Space.RECORDS, partition))
+            return self.start_remedy(_INDEX) and self.start_remedy(_CHANGE_LOG)
+        if part == _INDEX:
+            self._index_builder.start_again()
+        elif part == _CHANGE_LOG:
+            copies.change_log.clock.skip_lost_promises()
+            copies.change_log.start_again()
+        elif part.space == Space.META and FIRST_PARTITION - part.partition in partitions:
+            copies.due.rebuild(FIRST_PARTITION - part.partition)
+        elif part.space == Space.RECORDS and part.partition in partitions:
+            copies.trees.mark_dirty(part.partition)
+            copies.on_damage(part.partition)
+            return self._has_other_replicas()
+        else:
+            return False
+        return True
+
+    def descriptions(self) -> list[str]:
+        """Describe the damaged parts, starting with the worst."""
+        parts = sorted(self.parts.items(), key=lambda each: (-each[1], each[0] == WHOLE, each[0]))
+        lines = list(dict.fromkeys(description_of(*each) for each in parts))
+        if len(lines) > DESCRIBED_MAX:
+            lines[DESCRIBED_MAX - 1 :] = [
+                f"{len(lines) - DESCRIBED_MAX + 1} more parts are damaged"
+            ]
+        return lines
+
+    def advice(self) -> str:
+        """Return the next step for an operator, or "" if nothing is damaged."""
+        if not self.parts:
+            return ""
+        if self._has_other_replicas():
+            return "check its disk, and if the damage stays, start the node on an empty directory"
+        return "check its disk, and then run `dyn-cli salvage` or restore a backup"
+
+    def summary(self) -> str:
+        """Return one line about all damage, or "" if there is none."""
+        if not self.parts:
+            return ""
+        first, *others = self.descriptions()
+        return f"the store is damaged: {first}{' and elsewhere' * bool(others)}; {self.advice()}"

@@ -1,0 +1,229 @@
+"""Decides when each part of the store is scrubbed, and acts on the results.
+
+A part is scrubbed in these cases:
+
+- `INTERVAL_MS` has passed since its last scrub. That time is stored, so a restart repeats at
+  most one part.
+- A read has found a damaged record in it, or its damage may have been repaired.
+- A client has requested a scrub of all parts, which is called a *run*.
+- The node is starting, and its store is so small that this takes only a moment.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+import trio
+
+from dynamo_py.errors import StorageError
+from dynamo_py.maintenance.scrub.damage import KnownDamage
+from dynamo_py.runtime.environment import Offload
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.storage.committer import Committer
+from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.engines.scrub import PART_ROWS, WHOLE, Part, PartState, TableScrub, Verdict
+from dynamo_py.wire.client.scrub import NodeScrub
+
+INTERVAL_MS = 24 * 3600 * 1000
+"""Time between two scrubs of an intact part."""
+CHECK_S = 60.0
+"""Interval at which the node looks for parts that are due, and scrubs those with bad rows again."""
+RECORDED_AGE_MS = 3600 * 1000
+"""Age from which the stored time of a scrub is updated although the result is the same."""
+STEP_ROWS = 512
+"""Number of small rows that one throttle permit covers."""
+STARTUP_ROWS_MAX = 20_000
+"""Maximum size, in small rows, of a store that is scrubbed before the node serves requests."""
+
+
+class Scrubber:
+    """Scrubs one node's store. A store that is not in files has nothing to scrub."""
+
+    def __init__(
+        self,
+        store: Committer,
+        damage: KnownDamage,
+        *,
+        offload: Offload,
+        permit: Callable[[], Awaitable[None]],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self._store = store
+        self._tables = store.engine.scrub if isinstance(store.engine, LoggedEngine) else None
+        self.has_files = self._tables is not None
+        self.damage = damage
+        self._offload, self._permit, self._wall_ms = offload, permit, wall_ms
+        self._states: dict[Part, PartState] = {}
+        self._suspects: set[Part] = set()
+        """The parts to scrub as soon as possible."""
+        self._unremedied: set[Part] = set()
+        self._first_run = wall_ms() + 1
+        """The id of this process's first run. It differs from the ids of earlier processes."""
+        self._requested = self._started = self._finished = self._first_run - 1
+        """The ids of the latest runs that have reached each of these stages."""
+        self._rows_before = self._run_rows = self._run_rows_total = 0
+        self._work = Signal()
+
+    # --- events -----------------------------------------------------------------------------------
+
+    def on_damage(self, partition: int) -> None:
+        """Scrub a partition in which a read has found a damaged record, unless that is known."""
+        if Part(Space.RECORDS, partition) not in self.damage.parts:
+            self._suspect(Part(Space.RECORDS, partition))
+
+    def on_in_sync(self, partition: int) -> None:
+        """Scrub a damaged partition again, because a bootstrap may have repaired it."""
+        if Part(Space.RECORDS, partition) in self.damage.parts:
+            self._suspect(Part(Space.RECORDS, partition))
+
+    def _suspect(self, part: Part) -> None:
+        self._suspects.add(part)
+        self._work.set()
+
+    def report(self, name: str, run: int) -> NodeScrub:
+        """Report the progress of a run on the node ``name``. Request a run if the id is unknown."""
+        if not self._first_run <= run <= self._requested:
+            run = self._requested = self._started + 1
+            self._work.set()
+        has_started = run <= self._started
+        return NodeScrub(
+            name,
+            run,
+            run <= self._finished or not self.has_files,
+            self._run_rows * has_started,
+            self._run_rows_total * has_started,
+            self.damage.descriptions(),
+            [text for its_run, text in self.damage.repaired if its_run >= run],
+            self.damage.advice(),
+        )
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics by name."""
+        return {
+            "damaged_parts": len(self.damage.parts),
+            "damage_found_total": self.damage.found_count,
+            "scrubbed_rows_total": self._tables.rows_read if self._tables else 0,
+        }
+
+    # --- scrubbing --------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Load the known damage, and scrub a small store. Call this before serving requests."""
+        if (tables := self._tables) is None:
+            return
+        with suppress(StorageError):  # `run` meets the same error, and logs it.
+            await self._load(tables)
+            for part, state in self._states.items():
+                if state.verdict:
+                    self._set_verdict(tables, part, state.verdict)
+                    self._suspect(part)
+            parts = list(self._states) if tables.size_in_rows <= STARTUP_ROWS_MAX else [WHOLE]
+            await self._scrub(tables, parts, is_throttled=False)
+
+    async def run(self) -> None:
+        """Scrub the parts that are due or requested, until cancelled. Needs `has_files`."""
+        tables = self._tables
+        assert tables is not None
+        while True:
+            await self._apply_remedies(tables)
+            await self._load(tables)
+            if self._requested > self._finished:
+                await self._scrub_all(tables)
+            else:
+                await self._scrub(tables, self._due(), may_yield=True)
+            if not (self._unremedied or self._suspects or self._requested > self._finished):
+                with trio.move_on_after(CHECK_S):
+                    await self._work.wait()
+
+    async def _load(self, tables: TableScrub) -> None:
+        stored = await self._offload(tables.states)
+        for part, state in stored.items():
+            # The times in memory are newer if the disk has not accepted them.
+            self._states[part] = self._states.get(part, state)._replace(rows=state.rows)
+
+    def _due(self) -> list[Part]:
+        now_ms = self._wall_ms()
+        due = [
+            part
+            for part, state in self._states.items()
+            if abs(now_ms - state.scrubbed_ms) >= INTERVAL_MS or state.verdict is Verdict.BAD_ROWS
+        ]
+        due.sort(key=lambda part: self._states[part].scrubbed_ms)
+        return list(dict.fromkeys([*sorted(self._suspects), *due, WHOLE]))
+
+    async def _scrub_all(self, tables: TableScrub) -> None:
+        self._started = self._requested
+        await self._load(tables)  # A checkpoint may have added parts before the latest request.
+        self._rows_before, self._run_rows = tables.rows_read, 0
+        self._run_rows_total = sum(max(0, state.rows) for state in self._states.values())
+        await self._offload(tables.abandon)
+        await self._scrub(tables, [*sorted(self._states.keys() - {WHOLE}), WHOLE])
+        await self._apply_remedies(tables)
+        self._finished = self._started
+
+    async def _scrub(
+        self,
+        tables: TableScrub,
+        parts: Iterable[Part],
+        *,
+        is_throttled: bool = True,
+        may_yield: bool = False,
+    ) -> None:
+        """Scrub ``parts``. With ``may_yield``, return as soon as there is more urgent work."""
+        queue = deque(parts)
+        rows = STEP_ROWS if is_throttled else STARTUP_ROWS_MAX
+        self._suspects.difference_update(queue)
+        while queue:
+            if is_throttled:
+                await self._permit()
+            verdicts = await self._offload(
+                partial(tables.step, list(islice(queue, rows // PART_ROWS + 1)), rows)
+            )
+            if self._started > self._finished:
+                self._run_rows = tables.rows_read - self._rows_before
+            await self._note(tables, [(queue.popleft(), verdict) for verdict in verdicts])
+            # Only between parts, because a stream of requests could otherwise starve a large part.
+            is_needed = self._suspects or self._unremedied or self._requested > self._finished
+            if may_yield and verdicts and is_needed:
+                return
+
+    async def _note(self, tables: TableScrub, verdicts: list[tuple[Part, Verdict]]) -> None:
+        now_ms, changed = self._wall_ms(), []
+        for part, verdict in verdicts:
+            state = self._states.get(part, PartState(0, 0, Verdict.INTACT))
+            is_old = abs(now_ms - state.scrubbed_ms) >= RECORDED_AGE_MS
+            if part != WHOLE and (is_old or verdict is not state.verdict):
+                self._states[part] = PartState(state.rows, now_ms, verdict)
+                changed.append((part, verdict))
+            if verdict is Verdict.DIFFERS or (
+                verdict and verdict is not self.damage.parts.get(part)
+            ):
+                self._unremedied.add(part)
+            self._set_verdict(tables, part, verdict)
+        if changed:
+            await self._offload(partial(tables.record, changed, now_ms))
+
+    def _set_verdict(self, tables: TableScrub, part: Part, verdict: Verdict) -> None:
+        if verdict is not self.damage.parts.get(part, Verdict.INTACT):
+            self.damage.set(part, verdict, run=self._finished + 1)
+            damaged = self.damage.parts
+            tables.distrust_misses(
+                each.partition for each in damaged if each.space == Space.RECORDS
+            )
+
+    async def _apply_remedies(self, tables: TableScrub) -> None:
+        parts, self._unremedied = sorted(self._unremedied & self.damage.parts.keys()), set()
+        remedied = [part for part in parts if self.damage.start_remedy(part)]
+        differing = [part for part in remedied if self.damage.parts[part] is Verdict.DIFFERS]
+        if differing:
+            # The sums are the only evidence until a restart would resume the remedies.
+            await self._store.drain(durable=True)
+            for part in differing:
+                await self._offload(partial(tables.accept, part))
+            await self._scrub(tables, differing)
+            self._unremedied.difference_update(differing)  # Repeating a remedy at once cannot help.

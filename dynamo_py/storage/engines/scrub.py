@@ -1,0 +1,253 @@
+"""Verifies the SQLite tables in small steps, while checkpoints keep changing them.
+
+The unit of a scrub is a *part*: the rows of one partition in one space. A step reads the next rows
+of a part, and verifies their checksums and their order. After the last row, the number of rows and
+the sum of their checksums must match the table ``sums`` (`dynamo_py.storage.engines.sums`).
+
+No snapshot is kept between steps, because it would make SQLite's log grow. Instead, a checkpoint
+reports its changes, and those to rows that the scrub has passed are added to the scrub's sums.
+
+Threads: the methods block, and may be called from any thread. They exclude checkpoint steps.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from enum import IntEnum
+from pathlib import Path
+from typing import NamedTuple
+
+from dynamo_py.errors import StorageError
+from dynamo_py.storage.engine import Address, DamagedStore, RowChange, Space
+from dynamo_py.storage.engines.sqlite import (
+    ROW_BYTES,
+    ROWS_AFTER,
+    SqliteTables,
+    checksum,
+    is_intact_row,
+)
+from dynamo_py.storage.engines.sqlite_file import damage_marker, open_reader, translated_in_use
+from dynamo_py.storage.engines.sums import LOST_BATCHES, NO_SPACE, adding
+
+PART_ROWS = 8
+"""Number of rows that take about as long to verify as starting and finishing a part."""
+RECORDS_PER_CHECKPOINT = 64
+"""Number of calls to `TableScrub.record` after which SQLite's log is checkpointed."""
+
+_OF_PART = "WHERE space = ? AND partition = ?"
+
+
+class Part(NamedTuple):
+    """The rows of one partition in one `Space`."""
+
+    space: int
+    partition: int
+
+
+WHOLE = Part(NO_SPACE, LOST_BATCHES)
+"""Stands for the whole store, for damage that cannot be attributed to one part."""
+
+
+class Verdict(IntEnum):
+    """The result of scrubbing a part. The numbers are part of the disk format."""
+
+    INTACT = 0
+    BAD_ROWS = 1
+    """Some rows fail their checksums, but no row is missing."""
+    DIFFERS = 2
+    """Rows are missing, old or superfluous, and it is not known which."""
+    MALFORMED = 3
+    """A page cannot be read, or its rows are out of order. Writing cannot repair this."""
+
+
+class PartState(NamedTuple):
+    """The stored size of a part, and the time and result of its last scrub."""
+
+    rows: int
+    scrubbed_ms: int
+    verdict: Verdict
+
+
+class _Scan:
+    """The progress through one part."""
+
+    def __init__(self, part: Part) -> None:
+        self.part = part
+        self.last_key = b""
+        """The last intact key. The counts include every row up to this key."""
+        self.rows = self.checksums = self.bad_rows = 0
+
+
+class TableScrub:
+    """Scrubs the tables of one engine. Its methods raise `StorageError` unless it means damage."""
+
+    def __init__(
+        self,
+        path: Path,
+        tables: SqliteTables,
+        checkpoint_lock: threading.Lock,
+        is_replaced: Callable[[Address], bool],
+    ) -> None:
+        """``is_replaced`` returns whether the commit log has a newer version of a row."""
+        self._path, self._tables = path, tables
+        self._lock = checkpoint_lock
+        self._is_replaced = is_replaced
+        self._scan: _Scan | None = None
+        self._left = 0
+        """The number of small rows that the current step may still read."""
+        self._surplus: dict[Part, tuple[int, int]] = {}
+        """How far the rows and the checksums of each differing part exceed the stored sums."""
+        self._records = 0
+        self.rows_read = 0
+        """The number of rows that have been verified since the engine was opened."""
+
+    @property
+    def size_in_rows(self) -> int:
+        """The number of small rows that would take as long to scrub as the tables."""
+        totals = map(self._tables.total, Space)
+        return sum(rows + size_bytes // ROW_BYTES for rows, size_bytes in totals)
+
+    def states(self) -> dict[Part, PartState]:
+        """Return the state of `WHOLE`, and of each part that has ever had a row."""
+        found = {WHOLE: PartState(0, 0, Verdict.INTACT)}
+        with suppress(DamagedStore), self._reading() as reader:  # Scrubbing `WHOLE` reports this.
+            for space, partition, rows, scrubbed_ms, verdict in reader.execute(
+                "SELECT space, partition, coalesce(rows | 0, 0), coalesce(scrubbed_ms | 0, 0),"
+                " coalesce(verdict & 3, 0) FROM sums WHERE space IN (1, 2, 3)"
+                " AND typeof(partition) = 'integer'"
+            ):
+                found[Part(space, partition)] = PartState(rows, scrubbed_ms, Verdict(verdict))
+        return found
+
+    def step(self, parts: Iterable[Part], rows: int) -> list[Verdict]:
+        """Verify about ``rows`` small rows, and return the verdicts of the parts that are finished.
+
+        The parts are scrubbed in order. The first continues where the last step has left it.
+        """
+        verdicts: list[Verdict] = []
+        self._left = rows
+        try:
+            with self._reading() as reader:
+                for part in parts:
+                    self._left -= PART_ROWS
+                    verdict = self._whole(reader) if part == WHOLE else self._continue(reader, part)
+                    if verdict is not None:
+                        self._scan = None
+                        verdicts.append(verdict)
+                    if self._left <= 0:
+                        break
+        except DamagedStore:
+            verdicts.append(Verdict.MALFORMED)
+        return verdicts
+
+    def abandon(self) -> None:
+        """Make the next step start at the first row of its part."""
+        with self._lock:
+            self._scan = None
+
+    @contextmanager
+    def _reading(self) -> Iterator[sqlite3.Connection]:
+        # A new connection has no cached pages, which would hide damage.
+        with self._lock:
+            try:
+                with closing(open_reader(self._path)) as reader:
+                    reader.execute("BEGIN")
+                    yield reader
+            except (sqlite3.Error, MemoryError) as error:
+                self._scan = None
+                raise translated_in_use(error, self._path) from error
+
+    def _continue(self, reader: sqlite3.Connection, part: Part) -> Verdict | None:
+        """Verify more rows of a part. Return None if some remain."""
+        if self._scan is None or self._scan.part != part:
+            self._scan = _Scan(part)
+        scan, space = self._scan, Space(part.space)
+        for row in reader.execute(ROWS_AFTER[space], (part.partition, scan.last_key)):
+            _, key, value, stored_sum = row
+            self.rows_read += 1
+            scan.rows += 1
+            scan.checksums += stored_sum or 0
+            if not is_intact_row(space, row):
+                scan.bad_rows += not self._is_replaced((space, part.partition, key))
+                continue
+            if key <= scan.last_key or row[0] != part.partition:
+                return Verdict.MALFORMED
+            scan.last_key = key
+            self._left -= 1 + len(value) // ROW_BYTES
+            if self._left <= 0:
+                return None
+        return self._compare(reader, scan)
+
+    def _compare(self, reader: sqlite3.Connection, scan: _Scan) -> Verdict:
+        query = f"SELECT coalesce(rows | 0, 0), coalesce(checksums | 0, 0) FROM sums {_OF_PART}"
+        rows, checksums = reader.execute(query, scan.part).fetchone() or (0, 0)
+        self._surplus.pop(scan.part, None)
+        # The damage of a bad row may be in its checksum.
+        if scan.rows == rows and (scan.checksums == checksums or scan.bad_rows):
+            return Verdict.BAD_ROWS if scan.bad_rows else Verdict.INTACT
+        self._surplus[scan.part] = scan.rows - rows, scan.checksums - checksums
+        return Verdict.DIFFERS
+
+    def _whole(self, reader: sqlite3.Connection) -> Verdict:
+        if damage_marker(self._path).exists():
+            return Verdict.MALFORMED
+        # The totals are older than the sums, so they also reveal a loss under an earlier release.
+        (differs,) = reader.execute(
+            "SELECT EXISTS (SELECT * FROM totals WHERE space > 0 AND rows IS NOT"
+            " (SELECT coalesce(sum(rows), 0) FROM sums WHERE sums.space = totals.space))"
+            f" OR EXISTS (SELECT * FROM sums {_OF_PART} AND rows)",
+            WHOLE,
+        ).fetchone()
+        return Verdict.DIFFERS if differs else Verdict.INTACT
+
+    @contextmanager
+    def following(self, changes: Sequence[RowChange]) -> Iterator[None]:
+        """Account for a checkpoint step that applies changes to distinct rows within the block.
+
+        The caller must hold the checkpoint lock.
+        """
+        scan, self._scan = self._scan, None  # After a failure, the part starts again.
+        for change in changes if scan else ():
+            assert scan is not None
+            address = change.space, change.partition, change.key
+            if address[:2] == scan.part and change.key <= scan.last_key:
+                if (old := self._tables.stored_checksum(*address)) is not None:
+                    scan.rows, scan.checksums = scan.rows - 1, scan.checksums - old
+                if change.value is not None:
+                    scan.rows += 1
+                    scan.checksums += checksum(*address, change.value)
+        yield
+        self._scan = scan
+
+    def distrust_misses(self, partitions: Iterable[int]) -> None:
+        """Make a lookup that finds no record in these partitions verify the adjacent rows."""
+        self._tables.suspect_partitions = frozenset(partitions)
+
+    def record(self, verdicts: Sequence[tuple[Part, Verdict]], now_ms: int) -> None:
+        """Store the results of scrubs, if the disk allows it."""
+        update = f"UPDATE sums SET scrubbed_ms = ?, verdict = ? {_OF_PART}"
+        with self._lock, suppress(StorageError):
+            self._tables.execute([(update, (now_ms, int(v), *part)) for part, v in verdicts])
+            self._records += 1
+            if self._records % RECORDS_PER_CHECKPOINT == 0:
+                self._tables.checkpoint()
+
+    def accept(self, part: Part) -> None:
+        """Make the sums match a part that `Verdict.DIFFERS`, whose rows are being replaced."""
+        statements: list[tuple[str, Sequence[object]]] = []
+        with self._lock:
+            if part == WHOLE:
+                counted = "SELECT coalesce(sum(rows), 0) FROM sums WHERE sums.space = totals.space"
+                statements += [
+                    (f"UPDATE totals SET rows = ({counted}) WHERE space > 0", ()),
+                    (f"UPDATE sums SET rows = 0 {_OF_PART}", WHOLE),
+                ]
+            elif surplus := self._surplus.pop(part, None):
+                statements += [
+                    (adding(1), (*part, *surplus)),
+                    ("UPDATE totals SET rows = rows + ? WHERE space = ?", (surplus[0], part.space)),
+                ]
+            self._tables.execute(statements)

@@ -1,0 +1,71 @@
+"""The table ``sums``, with the number of rows in each partition and the sum of their checksums.
+
+A row's checksum cannot show that the row is missing, or that it is an old version. The sums can,
+because they are changed in the same transaction as the rows, but are stored on other pages.
+
+Earlier releases ignore the table, and so make it wrong. Every release changes the `BATCHES` row of
+``totals`` when it opens the file. A trigger counts those changes, and only this release resets the
+count. If the count is not 0 when the file is opened, the sums are computed again.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+from dynamo_py.storage.engines.sqlite_file import BATCHES, TABLES
+
+STORED_CHECKSUM = "(checksum & 0xFFFFFFFF)"
+"""A row's checksum in SQL. A damaged column must not make a sum overflow."""
+
+NO_SPACE = 0
+"""The ``space`` of the two rows that do not describe a partition."""
+FOREIGN_WRITES, LOST_BATCHES = 0, 1
+"""The ``partition`` of those rows. Their ``rows`` column is a count."""
+
+_INSERT = "INSERT INTO sums (space, partition, rows, checksums)"
+_OR_ADD = (
+    "ON CONFLICT (space, partition) DO UPDATE"
+    " SET rows = rows + excluded.rows, checksums = checksums + excluded.checksums"
+)
+_FOREIGN = f"space = {NO_SPACE} AND partition = {FOREIGN_WRITES}"
+
+CLAIM_WRITES = f"UPDATE sums SET rows = 0 WHERE {_FOREIGN}"
+"""The statement that must follow each change of the `BATCHES` row, in the same transaction."""
+
+COUNT_CHANGE = f"""
+    {_INSERT} SELECT {{space}}, NEW.partition, added, difference FROM (
+        SELECT {{rows}} - count(*) AS added,
+            NEW.checksum - coalesce(sum({STORED_CHECKSUM}), 0) AS difference
+        FROM {{table}} WHERE partition = NEW.partition AND key = NEW.key
+    ) WHERE added OR difference {_OR_ADD};
+"""
+"""The statement with which a trigger counts a change, before it applies that change."""
+
+
+def adding(partitions: int) -> str:
+    """Return a statement that adds to sums. Its parameters are rows of the first four columns."""
+    return f"{_INSERT} VALUES {','.join(['(?,?,?,?)'] * partitions)} {_OR_ADD}"
+
+
+def prepare_sums(writer: sqlite3.Connection) -> None:
+    """Create the table, and compute the sums unless they are up to date. That reads all rows."""
+    writer.execute("BEGIN IMMEDIATE")
+    writer.execute(
+        "CREATE TABLE IF NOT EXISTS sums (space INTEGER, partition INTEGER, rows INTEGER,"
+        " checksums INTEGER, scrubbed_ms INTEGER DEFAULT 0, verdict INTEGER DEFAULT 0,"
+        " PRIMARY KEY (space, partition)) WITHOUT ROWID"
+    )
+    writer.execute(
+        "CREATE TRIGGER IF NOT EXISTS count_foreign_writes AFTER UPDATE OF rows ON totals"
+        f" WHEN NEW.space = {BATCHES} BEGIN UPDATE sums SET rows = rows + 1 WHERE {_FOREIGN}; END"
+    )
+    if writer.execute(f"SELECT rows FROM sums WHERE {_FOREIGN}").fetchone() != (0,):
+        writer.execute(f"DELETE FROM sums WHERE space != {NO_SPACE}")
+        for space, table in TABLES.items():
+            writer.execute(
+                f"{_INSERT} SELECT {space.value}, partition, count(*), sum({STORED_CHECKSUM})"
+                f" FROM {table} WHERE partition NOT NULL GROUP BY partition {_OR_ADD}"
+            )
+        writer.execute(adding(2), (NO_SPACE, FOREIGN_WRITES, 0, 0, NO_SPACE, LOST_BATCHES, 0, 0))
+        writer.execute(CLAIM_WRITES)
+    writer.execute("COMMIT")

@@ -1,0 +1,140 @@
+"""Scrubs of nodes whose files are damaged, and what operators and clients see of the damage."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from damaged_stores import lose_rows, move_log_into_tables, replace_bytes
+from dyn_cli.main import run
+from dynamo_py import CursorExpired, Damaged
+from dynamo_py.client.scrubbing import scrub
+from dynamo_py.maintenance.scrub import scrubber
+from dynamo_py.sync import open_node
+
+KEYS = [f"k{number:02}" for number in range(40)]
+LOST_RECORD = "records WHERE key = CAST('b' || char(0) || 'k07' AS BLOB)"
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory):
+    """A directory with an indexed bucket, and a cursor from before its writes."""
+    directory = tmp_path_factory.mktemp("healthy") / "data"
+    with open_node(directory, partitions=4) as node:
+        node.store.admin.set_bucket("b", index="n", codec="json")
+        bucket = node.store.bucket("b")
+        feed = bucket.changes(follow=False)
+        assert not list(feed)
+        bucket.overwrite_many({key: {"n": 1, "text": f"value-{key}"} for key in KEYS})
+    move_log_into_tables(directory)
+    return directory, feed.cursor
+
+
+@pytest.fixture
+def data(healthy, tmp_path):
+    return shutil.copytree(healthy[0], tmp_path / "data")
+
+
+@pytest.fixture
+def cli(data, capsys):
+    def run_on_data(*arguments):
+        status = run(["--data", str(data), "--json", *map(str, arguments)])
+        return status, json.loads(capsys.readouterr().out)
+
+    return run_on_data
+
+
+def test_a_healthy_store_has_no_damage(cli):
+    status, report = cli("scrub")
+    assert (status, report["is_damaged"]) == (0, False)
+    assert report["nodes"][0]["rows"] > 2 * len(KEYS)
+
+
+@pytest.mark.parametrize("is_small", [True, False])
+def test_a_lost_record_degrades_the_reads_of_its_partition(data, cli, monkeypatch, is_small):
+    lose_rows(data, LOST_RECORD)
+    if not is_small:  # The store then relies on the stored result of its last scrub.
+        monkeypatch.setattr(scrubber, "STARTUP_ROWS_MAX", 0)
+        assert cli("scrub")[0] == 1
+    with open_node(data) as node:
+        bucket = node.store.bucket("b")
+        assert bucket.get("k07").degraded
+        assert not all(bucket.get(key).degraded for key in KEYS)
+        status = node.store.admin.status()
+        assert status.nodes[0].is_damaged
+        assert "rows are missing or outdated in the records" in status.warnings[0]
+        bucket.put("k07", {"n": 2})
+
+
+@pytest.mark.parametrize("damage", [(b"value-k07", b"value-k0!"), (b"b\0k07", b"b\0k0!")])
+def test_the_error_for_a_damaged_record_advises_no_retry(data, damage):
+    replace_bytes(data, *damage)
+    with open_node(data) as node, pytest.raises(Damaged) as error:
+        node.store.bucket("b").get("k07")
+    assert not error.value.retryable
+
+
+def test_writing_a_damaged_record_again_clears_the_report(data, cli):
+    replace_bytes(data, b"value-k07", b"value-k0!")
+    assert cli("scrub")[0] == 1
+    with open_node(data) as node:
+        node.store.bucket("b").put("k07", {"n": 1})
+    assert cli("scrub")[0] == 0
+
+
+def test_a_damaged_index_is_built_again_and_reported_once(data, cli):
+    lose_rows(data, "meta WHERE partition = -2")
+    status, report = cli("scrub")
+    repaired = ["rows are missing or outdated in the secondary index"]
+    assert (status, report["nodes"][0]["repaired"]) == (1, repaired)
+    with open_node(data) as node:
+        assert [each.key for each in node.store.bucket("b").find("n", 1)] == KEYS
+    assert cli("scrub")[0] == 0
+
+
+def test_a_damaged_change_log_expires_its_cursors(healthy, data):
+    lose_rows(data, "meta WHERE partition = -3 AND instr(value, CAST('k07' AS BLOB))")
+    with open_node(data) as node, pytest.raises(CursorExpired):
+        list(node.store.bucket("b").changes(healthy[1], follow=False))
+
+
+@pytest.mark.parametrize("options", [(), ("--incremental",)])
+def test_the_backup_of_a_damaged_store_fails_and_deletes_nothing(data, cli, tmp_path, options):
+    backup = ("backup", tmp_path / "nightly", "--keep", 1, "--timeout", 1)
+    status, good = cli(*backup)
+    assert (status, good["damage"]) == (0, [])
+    lose_rows(data, LOST_RECORD)
+    status, bad = cli(*backup, *options)
+    assert (status, bad["degraded"], bad["deleted"]) == (1, True, [])
+    assert "records of partition" in bad["damage"][0]
+
+
+def test_a_store_that_cannot_be_opened_counts_as_damaged(data, cli):
+    replace_bytes(data, b"SQLite format 3", b"SQLite format !")
+    status, report = cli("scrub")
+    assert (status, "salvage" in report["nodes"][0]["damage"][0]) == (1, True)
+
+
+async def test_a_replica_with_lost_records_is_fetched_again(make_cluster, tmp_path):
+    cluster = make_cluster(partitions=4)
+    await cluster.start_many(3)
+    async with cluster.store_at("n1") as store:
+        await store.bucket("b").overwrite_many(dict.fromkeys(KEYS, b"v"))
+        await cluster.wait_for(lambda: cluster["n3"].stats().keys == len(KEYS))
+        await cluster.stop("n3")
+        lose_rows(tmp_path / "n3", "records")
+        node = await cluster.start("n3")
+        await cluster.wait_for(lambda: len(cluster["n1"].view.up) == 3)
+        report = await scrub(store.low_level.requests, [], wait_s=30, on_progress=bool)
+        assert [(each.damage, bool(each.repaired)) for each in report.nodes] == [
+            ([], False),
+            ([], False),
+            ([], True),
+        ]
+        await cluster.wait_settled()
+        assert node.stats().keys == len(KEYS)
+        assert node.metrics()["damage_found_total"] > node.metrics()["damaged_parts"] == 0

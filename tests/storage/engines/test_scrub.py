@@ -1,0 +1,161 @@
+"""The scrub of the SQLite tables, and the sums that it relies on."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from dynamo_py.errors import Damaged
+from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engines.commit_log import segment_paths
+from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.engines.scrub import WHOLE, Part, Verdict
+from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
+
+FIRST, SECOND = Part(Space.RECORDS, 0), Part(Space.RECORDS, 1)
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "store"
+
+
+def opened(path):
+    return closing(LoggedEngine(path, "none"))
+
+
+def checkpoint(engine):
+    while engine.checkpoint() or engine.log_bytes:
+        pass
+
+
+def fill(path, value=b"a" * 100):
+    """Store 200 records in each of two partitions, and return the content of the file."""
+    with opened(path) as engine:
+        keys = [(number // 200, b"key-%03d" % number) for number in range(400)]
+        engine.apply([RowChange(Space.RECORDS, *key, value) for key in keys])
+        checkpoint(engine)
+    return path.read_bytes()
+
+
+def damage_of(engine):
+    parts, found = sorted(engine.scrub.states(), reverse=True), {}
+    while parts:
+        for verdict in engine.scrub.step(parts, 50):
+            found[parts.pop(0)] = verdict
+    return {part: verdict for part, verdict in found.items() if verdict}
+
+
+def damage_in(path):
+    with opened(path) as engine:
+        return damage_of(engine)
+
+
+def replace_page_of(path, key, source):
+    content = path.read_bytes()
+    start = content.rindex(key) // PAGE_BYTES * PAGE_BYTES
+    end = start + PAGE_BYTES
+    path.write_bytes(content[:start] + source[start:end] + content[end:])
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_checkpoints_during_a_scrub_cause_no_false_alarm(path, seed):
+    random = Random(seed)
+
+    def change():
+        value = random.choice([None, b"", b"v" * 50, random.randbytes(9)] + [b"l" * 3000] * seed)
+        space = Space.RECORDS if seed % 2 else random.choice(list(Space))
+        return RowChange(space, random.randrange(2), b"%d" % random.randrange(150), value)
+
+    with opened(path) as engine:
+        if seed == 3:
+            engine.allow_large_table()
+        verdicts = []
+        for _ in range(40):
+            engine.apply([change() for _ in range(random.choice([3, 150]))])
+            engine.checkpoint(random.choice([5, 300]))
+            verdicts += engine.scrub.step([FIRST], 20 + 10 * seed)
+        checkpoint(engine)
+        engine._check()
+        assert (set(verdicts), damage_of(engine)) == ({Verdict.INTACT}, {})
+        assert len(verdicts) < 40, "no part took several steps"
+
+
+def test_an_old_page_of_the_same_size_is_found_until_it_is_accepted(path):
+    old = fill(path)
+    fill(path, b"b" * 100)
+    replace_page_of(path, b"key-399", old)
+    with opened(path) as engine:
+        assert damage_of(engine) == {SECOND: Verdict.DIFFERS}
+        engine.apply([RowChange(Space.RECORDS, 1, b"key-399", None)])
+        checkpoint(engine)
+        engine.scrub.accept(SECOND)
+        assert damage_of(engine) == {}
+
+
+def test_a_zeroed_page_does_not_stop_the_scrub_of_other_parts(path):
+    content = fill(path)
+    replace_page_of(path, b"key-399", bytes(len(content)))
+    assert damage_in(path) == {SECOND: Verdict.MALFORMED, WHOLE: Verdict.MALFORMED}
+
+
+def test_a_bad_row_is_reported_until_it_is_replaced(path):
+    path.write_bytes(fill(path).replace(b"key-005a", b"key-005b"))
+    with opened(path) as engine:
+        assert damage_of(engine) == {FIRST: Verdict.BAD_ROWS}
+        engine.apply([RowChange(Space.RECORDS, 0, b"key-005", b"new")])
+        assert damage_of(engine) == {}
+
+
+@pytest.mark.parametrize("wrong", [b"key-00!", b"aey-005", b"zey-005"])
+def test_no_lookup_misses_a_record_silently_once_its_partition_is_suspect(path, wrong):
+    path.write_bytes(fill(path).replace(b"key-005", wrong))
+    with opened(path) as engine:
+        assert FIRST in damage_of(engine)
+        engine.scrub.distrust_misses([0])
+        keys = [b"key-%03d" % number for number in range(200)]
+        assert None not in engine.get_records([(0, key) for key in keys]).values()
+        failed = []
+        for key in keys:
+            try:
+                assert engine.get(Space.RECORDS, 0, key) == b"a" * 100
+            except Damaged:
+                failed.append(key)
+        assert b"key-005" in failed
+        assert engine.get(Space.RECORDS, 0, b"key-150-absent") is None
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_the_sums_are_computed_again_after_an_earlier_release(path, is_lost):
+    fill(path)
+    with closing(sqlite3.connect(path)) as older, older:
+        older.execute("UPDATE totals SET rows = rows + 1 - 2 * (rows % 2) WHERE space = 0")
+        older.execute("DELETE FROM records WHERE key = ?", (b"key-005",))
+        if not is_lost:
+            older.execute("UPDATE totals SET rows = rows - 1 WHERE space = 1")
+    assert damage_in(path) == ({WHOLE: Verdict.DIFFERS} if is_lost else {})
+
+
+def test_a_log_that_has_lost_its_end_is_reported_until_that_is_accepted(path):
+    with opened(path) as engine:
+        for key in (b"first", b"last"):
+            engine.apply([RowChange(Space.RECORDS, 0, key, b"v")])
+    for segment in segment_paths(path):
+        segment.write_bytes(segment.read_bytes().partition(b"last")[0])
+    assert damage_in(path) == damage_in(path) == {WHOLE: Verdict.DIFFERS}
+    with opened(path) as engine:
+        assert engine.get(Space.RECORDS, 0, b"first") == b"v"
+        engine.scrub.accept(WHOLE)
+    assert damage_in(path) == {}
+
+
+def test_results_survive_a_restart(path):
+    fill(path)
+    with opened(path) as engine:
+        engine.scrub.record([(SECOND, Verdict.DIFFERS)], 1234)
+    with opened(path) as engine:
+        states = engine.scrub.states()
+    assert (states[FIRST], states[SECOND]) == ((200, 0, 0), (200, 1234, Verdict.DIFFERS))

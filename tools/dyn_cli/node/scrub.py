@@ -1,0 +1,65 @@
+"""The command `scrub`, which verifies the data on the nodes' disks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from dyn_cli.framework.command import command
+from dyn_cli.framework.connection import with_store
+from dyn_cli.framework.failures import ExitStatus
+from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
+from dyn_cli.framework.output import Answer, counted
+from dyn_cli.framework.terminal import progress_line
+from dynamo_py.client import scrubbing
+from dynamo_py.storage.engine import DamagedStore
+from dynamo_py.wire.client.scrub import NodeScrub, ScrubReport
+
+
+@command("scrub")
+@click.argument("node", required=False)
+def scrub(settings: Settings, node: str | None) -> Answer:
+    """Verify the stored data of all nodes, or of NODE, now.
+
+    Nodes also do this by themselves once a day. The exit status is 1 if a node has found damage.
+    --timeout limits only the wait for a node that does not answer.
+    """
+    with progress_line("scrubbing") as show:
+        try:
+            report = with_store(
+                settings,
+                lambda store: scrubbing.scrub(
+                    store.low_level.requests,
+                    [node] if node else [],
+                    wait_s=settings.timeout_s or REQUEST_TIMEOUT_S,
+                    on_progress=lambda share: show(f"{share:.0%} verified"),
+                ),
+                timeout_s=None,
+            )
+        except DamagedStore as error:
+            found = NodeScrub(str(settings.data), 0, True, 0, 0, [error.message], [], "")
+            report = ScrubReport([found], [], [])
+    is_damaged = any(each.damage or each.repaired for each in report.nodes)
+    document = {
+        "is_damaged": is_damaged,
+        "nodes": [
+            {name: getattr(each, name) for name in ("node", "rows", "damage", "repaired", "advice")}
+            for each in report.nodes
+        ],
+        "not_scrubbed": sorted([*report.older, *report.silent]),
+    }
+    status = ExitStatus.NO_QUORUM_OR_TIMED_OUT if document["not_scrubbed"] else ExitStatus.DONE
+    return Answer(document, _lines(report), ExitStatus.ANSWER_IS_NO if is_damaged else status)
+
+
+def _lines(report: ScrubReport) -> Iterator[str]:
+    for each in report.nodes:
+        verdict = "damage found" if each.damage or each.repaired else "no damage"
+        yield f"{each.node}: {counted(each.rows, 'row')} verified, {verdict}"
+        yield from (f"  {line}" for line in each.damage)
+        yield from (f"  {line}, and the node is repairing that" for line in each.repaired)
+        if each.advice:
+            yield f"  {each.advice}"
+    yield from (f"{name}: not scrubbed, because it runs an older release" for name in report.older)
+    yield from (f"{name}: not scrubbed, because it does not answer" for name in report.silent)
