@@ -98,8 +98,7 @@ class Background:
             replica, peers, throttle, self._view, publish_targets=membership.publish_hint_targets
         )
         self._construct_handovers(proposals, in_sync_replicas, peers)
-        self.log_trimmer = self._log_trimmer(config, clock)
-        self.scrubber = self._scrubber(in_sync_replicas, environment, clock)
+        self._construct_upkeep(config, in_sync_replicas, environment, clock)
         self.regrouping = Regrouping(copies, throttle, self._view)
         self.exchange_scheduler = ExchangeScheduler(
             self.anti_entropy, self.bootstrap, interval_s=config.exchange_interval_s
@@ -143,8 +142,11 @@ class Background:
         self.damage_times = DamageTimes()
         self.bootstrap = Bootstrap(in_sync_replicas, exchanges, self.receiver, handover, logs)
 
-    def _log_trimmer(self, config: NodeConfig, clock: Clock) -> LogTrimmer:
-        return LogTrimmer(
+    def _construct_upkeep(
+        self, config: NodeConfig, replicas: InSyncReplicas, environment: Environment, clock: Clock
+    ) -> None:
+        """Construct the parts that trim and verify the local store."""
+        self.log_trimmer = LogTrimmer(
             self._copies.change_log,
             config,
             self._membership.state.partitions,
@@ -152,11 +154,7 @@ class Background:
             wall_ms=clock.wall_ms,
             is_disk_full=lambda: self._copies.store.disk.is_full,
         )
-
-    def _scrubber(
-        self, replicas: InSyncReplicas, environment: Environment, clock: Clock
-    ) -> Scrubber:
-        scrubber = Scrubber(
+        self.scrubber = scrubber = Scrubber(
             self._copies.store,
             KnownDamage(self._copies, replicas, self.index_builder, self._view),
             offload=environment.offload,
@@ -165,7 +163,6 @@ class Background:
         )
         self._copies.on_damage.subscribe(scrubber.on_damage)
         replicas.on_in_sync.subscribe(scrubber.on_in_sync)
-        return scrubber
 
     def _on_rollback(self) -> None:
         self._copies.change_log.stop_all()

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
-import shutil
 import sqlite3
 import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -34,7 +35,7 @@ def format_of(store: Path) -> int:
         return version_of(connection)
 
 
-@pytest.mark.skipif(shutil.which("sqlite3") is None, reason="needs the program sqlite3")
+@pytest.mark.slow
 def test_a_damaged_store_of_a_single_node_is_read_as_far_as_it_can_be(tmp_path):
     data = tmp_path / "data"
     with open_node(data_dir=data, partitions=4) as node:
@@ -54,7 +55,9 @@ def test_a_damaged_store_of_a_single_node_is_read_as_far_as_it_can_be(tmp_path):
     (data / "store.sqlite3-damaged").touch()  # As a node does that has met it.
     with pytest.raises(StorageError, match="is damaged"), open_node(data_dir=data):
         pass
-    subprocess.run(["sh", "-e", "-c", commands()], cwd=tmp_path, check=True)
+    env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    done = subprocess.run(["sh", "-e", "-c", commands()], cwd=tmp_path, env=env, check=False)
+    assert done.returncode == 1
     assert format_of(store) == FORMAT_WITH_LARGE_TABLE
     with open_node(data_dir=data) as node:
         assert KEYS - 20 < len(list(node.store.bucket("b").scan())) < KEYS

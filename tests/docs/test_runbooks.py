@@ -58,6 +58,7 @@ SYMPTOMS = {
     "out of memory": "runtime/test_memory_limits.py::test_memory_is_short_from_the_reserve_on_",
     "commit failed": f"{SIMULATED}a_node_whose_sync_has_failed_takes_writes_again_after_a_restart",
     "commit log damaged": f"{ON_DISK}what_a_damaged_commit_log_has_lost_comes_from_the_others",
+    "the store is damaged": "node/test_scrub.py::test_a_replica_with_lost_records_is_fetched_again",
     "damaged store set aside": DAMAGED_STORE,
     "damaged record": f"{SIMULATED}a_damaged_record_is_repaired_from_the_other_nodes",
     "damaged hints dropped": HINTS,
