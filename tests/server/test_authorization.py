@@ -249,7 +249,7 @@ def commands(group: click.Group, path: str = "") -> list[str]:
 
 
 def test_the_page_says_of_each_command_what_it_needs():
-    local = ("dev ", "node ", "security init", "security renew", "security revoke-")
+    local = ("dev ", "node ", "salvage", "security init", "security renew", "security revoke-")
     _, _, chapter = (DOCS / "USERS.md").read_text().partition("\n## What a right allows\n")
     rows = re.findall(r"^\| (`.+?`) \| (.+?) \|$", chapter, re.M)
     needs = {
