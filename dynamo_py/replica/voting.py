@@ -65,7 +65,7 @@ class InSyncReplicas:
         else:
             self._in_sync.add(partition)
             self.clear_lost([partition])
-            if not self.is_suspended:
+            if self.is_voting(partition):
                 self.on_in_sync(partition)
 
     def voting(self) -> Set[int]:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import json
 import shutil
+import sqlite3
+from contextlib import closing
 
 import pytest
+import trio.testing
 
+import dynamo_py
 from damaged_stores import lose_rows, move_log_into_tables, replace_bytes
 from dyn_cli.main import run
 from dynamo_py import CursorExpired, Damaged
 from dynamo_py.client.scrubbing import scrub
 from dynamo_py.maintenance.scrub import scrubber
+from dynamo_py.storage.engines.scrub import TableScrub
 from dynamo_py.sync import open_node
 
 KEYS = [f"k{number:02}" for number in range(40)]
@@ -68,6 +73,24 @@ def test_a_lost_record_degrades_the_reads_of_its_partition(data, cli, monkeypatc
         assert status.nodes[0].is_damaged
         assert "rows are missing or outdated in the records" in status.warnings[0]
         bucket.put("k07", {"n": 2})
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+async def test_damage_without_a_remedy_is_not_scrubbed_continuously(data, monkeypatch, is_recorded):
+    lose_rows(data, LOST_RECORD)
+    if not is_recorded:  # Without its sums, the loss cannot be attributed to a partition.
+        with closing(sqlite3.connect(data / "store.sqlite3")) as connection, connection:
+            connection.execute("DROP TABLE sums")
+    steps, step = iter(range(10)), TableScrub.step
+
+    def limited_step(*arguments):
+        assert next(steps, None) is not None, "the scrub does not rest"
+        return step(*arguments)
+
+    monkeypatch.setattr(TableScrub, "step", limited_step)
+    async with dynamo_py.open_node(data) as node:
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        assert (await node.store.admin.status()).nodes[0].is_damaged
 
 
 @pytest.mark.parametrize("damage", [(b"value-k07", b"value-k0!"), (b"b\0k07", b"b\0k0!")])

@@ -129,13 +129,14 @@ class Scrubber:
         """Scrub the parts that are due or requested, until cancelled. Needs `has_files`."""
         tables = self._tables
         assert tables is not None
+        await self._apply_remedies(tables)
         while True:
-            await self._apply_remedies(tables)
             await self._load(tables)
             if self._requested > self._finished:
                 await self._scrub_all(tables)
             else:
                 await self._scrub(tables, self._due(), may_yield=True)
+                await self._apply_remedies(tables)
             if not (self._unremedied or self._suspects or self._requested > self._finished):
                 with trio.move_on_after(CHECK_S):
                     await self._work.wait()
