@@ -136,6 +136,15 @@ def test_the_backup_of_a_damaged_store_fails_and_deletes_nothing(data, cli, tmp_
     assert "records of partition" in bad["damage"][0]
 
 
+def test_a_scrub_that_keeps_failing_is_reported_as_not_done(cli, monkeypatch):
+    def fail(*arguments):
+        raise dynamo_py.StorageError("disk I/O error")
+
+    monkeypatch.setattr(TableScrub, "step", fail)
+    status, report = cli("scrub", "--timeout", 0.1)
+    assert (status, report["is_damaged"], report["not_scrubbed"]) == (4, False, ["data"])
+
+
 def test_a_store_that_cannot_be_opened_counts_as_damaged(data, cli):
     replace_bytes(data, b"SQLite format 3", b"SQLite format !")
     status, report = cli("scrub")

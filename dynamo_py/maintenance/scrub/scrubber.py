@@ -67,6 +67,8 @@ class Scrubber:
         self._requested = self._started = self._finished = self._first_run - 1
         """The ids of the latest runs that have reached each of these stages."""
         self._rows_before = self._run_rows = self._run_rows_total = 0
+        self._failure = ""
+        """The error that has interrupted the scrubs, until they have caught up again."""
         self._work = Signal()
 
     # --- events -----------------------------------------------------------------------------------
@@ -86,7 +88,12 @@ class Scrubber:
         self._work.set()
 
     def report(self, name: str, run: int) -> NodeScrub:
-        """Report the progress of a run on the node ``name``. Request a run if the id is unknown."""
+        """Report the progress of a run on the node ``name``. Request a run if the id is unknown.
+
+        Raises `StorageError` while scrubs fail, because the client would otherwise wait forever.
+        """
+        if self._failure:
+            raise StorageError(self._failure)
         if not self._first_run <= run <= self._requested:
             run = self._requested = self._started + 1
             self._work.set()
@@ -129,6 +136,13 @@ class Scrubber:
         """Scrub the parts that are due or requested, until cancelled. Needs `has_files`."""
         tables = self._tables
         assert tables is not None
+        try:
+            await self._run(tables)
+        except StorageError as error:
+            self._failure = error.message
+            raise
+
+    async def _run(self, tables: TableScrub) -> None:
         await self._apply_remedies(tables)
         while True:
             await self._load(tables)
@@ -137,6 +151,7 @@ class Scrubber:
             else:
                 await self._scrub(tables, self._due(), may_yield=True)
                 await self._apply_remedies(tables)
+            self._failure = ""
             if not (self._unremedied or self._suspects or self._requested > self._finished):
                 with trio.move_on_after(CHECK_S):
                     await self._work.wait()

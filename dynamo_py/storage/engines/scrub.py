@@ -92,7 +92,8 @@ class TableScrub:
         is_replaced: Callable[[Address], bool],
     ) -> None:
         """``is_replaced`` returns whether the commit log has a newer version of a row."""
-        self._path, self._tables = path, tables
+        self._path = path.absolute()  # Each step opens it, and the program may change directory.
+        self._tables = tables
         self._lock = checkpoint_lock
         self._is_replaced = is_replaced
         self._scan: _Scan | None = None

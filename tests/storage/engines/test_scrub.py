@@ -84,6 +84,14 @@ def test_checkpoints_during_a_scrub_cause_no_false_alarm(path, seed):
         assert len(verdicts) < 40, "no part took several steps"
 
 
+def test_a_scrub_works_after_the_program_has_changed_its_directory(path, monkeypatch):
+    fill(path)
+    monkeypatch.chdir(path.parent)
+    with opened(path.name) as engine:
+        monkeypatch.chdir(path.parent.parent)
+        assert damage_of(engine) == {}
+
+
 def test_an_old_page_of_the_same_size_is_found_until_it_is_accepted(path):
     old = fill(path)
     fill(path, b"b" * 100)

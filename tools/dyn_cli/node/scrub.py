@@ -62,4 +62,5 @@ def _lines(report: ScrubReport) -> Iterator[str]:
         if each.advice:
             yield f"  {each.advice}"
     yield from (f"{name}: not scrubbed, because it runs an older release" for name in report.older)
-    yield from (f"{name}: not scrubbed, because it does not answer" for name in report.silent)
+    for name in report.silent:
+        yield f"{name}: not scrubbed, because it does not answer, or has logged a disk error"
