@@ -567,7 +567,8 @@ class SqliteTables:
         stored: list[object] = []
         removed: list[object] = []
         space, size_bytes = changes[0].space, 0
-        sums = [(space, each.partition, -each.rows, -each.checksums) for each in replaced]
+        # One row per partition, because two could exceed the number of variables in a statement.
+        sums = {each.partition: (-each.rows, -each.checksums) for each in replaced}
         for partition, its_changes in groupby(changes, _partition_of):
             first, checksums = len(stored), 0
             for change in its_changes:
@@ -580,9 +581,11 @@ class SqliteTables:
                     checksums += sum_
                     size_bytes += len(key) + len(value)
             if len(stored) > first:
-                sums.append((space, partition, (len(stored) - first) // 4, checksums))
+                count, total = sums.get(partition, (0, 0))
+                sums[partition] = count + (len(stored) - first) // 4, total + checksums
         if sums:
-            self._writer.execute(adding(len(sums)), [*chain(*sums)])
+            added = [(space, partition, *its_sums) for partition, its_sums in sums.items()]
+            self._writer.execute(adding(len(sums)), [*chain(*added)])
         old_rows = sum(each.rows for each in replaced)
         old_bytes = sum(each.size_bytes for each in replaced)
         if stored:

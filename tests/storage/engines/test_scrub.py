@@ -167,3 +167,11 @@ def test_results_survive_a_restart(path):
     with opened(path) as engine:
         states = engine.scrub.states()
     assert (states[FIRST], states[SECOND]) == ((200, 0, 0), (200, 1234, Verdict.DIFFERS))
+
+
+def test_the_sums_of_the_largest_step_fit_into_one_statement(path):
+    with opened(path) as engine:
+        engine._tables._writer.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 32_766)
+        for value in (b"old", b"new"):
+            engine._tables.apply([RowChange(Space.META, at, b"k", value) for at in range(4096)])
+        engine._check()
