@@ -122,7 +122,9 @@ class LoggedEngine:
                 self._sequence = self._log.complete_until
             self._set_full()
             if self._log.complete_until is not None:
-                self._tables.execute([(adding(1), (*WHOLE, self._log.lost_batches, 0))])
+                # A power failure may leave gaps among unsynced batches, even on an intact disk.
+                if durability == "commit" or self._sequence < self._tables.closed_at:
+                    self._tables.execute([(adding(1), (*WHOLE, self._log.lost_batches, 0))])
                 # Empty the log now, because the numbers of its batches will be reused.
                 self._move_all()
                 self._tables.mark_closed(self._sequence)

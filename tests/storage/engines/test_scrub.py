@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 from contextlib import closing
 from random import Random
@@ -158,6 +159,19 @@ def test_a_log_that_has_lost_its_end_is_reported_until_that_is_accepted(path):
         assert engine.get(Space.RECORDS, 0, b"first") == b"v"
         engine.scrub.accept(WHOLE)
     assert damage_in(path) == {}
+
+
+@pytest.mark.parametrize("durability", ["commit", "interval", "none"])
+def test_a_gap_in_the_log_after_a_crash_is_damage_only_if_commits_are_synced(tmp_path, durability):
+    (running := tmp_path / "running").mkdir()
+    with closing(LoggedEngine(running / "store", durability)) as engine:
+        for key in (b"first", b"second", b"last"):
+            engine.apply([RowChange(Space.RECORDS, 0, key, b"v")])
+        path = shutil.copytree(running, tmp_path / "crashed") / "store"
+    for segment in segment_paths(path):
+        segment.write_bytes(segment.read_bytes().replace(b"second", bytes(6)))
+    with closing(LoggedEngine(path, durability)) as engine:
+        assert damage_of(engine) == ({WHOLE: Verdict.DIFFERS} if durability == "commit" else {})
 
 
 def test_results_survive_a_restart(path):
