@@ -79,6 +79,8 @@ class _Scan:
         self.last_key = b""
         """The last intact key. The counts include every row up to this key."""
         self.rows = self.checksums = self.bad_rows = 0
+        self.excess = 0
+        """How far the stored checksums of the bad rows exceed the checksums of their contents."""
 
 
 class TableScrub:
@@ -167,12 +169,14 @@ class TableScrub:
             self._scan = _Scan(part)
         scan, space = self._scan, Space(part.space)
         for row in reader.execute(ROWS_AFTER[space], (part.partition, scan.last_key)):
-            _, key, value, stored_sum = row
+            _, key, value, _, stored_sum = row
             self.rows_read += 1
             scan.rows += 1
-            scan.checksums += stored_sum or 0
+            scan.checksums += stored_sum
             if not is_intact_row(space, row):
                 scan.bad_rows += not self._is_replaced((space, part.partition, key))
+                if type(key) is type(value) is bytes:
+                    scan.excess += stored_sum - checksum(space, part.partition, key, value)
                 continue
             if key <= scan.last_key or row[0] != part.partition:
                 return Verdict.MALFORMED
@@ -186,6 +190,11 @@ class TableScrub:
         query = f"SELECT coalesce(rows | 0, 0), coalesce(checksums | 0, 0) FROM sums {_OF_PART}"
         rows, checksums = reader.execute(query, scan.part).fetchone() or (0, 0)
         self._surplus.pop(scan.part, None)
+        if scan.excess and (scan.rows, scan.checksums) == (rows, checksums + scan.excess):
+            # Only checksums are damaged. Replacing their rows will subtract them from the sum.
+            with suppress(StorageError):  # A part with bad rows is soon scrubbed again.
+                self._tables.execute([(adding(1), (*scan.part, 0, scan.excess))])
+            checksums = scan.checksums
         # The damage of a bad row may be in its checksum.
         if scan.rows == rows and (scan.checksums == checksums or scan.bad_rows):
             return Verdict.BAD_ROWS if scan.bad_rows else Verdict.INTACT

@@ -126,9 +126,14 @@ _ROW = " FROM {table} WHERE partition = ? AND key = ?"
 _SELECT = _for_each_space("SELECT value, checksum" + _ROW)
 _LENGTH = _for_each_space(f"SELECT {_VALUE_BYTES}" + _ROW)
 _CHECKSUM = _for_each_space(f"SELECT coalesce({STORED_CHECKSUM}, 0)" + _ROW)
-_WHOLE_ROWS = f"SELECT partition, key, {_VALUE}, {STORED_CHECKSUM} FROM {{table}}"
+# One flipped bit turns a key into text, which lookups miss although its bytes are unchanged.
+_WHOLE_ROWS = (
+    f"SELECT partition, key, CASE typeof(key) WHEN 'blob' THEN {_VALUE} END, checksum,"
+    f" coalesce({STORED_CHECKSUM}, 0) FROM {{table}}"
+)
 ROWS_AFTER = _for_each_space(f"{_WHOLE_ROWS} WHERE partition = ? AND key > ? ORDER BY key")
-"""The queries for a partition's rows after a key, in the form that `is_intact_row` accepts."""
+"""The queries for a partition's rows after a key, in the form that `is_intact_row` accepts. The last
+column is the row's share of the sum of checksums."""
 _NEIGHBOURS = [
     f"{_WHOLE_ROWS} WHERE partition = ? AND key {side} ? ORDER BY key {order} LIMIT 1".format(
         table=TABLES[Space.RECORDS]
@@ -854,7 +859,7 @@ def _is_intact(
 
 def is_intact_row(space: Space, row: Row) -> bool:
     """Return whether a partition, key, value and checksum fit together. They may have any types."""
-    partition, key, value, stored_checksum = row
+    partition, key, value, stored_checksum, _ = row
     is_typed = type(partition) is int and type(key) is bytes
     return is_typed and _is_intact(value, space, partition, key, stored_checksum)
 

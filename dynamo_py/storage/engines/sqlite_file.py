@@ -134,7 +134,11 @@ def _connect(path: Path, *, mode: str, statements_cached: int) -> sqlite3.Connec
         check_same_thread=False,  # Each batch may be written by a different thread.
         cached_statements=statements_cached,
     )
-    connection.execute(f"PRAGMA cache_size = {-CACHE_BYTES // 1024}")
+    try:
+        connection.execute(f"PRAGMA cache_size = {-CACHE_BYTES // 1024}")  # This reads the schema.
+    except UnicodeDecodeError as error:  # SQLite's message quotes the damaged text.
+        connection.close()
+        raise DamagedStore(f"{path} is damaged: check its disk (malformed schema)") from error
     return connection
 
 

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from dynamo_py.errors import Damaged
-from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 from dynamo_py.storage.engines.commit_log import segment_paths
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Part, Verdict
@@ -117,6 +117,40 @@ def test_a_bad_row_is_reported_until_it_is_replaced(path):
         assert damage_of(engine) == {FIRST: Verdict.BAD_ROWS}
         engine.apply([RowChange(Space.RECORDS, 0, b"key-005", b"new")])
         assert damage_of(engine) == {}
+
+
+@pytest.mark.parametrize("error", [1, 2**40])
+@pytest.mark.parametrize("is_found_first", [True, False])
+def test_a_row_with_a_damaged_checksum_can_be_replaced(path, error, is_found_first):
+    fill(path)
+    with closing(sqlite3.connect(path)) as raw, raw:
+        raw.execute("UPDATE records SET checksum = checksum + ? WHERE key = ?", (error, b"key-005"))
+    with opened(path) as engine:
+        if is_found_first:
+            assert damage_of(engine) == damage_of(engine) == {FIRST: Verdict.BAD_ROWS}
+        engine.apply([RowChange(Space.RECORDS, 0, b"key-005", b"new")])
+        assert damage_of(engine) == {}
+        checkpoint(engine)
+        assert damage_of(engine) == {}
+
+
+def test_a_key_whose_type_is_damaged_is_found(path):
+    content = bytearray(fill(path))
+    content[content.rindex(12 + 2 * len(b"key-005"), 0, content.index(b"key-005") - 1)] |= 1
+    path.write_bytes(content)
+    with opened(path) as engine:
+        assert engine.get(Space.RECORDS, 0, b"key-005") is None
+        assert damage_of(engine) == {FIRST: Verdict.BAD_ROWS}
+
+
+def test_a_schema_that_is_no_longer_text_is_damage(path):
+    content = fill(path)
+    with opened(path) as engine:
+        engine._tables.checkpoint()
+        path.write_bytes(content.replace(b"TABLE hints (", b"TABLE hints \xff"))
+        assert damage_of(engine) == {WHOLE: Verdict.MALFORMED}
+    with pytest.raises(DamagedStore):
+        opened(path)
 
 
 @pytest.mark.parametrize("wrong", [b"key-00!", b"aey-005", b"zey-005"])
