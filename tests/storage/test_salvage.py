@@ -97,6 +97,15 @@ def test_a_healthy_store_is_copied_without_the_rows_of_free_pages(healthy, store
     assert (result.is_complete, found) == (True, healthy[1])
 
 
+def test_a_row_is_copied_if_sqlite_ignores_the_damaged_bit_of_its_offset(healthy, store):
+    content = bytearray(store.read_bytes())
+    for start in range(2 * PAGE_BYTES, len(content), PAGE_BYTES):
+        if content[start] == 10:  # A leaf, whose first offset follows a header of 8 bytes.
+            content[start + 8] |= 0x40
+    store.write_bytes(content)
+    assert salvaged(store)[1] == healthy[1]
+
+
 @pytest.mark.slow
 def test_a_zeroed_page_costs_only_its_own_rows(healthy, store):
     content = store.read_bytes()

@@ -132,8 +132,8 @@ _WHOLE_ROWS = (
     f" coalesce({STORED_CHECKSUM}, 0) FROM {{table}}"
 )
 ROWS_AFTER = _for_each_space(f"{_WHOLE_ROWS} WHERE partition = ? AND key > ? ORDER BY key")
-"""The queries for a partition's rows after a key, in the form that `is_intact_row` accepts. The last
-column is the row's share of the sum of checksums."""
+"""The queries for a partition's rows after a key, in the form that `is_intact_row` accepts. The
+last column is the row's share of the sum of checksums."""
 _NEIGHBOURS = [
     f"{_WHOLE_ROWS} WHERE partition = ? AND key {side} ? ORDER BY key {order} LIMIT 1".format(
         table=TABLES[Space.RECORDS]
@@ -525,6 +525,8 @@ class SqliteTables:
         rows = {space: count for space, count, _, _ in found}
         if set(rows) != {BATCHES, *Space}:
             raise DamagedStore(f"{self._path} is damaged: rows of its table of totals are missing")
+        if any(type(column) is not int for row in found for column in row):
+            raise DamagedStore(f"{self._path} is damaged: one of its totals is not a number")
         sizes = {space: size for space, _, size, _ in found}
         return _Totals(rows.pop(BATCHES) // 2, sizes.pop(BATCHES), rows, sizes)
 

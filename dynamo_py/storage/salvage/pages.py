@@ -120,7 +120,9 @@ def cell_offsets(page: bytes, *, is_interior: bool) -> Iterator[int]:
     """Yield the offset of each cell of a B-tree page. A damaged page has arbitrary offsets."""
     start = 12 if is_interior else 8
     end = start + 2 * int.from_bytes(page[3:5])
-    return (offset for (offset,) in iter_unpack(">H", page[start:end]) if offset >= start)
+    # Like SQLite, ignore the bits that are too high for the page.
+    offsets = (offset % len(page) for (offset,) in iter_unpack(">H", page[start:end]))
+    return (offset for offset in offsets if offset >= start)
 
 
 def pages_in_use(file: PageFile) -> list[int]:

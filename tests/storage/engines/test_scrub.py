@@ -143,6 +143,14 @@ def test_a_key_whose_type_is_damaged_is_found(path):
         assert damage_of(engine) == {FIRST: Verdict.BAD_ROWS}
 
 
+def test_a_total_that_is_no_longer_a_number_is_damage(path):
+    fill(path)
+    with closing(sqlite3.connect(path)) as raw, raw:
+        raw.execute("UPDATE totals SET bytes = NULL WHERE space = 0")
+    with pytest.raises(DamagedStore):
+        opened(path)
+
+
 def test_a_schema_that_is_no_longer_text_is_damage(path):
     content = fill(path)
     with opened(path) as engine:
