@@ -154,15 +154,14 @@ class Background:
             wall_ms=clock.wall_ms,
             is_disk_full=lambda: self._copies.store.disk.is_full,
         )
-        self.scrubber = scrubber = Scrubber(
+        self.scrubber = Scrubber(
             self._copies.store,
             KnownDamage(self._copies, replicas, self.index_builder, self._view),
             offload=environment.offload,
             permit=self.throttle.permit,
             wall_ms=clock.wall_ms,
         )
-        self._copies.on_damage.subscribe(scrubber.on_damage)
-        replicas.on_in_sync.subscribe(scrubber.on_in_sync)
+        replicas.on_in_sync.subscribe(self.scrubber.on_in_sync)
 
     def _on_rollback(self) -> None:
         self._copies.change_log.stop_all()
@@ -277,6 +276,7 @@ class Background:
         self.damage_times.add(partition)
         self.receiver.discard_confirmation(partition)
         self.bootstrap.on_damage(partition)
+        self.scrubber.on_damage(partition)
 
     def on_view(self, view: ClusterView) -> None:
         """Tell the background loops that this node's view of the cluster has changed."""
