@@ -285,8 +285,8 @@ class GetGroup(Group):
     def _not_met(self, answered: Collection[bytes], at: int) -> DynamoError:
         if all(self._records.get(node, [])[at : at + 1] == [None] for node in self._primaries):
             return Damaged(
-                "every replica of this key is damaged on disk: write the key again without reading"
-                " it, or restore it from a backup",
+                "every replica of this key is damaged on disk: replace it with a put that has no"
+                " context",
                 outcome="not_applied",
             )
         primaries = sum(node in self._primaries for node in answered)
