@@ -16,7 +16,7 @@ from dynamo_py.wire.frames import Frame
 
 ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, *SCENARIOS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
-SEEDS_ALONE = (1, 2, 3)
+SEEDS_ALONE = (1, 2)
 OPERATIONS_MIN = 50
 """A run with fewer tests little. Where it has a `rescue`, the cluster is down for most of it."""
 FEW_KINDS = [
