@@ -27,22 +27,22 @@ from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import Space
-from dynamo_py.storage.engines.scrub import WHOLE, Part, Verdict
+from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
 
 DESCRIBED_MAX = 10
 """Maximum number of parts that a report describes."""
 
-_INDEX, _CHANGE_LOG = Part(Space.META, ENTRIES), Part(Space.META, CHANGES)
+_INDEX, _CHANGE_LOG = StorePart(Space.META, ENTRIES), StorePart(Space.META, CHANGES)
 _PROBLEMS = {
-    Verdict.BAD_ROWS: "rows fail their checksums",
-    Verdict.DIFFERS: "rows are missing or outdated",
-    Verdict.MALFORMED: "a page is malformed",
+    Integrity.BAD_ROWS: "rows fail their checksums",
+    Integrity.DIFFERS: "rows are missing or outdated",
+    Integrity.MALFORMED: "a page is malformed",
 }
 
 log = get_logger(__name__)
 
 
-def description_of(part: Part, verdict: Verdict) -> str:
+def description_of(part: StorePart, verdict: Integrity) -> str:
     """Describe the damage of a part, as in ``a page is malformed in the change log``."""
     names = {WHOLE: "the store", _INDEX: "the secondary index", _CHANGE_LOG: "the change log"}
     if part in names:
@@ -67,16 +67,16 @@ class KnownDamage:
         self._copies, self._replicas = copies, in_sync_replicas
         self._index_builder = index_builder
         self._view = view
-        self.parts: dict[Part, Verdict] = {}
+        self.parts: dict[StorePart, Integrity] = {}
         """The parts that are not intact. Do not change this directly."""
         self.found_count = 0
         """The number of times that a part was found damaged since the node started."""
         self.repaired: deque[tuple[int, str]] = deque(maxlen=DESCRIBED_MAX)
         """The latest damage that has disappeared, each with the id of the scrub that reports it."""
 
-    def set(self, part: Part, verdict: Verdict, run: int) -> None:
+    def set(self, part: StorePart, verdict: Integrity, run: int) -> None:
         """Record the latest verdict about a part. The scrub ``run`` will report a repair."""
-        before = self.parts.pop(part, Verdict.INTACT)
+        before = self.parts.pop(part, Integrity.INTACT)
         if verdict:
             self.parts[part] = verdict
         if verdict is before:
@@ -84,31 +84,31 @@ class KnownDamage:
         if verdict:
             self.found_count += 1
             log.error("the store is damaged", reason=description_of(part, verdict))
-        elif before is Verdict.DIFFERS:
+        elif before is Integrity.DIFFERS:
             self.repaired.append((run, description_of(part, before)))
         self._replicas.distrust(
             partition for each in self.parts.items() for partition in self._unreliable(*each)
         )
 
-    def _unreliable(self, part: Part, verdict: Verdict) -> range:
+    def _unreliable(self, part: StorePart, verdict: Integrity) -> range:
         """Return the partitions whose reads may be wrong without an error."""
-        if part in (_INDEX, _CHANGE_LOG) and verdict is Verdict.DIFFERS:
+        if part in (_INDEX, _CHANGE_LOG) and verdict is Integrity.DIFFERS:
             return range(self._view().ring.partitions)
-        if part.space in (Space.RECORDS, Space.META) and verdict is not Verdict.BAD_ROWS:
+        if part.space in (Space.RECORDS, Space.META) and verdict is not Integrity.BAD_ROWS:
             return range(max(0, part.partition), part.partition + 1)
         return range(0)
 
     def _has_other_replicas(self) -> bool:
         return len(self._view().route(0).primaries) > 1
 
-    def start_remedy(self, part: Part) -> bool:
+    def start_remedy(self, part: StorePart) -> bool:
         """Start to replace the rows of a damaged part. Return False if that is not possible."""
         copies, partitions = self._copies, range(self._view().ring.partitions)
         if part == WHOLE:
-            if self.parts[part] is Verdict.MALFORMED or not self._has_other_replicas():
+            if self.parts[part] is Integrity.MALFORMED or not self._has_other_replicas():
                 return False
             for partition in partitions:
-                self.start_remedy(Part(Space.RECORDS, partition))
+                self.start_remedy(StorePart(Space.RECORDS, partition))
             return self.start_remedy(_INDEX) and self.start_remedy(_CHANGE_LOG)
         if part == _INDEX:
             self._index_builder.start_again()

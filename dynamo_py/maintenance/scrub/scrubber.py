@@ -26,7 +26,14 @@ from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.logged import LoggedEngine
-from dynamo_py.storage.engines.scrub import PART_ROWS, WHOLE, Part, PartState, TableScrub, Verdict
+from dynamo_py.storage.engines.scrub import (
+    PART_ROWS,
+    WHOLE,
+    Integrity,
+    PartState,
+    StorePart,
+    TableScrub,
+)
 from dynamo_py.wire.client.scrub import NodeScrub
 
 INTERVAL_MS = 24 * 3600 * 1000
@@ -58,10 +65,10 @@ class Scrubber:
         self.has_files = self._tables is not None
         self.damage = damage
         self._offload, self._permit, self._wall_ms = offload, permit, wall_ms
-        self._states: dict[Part, PartState] = {}
-        self._suspects: set[Part] = set()
+        self._states: dict[StorePart, PartState] = {}
+        self._suspects: set[StorePart] = set()
         """The parts to scrub as soon as possible."""
-        self._unremedied: set[Part] = set()
+        self._unremedied: set[StorePart] = set()
         self._first_run = wall_ms() + 1
         """The id of this process's first run. It differs from the ids of earlier processes."""
         self._requested = self._started = self._finished = self._first_run - 1
@@ -75,15 +82,15 @@ class Scrubber:
 
     def on_damage(self, partition: int) -> None:
         """Scrub a partition in which a read has found a damaged record, unless that is known."""
-        if Part(Space.RECORDS, partition) not in self.damage.parts:
-            self._suspect(Part(Space.RECORDS, partition))
+        if StorePart(Space.RECORDS, partition) not in self.damage.parts:
+            self._suspect(StorePart(Space.RECORDS, partition))
 
     def on_in_sync(self, partition: int) -> None:
         """Scrub a damaged partition again, because a bootstrap may have repaired it."""
-        if Part(Space.RECORDS, partition) in self.damage.parts:
-            self._suspect(Part(Space.RECORDS, partition))
+        if StorePart(Space.RECORDS, partition) in self.damage.parts:
+            self._suspect(StorePart(Space.RECORDS, partition))
 
-    def _suspect(self, part: Part) -> None:
+    def _suspect(self, part: StorePart) -> None:
         self._suspects.add(part)
         self._work.set()
 
@@ -162,12 +169,12 @@ class Scrubber:
             # The times in memory are newer if the disk has not accepted them.
             self._states[part] = self._states.get(part, state)._replace(rows=state.rows)
 
-    def _due(self) -> list[Part]:
+    def _due(self) -> list[StorePart]:
         now_ms = self._wall_ms()
         due = [
             part
             for part, state in self._states.items()
-            if abs(now_ms - state.scrubbed_ms) >= INTERVAL_MS or state.verdict is Verdict.BAD_ROWS
+            if abs(now_ms - state.scrubbed_ms) >= INTERVAL_MS or state.verdict is Integrity.BAD_ROWS
         ]
         due.sort(key=lambda part: self._states[part].scrubbed_ms)
         return list(dict.fromkeys([*sorted(self._suspects), *due, WHOLE]))
@@ -185,7 +192,7 @@ class Scrubber:
     async def _scrub(
         self,
         tables: TableScrub,
-        parts: Iterable[Part],
+        parts: Iterable[StorePart],
         *,
         is_throttled: bool = True,
         may_yield: bool = False,
@@ -208,15 +215,15 @@ class Scrubber:
             if may_yield and verdicts and is_needed:
                 return
 
-    async def _note(self, tables: TableScrub, verdicts: list[tuple[Part, Verdict]]) -> None:
+    async def _note(self, tables: TableScrub, verdicts: list[tuple[StorePart, Integrity]]) -> None:
         now_ms, changed = self._wall_ms(), []
         for part, verdict in verdicts:
-            state = self._states.get(part, PartState(0, 0, Verdict.INTACT))
+            state = self._states.get(part, PartState(0, 0, Integrity.INTACT))
             is_old = abs(now_ms - state.scrubbed_ms) >= RECORDED_AGE_MS
             if part != WHOLE and (is_old or verdict is not state.verdict):
                 self._states[part] = PartState(state.rows, now_ms, verdict)
                 changed.append((part, verdict))
-            if verdict is Verdict.DIFFERS or (
+            if verdict is Integrity.DIFFERS or (
                 verdict and verdict is not self.damage.parts.get(part)
             ):
                 self._unremedied.add(part)
@@ -224,8 +231,8 @@ class Scrubber:
         if changed:
             await self._offload(partial(tables.record, changed, now_ms))
 
-    def _set_verdict(self, tables: TableScrub, part: Part, verdict: Verdict) -> None:
-        if verdict is not self.damage.parts.get(part, Verdict.INTACT):
+    def _set_verdict(self, tables: TableScrub, part: StorePart, verdict: Integrity) -> None:
+        if verdict is not self.damage.parts.get(part, Integrity.INTACT):
             self.damage.set(part, verdict, run=self._finished + 1)
             damaged = self.damage.parts
             tables.distrust_misses(
@@ -235,7 +242,7 @@ class Scrubber:
     async def _apply_remedies(self, tables: TableScrub) -> None:
         parts, self._unremedied = sorted(self._unremedied & self.damage.parts.keys()), set()
         remedied = [part for part in parts if self.damage.start_remedy(part)]
-        differing = [part for part in remedied if self.damage.parts[part] is Verdict.DIFFERS]
+        differing = [part for part in remedied if self.damage.parts[part] is Integrity.DIFFERS]
         if differing:
             # The sums are the only evidence until a restart would resume the remedies.
             await self._store.drain(durable=True)

@@ -40,18 +40,18 @@ RECORDS_PER_CHECKPOINT = 64
 _OF_PART = "WHERE space = ? AND partition = ?"
 
 
-class Part(NamedTuple):
+class StorePart(NamedTuple):
     """The rows of one partition in one `Space`."""
 
     space: int
     partition: int
 
 
-WHOLE = Part(NO_SPACE, LOST_BATCHES)
+WHOLE = StorePart(NO_SPACE, LOST_BATCHES)
 """Stands for the whole store, for damage that cannot be attributed to one part."""
 
 
-class Verdict(IntEnum):
+class Integrity(IntEnum):
     """The result of scrubbing a part. The numbers are part of the disk format."""
 
     INTACT = 0
@@ -68,13 +68,13 @@ class PartState(NamedTuple):
 
     rows: int
     scrubbed_ms: int
-    verdict: Verdict
+    verdict: Integrity
 
 
 class _Scan:
     """The progress through one part."""
 
-    def __init__(self, part: Part) -> None:
+    def __init__(self, part: StorePart) -> None:
         self.part = part
         self.last_key = b""
         """The last intact key. The counts include every row up to this key."""
@@ -101,7 +101,7 @@ class TableScrub:
         self._scan: _Scan | None = None
         self._left = 0
         """The number of small rows that the current step may still read."""
-        self._surplus: dict[Part, tuple[int, int]] = {}
+        self._surplus: dict[StorePart, tuple[int, int]] = {}
         """How far the rows and the checksums of each differing part exceed the stored sums."""
         self._records = 0
         self.rows_read = 0
@@ -113,24 +113,26 @@ class TableScrub:
         totals = map(self._tables.total, Space)
         return sum(rows + size_bytes // ROW_BYTES for rows, size_bytes in totals)
 
-    def states(self) -> dict[Part, PartState]:
+    def states(self) -> dict[StorePart, PartState]:
         """Return the state of `WHOLE`, and of each part that has ever had a row."""
-        found = {WHOLE: PartState(0, 0, Verdict.INTACT)}
+        found = {WHOLE: PartState(0, 0, Integrity.INTACT)}
         with suppress(DamagedStore), self._reading() as reader:  # Scrubbing `WHOLE` reports this.
             for space, partition, rows, scrubbed_ms, verdict in reader.execute(
                 "SELECT space, partition, coalesce(rows | 0, 0), coalesce(scrubbed_ms | 0, 0),"
                 " coalesce(verdict & 3, 0) FROM sums WHERE space IN (1, 2, 3)"
                 " AND typeof(partition) = 'integer'"
             ):
-                found[Part(space, partition)] = PartState(rows, scrubbed_ms, Verdict(verdict))
+                found[StorePart(space, partition)] = PartState(
+                    rows, scrubbed_ms, Integrity(verdict)
+                )
         return found
 
-    def step(self, parts: Iterable[Part], rows: int) -> list[Verdict]:
+    def step(self, parts: Iterable[StorePart], rows: int) -> list[Integrity]:
         """Verify about ``rows`` small rows, and return the verdicts of the parts that are finished.
 
         The parts are scrubbed in order. The first continues where the last step has left it.
         """
-        verdicts: list[Verdict] = []
+        verdicts: list[Integrity] = []
         self._left = rows
         try:
             with self._reading() as reader:
@@ -143,7 +145,7 @@ class TableScrub:
                     if self._left <= 0:
                         break
         except DamagedStore:
-            verdicts.append(Verdict.MALFORMED)
+            verdicts.append(Integrity.MALFORMED)
         return verdicts
 
     def abandon(self) -> None:
@@ -163,7 +165,7 @@ class TableScrub:
                 self._scan = None
                 raise translated_in_use(error, self._path) from error
 
-    def _continue(self, reader: sqlite3.Connection, part: Part) -> Verdict | None:
+    def _continue(self, reader: sqlite3.Connection, part: StorePart) -> Integrity | None:
         """Verify more rows of a part. Return None if some remain."""
         if self._scan is None or self._scan.part != part:
             self._scan = _Scan(part)
@@ -179,14 +181,14 @@ class TableScrub:
                     scan.excess += stored_sum - checksum(space, part.partition, key, value)
                 continue
             if key <= scan.last_key or row[0] != part.partition:
-                return Verdict.MALFORMED
+                return Integrity.MALFORMED
             scan.last_key = key
             self._left -= 1 + len(value) // ROW_BYTES
             if self._left <= 0:
                 return None
         return self._compare(reader, scan)
 
-    def _compare(self, reader: sqlite3.Connection, scan: _Scan) -> Verdict:
+    def _compare(self, reader: sqlite3.Connection, scan: _Scan) -> Integrity:
         query = f"SELECT coalesce(rows | 0, 0), coalesce(checksums | 0, 0) FROM sums {_OF_PART}"
         rows, checksums = reader.execute(query, scan.part).fetchone() or (0, 0)
         self._surplus.pop(scan.part, None)
@@ -197,13 +199,13 @@ class TableScrub:
             checksums = scan.checksums
         # The damage of a bad row may be in its checksum.
         if scan.rows == rows and (scan.checksums == checksums or scan.bad_rows):
-            return Verdict.BAD_ROWS if scan.bad_rows else Verdict.INTACT
+            return Integrity.BAD_ROWS if scan.bad_rows else Integrity.INTACT
         self._surplus[scan.part] = scan.rows - rows, scan.checksums - checksums
-        return Verdict.DIFFERS
+        return Integrity.DIFFERS
 
-    def _whole(self, reader: sqlite3.Connection) -> Verdict:
+    def _whole(self, reader: sqlite3.Connection) -> Integrity:
         if damage_marker(self._path).exists():
-            return Verdict.MALFORMED
+            return Integrity.MALFORMED
         # The totals are older than the sums, so they also reveal a loss under an earlier release.
         (differs,) = reader.execute(
             "SELECT EXISTS (SELECT * FROM totals WHERE space > 0 AND rows IS NOT"
@@ -211,7 +213,7 @@ class TableScrub:
             f" OR EXISTS (SELECT * FROM sums {_OF_PART} AND rows)",
             WHOLE,
         ).fetchone()
-        return Verdict.DIFFERS if differs else Verdict.INTACT
+        return Integrity.DIFFERS if differs else Integrity.INTACT
 
     @contextmanager
     def following(self, changes: Sequence[RowChange]) -> Iterator[None]:
@@ -236,7 +238,7 @@ class TableScrub:
         """Make a lookup that finds no record in these partitions verify the adjacent rows."""
         self._tables.suspect_partitions = frozenset(partitions)
 
-    def record(self, verdicts: Sequence[tuple[Part, Verdict]], now_ms: int) -> None:
+    def record(self, verdicts: Sequence[tuple[StorePart, Integrity]], now_ms: int) -> None:
         """Store the results of scrubs, if the disk allows it."""
         update = f"UPDATE sums SET scrubbed_ms = ?, verdict = ? {_OF_PART}"
         with self._lock, suppress(StorageError):
@@ -245,8 +247,8 @@ class TableScrub:
             if self._records % RECORDS_PER_CHECKPOINT == 0:
                 self._tables.checkpoint()
 
-    def accept(self, part: Part) -> None:
-        """Make the sums match a part that `Verdict.DIFFERS`, whose rows are being replaced."""
+    def accept(self, part: StorePart) -> None:
+        """Make the sums match a part that `Integrity.DIFFERS`, whose rows are being replaced."""
         statements: list[tuple[str, Sequence[object]]] = []
         with self._lock:
             if part == WHOLE:

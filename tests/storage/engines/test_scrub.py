@@ -13,10 +13,10 @@ from dynamo_py.errors import Damaged
 from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 from dynamo_py.storage.engines.commit_log import segment_paths
 from dynamo_py.storage.engines.logged import LoggedEngine
-from dynamo_py.storage.engines.scrub import WHOLE, Part, Verdict
+from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
 
-FIRST, SECOND = Part(Space.RECORDS, 0), Part(Space.RECORDS, 1)
+FIRST, SECOND = StorePart(Space.RECORDS, 0), StorePart(Space.RECORDS, 1)
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_checkpoints_during_a_scrub_cause_no_false_alarm(path, seed):
             verdicts += engine.scrub.step([FIRST], 20 + 10 * seed)
         checkpoint(engine)
         engine._check()
-        assert (set(verdicts), damage_of(engine)) == ({Verdict.INTACT}, {})
+        assert (set(verdicts), damage_of(engine)) == ({Integrity.INTACT}, {})
         assert len(verdicts) < 40, "no part took several steps"
 
 
@@ -98,7 +98,7 @@ def test_an_old_page_of_the_same_size_is_found_until_it_is_accepted(path):
     fill(path, b"b" * 100)
     replace_page_of(path, b"key-399", old)
     with opened(path) as engine:
-        assert damage_of(engine) == {SECOND: Verdict.DIFFERS}
+        assert damage_of(engine) == {SECOND: Integrity.DIFFERS}
         engine.apply([RowChange(Space.RECORDS, 1, b"key-399", None)])
         checkpoint(engine)
         engine.scrub.accept(SECOND)
@@ -108,13 +108,13 @@ def test_an_old_page_of_the_same_size_is_found_until_it_is_accepted(path):
 def test_a_zeroed_page_does_not_stop_the_scrub_of_other_parts(path):
     content = fill(path)
     replace_page_of(path, b"key-399", bytes(len(content)))
-    assert damage_in(path) == {SECOND: Verdict.MALFORMED, WHOLE: Verdict.MALFORMED}
+    assert damage_in(path) == {SECOND: Integrity.MALFORMED, WHOLE: Integrity.MALFORMED}
 
 
 def test_a_bad_row_is_reported_until_it_is_replaced(path):
     path.write_bytes(fill(path).replace(b"key-005a", b"key-005b"))
     with opened(path) as engine:
-        assert damage_of(engine) == {FIRST: Verdict.BAD_ROWS}
+        assert damage_of(engine) == {FIRST: Integrity.BAD_ROWS}
         engine.apply([RowChange(Space.RECORDS, 0, b"key-005", b"new")])
         assert damage_of(engine) == {}
 
@@ -127,7 +127,7 @@ def test_a_row_with_a_damaged_checksum_can_be_replaced(path, error, is_found_fir
         raw.execute("UPDATE records SET checksum = checksum + ? WHERE key = ?", (error, b"key-005"))
     with opened(path) as engine:
         if is_found_first:
-            assert damage_of(engine) == damage_of(engine) == {FIRST: Verdict.BAD_ROWS}
+            assert damage_of(engine) == damage_of(engine) == {FIRST: Integrity.BAD_ROWS}
         engine.apply([RowChange(Space.RECORDS, 0, b"key-005", b"new")])
         assert damage_of(engine) == {}
         checkpoint(engine)
@@ -140,7 +140,7 @@ def test_a_key_whose_type_is_damaged_is_found(path):
     path.write_bytes(content)
     with opened(path) as engine:
         assert engine.get(Space.RECORDS, 0, b"key-005") is None
-        assert damage_of(engine) == {FIRST: Verdict.BAD_ROWS}
+        assert damage_of(engine) == {FIRST: Integrity.BAD_ROWS}
 
 
 def test_a_total_that_is_no_longer_a_number_is_damage(path):
@@ -156,7 +156,7 @@ def test_a_schema_that_is_no_longer_text_is_damage(path):
     with opened(path) as engine:
         engine._tables.checkpoint()
         path.write_bytes(content.replace(b"TABLE hints (", b"TABLE hints \xff"))
-        assert damage_of(engine) == {WHOLE: Verdict.MALFORMED}
+        assert damage_of(engine) == {WHOLE: Integrity.MALFORMED}
     with pytest.raises(DamagedStore):
         opened(path)
 
@@ -187,7 +187,7 @@ def test_the_sums_are_computed_again_after_an_earlier_release(path, is_lost):
         older.execute("DELETE FROM records WHERE key = ?", (b"key-005",))
         if not is_lost:
             older.execute("UPDATE totals SET rows = rows - 1 WHERE space = 1")
-    assert damage_in(path) == ({WHOLE: Verdict.DIFFERS} if is_lost else {})
+    assert damage_in(path) == ({WHOLE: Integrity.DIFFERS} if is_lost else {})
 
 
 def test_a_log_that_has_lost_its_end_is_reported_until_that_is_accepted(path):
@@ -196,7 +196,7 @@ def test_a_log_that_has_lost_its_end_is_reported_until_that_is_accepted(path):
             engine.apply([RowChange(Space.RECORDS, 0, key, b"v")])
     for segment in segment_paths(path):
         segment.write_bytes(segment.read_bytes().partition(b"last")[0])
-    assert damage_in(path) == damage_in(path) == {WHOLE: Verdict.DIFFERS}
+    assert damage_in(path) == damage_in(path) == {WHOLE: Integrity.DIFFERS}
     with opened(path) as engine:
         assert engine.get(Space.RECORDS, 0, b"first") == b"v"
         engine.scrub.accept(WHOLE)
@@ -213,16 +213,16 @@ def test_a_gap_in_the_log_after_a_crash_is_damage_only_if_commits_are_synced(tmp
     for segment in segment_paths(path):
         segment.write_bytes(segment.read_bytes().replace(b"second", bytes(6)))
     with closing(LoggedEngine(path, durability)) as engine:
-        assert damage_of(engine) == ({WHOLE: Verdict.DIFFERS} if durability == "commit" else {})
+        assert damage_of(engine) == ({WHOLE: Integrity.DIFFERS} if durability == "commit" else {})
 
 
 def test_results_survive_a_restart(path):
     fill(path)
     with opened(path) as engine:
-        engine.scrub.record([(SECOND, Verdict.DIFFERS)], 1234)
+        engine.scrub.record([(SECOND, Integrity.DIFFERS)], 1234)
     with opened(path) as engine:
         states = engine.scrub.states()
-    assert (states[FIRST], states[SECOND]) == ((200, 0, 0), (200, 1234, Verdict.DIFFERS))
+    assert (states[FIRST], states[SECOND]) == ((200, 0, 0), (200, 1234, Integrity.DIFFERS))
 
 
 def test_the_sums_of_the_largest_step_fit_into_one_statement(path):
