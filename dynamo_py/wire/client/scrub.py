@@ -26,7 +26,7 @@ class NodeScrub(NamedTuple):
     repaired: list[str]
     """Descriptions of the damage that the node has begun to repair since the previous scrub."""
     advice: str
-    """What an operator should do about ``damage``, or empty if there is none."""
+    """The operator's next step, or empty if ``damage`` is empty."""
 
 
 @message(211, since=4)
