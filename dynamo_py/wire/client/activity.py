@@ -1,11 +1,12 @@
-"""Activity: request latencies, errors and the busiest keys."""
+"""Activity: request latencies, errors, and the busiest keys, clients, locks and buckets."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Counter, Message, Request, message, part, request
 from dynamo_py.wire.rights import ANY_USER, EVERYTHING, Rights
 
@@ -50,7 +51,81 @@ class SlowRequest(NamedTuple):
     step."""
 
 
-@part(fields_before=(10, 10))
+class ClientLoad(NamedTuple):
+    """The requests that one user has sent from one host for one bucket, during ``window_ms``.
+
+    Only the node that a client contacts counts a request, so you can add up the nodes' figures.
+    """
+
+    user: str
+    """The user's name. Empty for a client without a credential."""
+    host: str
+    """The client's address without its port, or ``local`` for an embedded store."""
+    bucket: str
+    """The bucket's name. Empty for scans that cover several buckets."""
+    gets: Counter
+    """The number of gets."""
+    puts: Counter
+    """The number of puts and deletes. A bulk write counts once for each key."""
+    scans: Counter
+    """The number of pages of scans, counts and index queries."""
+    rows: Counter
+    """The number of keys that were read for these pages, including ``tombstones``."""
+    tombstones: Counter
+    """The number of keys that these pages skipped because they are deleted or have expired."""
+    busy_ms: Counter
+    """The sum of the requests' durations, including ``queued_ms``. Divide it by ``window_ms`` to
+    get the average number of requests in flight."""
+    queued_ms: Counter
+    """The total time for which pages have waited for their turn."""
+    background: Counter
+    """The number of ``scans`` that ran as throttled background work, as those of a backup do."""
+
+
+class KeyClient(NamedTuple):
+    """A key together with a client that has used it."""
+
+    key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
+    user: str
+    """The user's name, as in `ClientLoad`."""
+    host: str
+    """The client's address, as in `ClientLoad`."""
+    figure: Counter
+    """A count, which the field that lists the key explains. If several nodes report the same key,
+    use the entry with the highest count."""
+
+
+class HeldLock(NamedTuple):
+    """A lock that a client holds. If several nodes report a lock, use the highest figures."""
+
+    key: bytes
+    """The routing key: the name of the bucket of locks, a NUL byte and the lock's name."""
+    holder: str
+    """The host name and process id of the holder."""
+    age_ms: Counter
+    """The time since the holder acquired the lock. It is a lower bound if this node did not
+    coordinate the acquisition."""
+    waiters: Counter
+    """The number of clients that are waiting for the lock."""
+    longest_wait_ms: Counter
+    """The time for which the first of these clients has waited."""
+
+
+class BucketSize(NamedTuple):
+    """The approximate size of a bucket on one node, and its recent growth."""
+
+    bucket: str
+    """The bucket's name."""
+    bytes: Counter
+    """The size of the bucket's keys and records, including tombstones."""
+    growth_bytes: int
+    """The net change of that size during ``growth_ms``. It is negative if the bucket has shrunk."""
+    growth_ms: Counter
+    """The length of the period that ``growth_bytes`` covers. The period ends now."""
+
+
+@part(fields_before=(10, 10, 13, 13))
 class NodeActivity(NamedTuple):
     """Stats about the client requests that one node coordinates."""
 
@@ -86,6 +161,18 @@ class NodeActivity(NamedTuple):
     large_groups: list[KeyFigure] = []
     """The largest groups of sorted buckets on this node, each with its approximate number of
     keys."""
+    clients: list[ClientLoad] = []
+    """The busiest combinations of user, host and bucket, with the highest ``busy_ms`` first."""
+    hot_clients: list[KeyClient] = []
+    """For the keys in ``hot``, the client with the most requests, and the number of them."""
+    sibling_writers: list[KeyClient] = []
+    """For the keys with the most siblings, the last client whose write through this node left
+    several of them, and their number after that write. The node records this at all times."""
+    locks: list[HeldLock] = []
+    """The held locks whose requests this node handles, ordered by the longest wait and then by
+    age."""
+    buckets: list[BucketSize] = []
+    """The largest and the fastest-growing buckets on this node, largest first."""
 
 
 @message(103, since=1)
@@ -98,6 +185,9 @@ class Activity(Message, frozen=True):
     """The names of the members that did not reply."""
 
 
+_OfKey = TypeVar("_OfKey", KeyFigure, KeyClient, HeldLock, SlowRequest)
+
+
 def _visible_activity(user: str, rights: Rights, asked: Message, answer: Activity) -> Activity:
     if EVERYTHING in rights.read:
         return answer
@@ -105,13 +195,16 @@ def _visible_activity(user: str, rights: Rights, asked: Message, answer: Activit
 
 
 def _with_readable_keys(node: NodeActivity, rights: Rights) -> NodeActivity:
-    """Return ``node`` without the keys that the user may not read.
+    """Return ``node`` without the keys and buckets that the user may not read.
 
     Error messages are removed too, because they can mention any key.
     """
 
-    def readable(keys: list[KeyFigure]) -> list[KeyFigure]:
+    def readable(keys: list[_OfKey]) -> list[_OfKey]:
         return [each for each in keys if each.key.startswith(rights.read)]
+
+    def may_read(bucket: str) -> bool:
+        return (bucket.encode() + SEPARATOR).startswith(rights.read)
 
     return node._replace(
         errors=[each._replace(last="") for each in node.errors],
@@ -120,7 +213,12 @@ def _with_readable_keys(node: NodeActivity, rights: Rights) -> NodeActivity:
         siblings=readable(node.siblings),
         hot_groups=readable(node.hot_groups),
         large_groups=readable(node.large_groups),
-        slow=[each for each in node.slow if each.key.startswith(rights.read)],
+        slow=readable(node.slow),
+        clients=[each for each in node.clients if may_read(each.bucket)],
+        hot_clients=readable(node.hot_clients),
+        sibling_writers=readable(node.sibling_writers),
+        locks=readable(node.locks),
+        buckets=[each for each in node.buckets if may_read(each.bucket)],
     )
 
 
