@@ -243,6 +243,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     )
     """Maximum size in bytes of this node's change log, beyond which its oldest entries are deleted
     early. An entry takes at most the length of its key plus 10 bytes."""
+    backup_age_s_max: Annotated[float, Bounds(0, 365 * 86_400), AT_RUNTIME] = 2 * 86_400.0
+    """Number of seconds after the last complete backup at which `dyn-cli doctor` and the alerts
+    report that a backup is overdue. Use 0 if the data needs no backups."""
     log_level: Annotated[Level, AT_RUNTIME] = "info"
     """Lowest severity of the messages that are logged."""
     log_format: Annotated[Format, AT_RUNTIME] = "text"

@@ -19,7 +19,7 @@ from dynamo_py.client.routing.requests import (
     opened_before_fork,
     store_closed,
 )
-from dynamo_py.errors import WrongState
+from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -121,6 +121,10 @@ class EmbeddedRequests:
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
         """See `Requests.repeat`."""
         return repeat_in(self._node.nursery, step, delay_s)
+
+    async def ask_at(self, address: str, message: Message, *, timeout_s: float) -> Message:
+        """Raise `NodeUnavailable`, because an embedded store sends everything to its own node."""
+        raise NodeUnavailable(f"this store has no connection to {address}", outcome="not_applied")
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""

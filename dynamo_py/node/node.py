@@ -45,6 +45,7 @@ from dynamo_py.node.coordinators import Coordinators
 from dynamo_py.node.peer_service import PeerService, replica_requests
 from dynamo_py.node.region_wait import RegionWait
 from dynamo_py.node.reports import NodeReports
+from dynamo_py.node.vitals.meter import VitalsMeter
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.log import get_logger, set_logging
 from dynamo_py.observability.tracing import recorder
@@ -177,6 +178,7 @@ class Node:
                     self.client_service.listen(nursery)
                     settle = self.coordinators.settle
                     nursery.start_soon(self.supervisor.supervise, "undecided proposals", settle)
+                    nursery.start_soon(self._vitals.run)
                     self._started.set()
                     by = "thread" if self._storage.sync_file is None else "io_uring"
                     name = self.view.name_of(self._storage.node_id)
@@ -357,6 +359,18 @@ class Node:
             self.in_sync_replicas,
             self.supervisor,
         )
+        self._vitals = VitalsMeter(
+            self.committer,
+            self._storage.own_directory,
+            self.membership,
+            self.connections,
+            self.background,
+            self.in_sync_replicas,
+            self.clock,
+            config=lambda: self.config,
+            why_not_serving=self.why_not_serving,
+            notes=self._reports.notes,
+        )
         self.peer_service = PeerService(
             replicas,
             self.membership,
@@ -365,6 +379,7 @@ class Node:
             self.clock,
             self.regions,
             self.home,
+            self._vitals,
             settings=settings,
             stats=self._reports.stats,
             activity=self.client_service.activity,
@@ -551,6 +566,8 @@ class Node:
             return reason
         if self.committer.disk.why_broken:
             return f"the disk takes no writes: {self.committer.disk.why_broken}"
+        if reason := self.committer.why_hung:
+            return reason
         if not self._is_serving():
             return not_serving_yet(self.view).message
         copies = self.in_sync_replicas
@@ -630,6 +647,7 @@ class Node:
         """Return this node's metrics, by name."""
         metrics = {
             **self._reports.metrics(),
+            **self._vitals.metrics(),
             **self.client_service.metrics(),
             **self.replica.records.sibling_warnings.metrics(),
             **self.background.metrics(),

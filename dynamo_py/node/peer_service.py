@@ -26,6 +26,7 @@ from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.net.links.link import one_by_one
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.node.connections import Connections
+from dynamo_py.node.vitals.meter import VitalsMeter
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.regions.home.service import HomeService
@@ -45,6 +46,7 @@ from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
+from dynamo_py.wire.client.vitals import GetVitals, RecordBackup
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.messages import Message
@@ -130,6 +132,7 @@ class PeerService:
         clock: ClusterClock,
         regions: RegionService,
         home: HomeService,
+        vitals: VitalsMeter,
         *,
         settings: RunningConfig,
         stats: Callable[[], NodeFacts],
@@ -165,6 +168,8 @@ class PeerService:
                 GetHints: lambda asked: background.hint_delivery.report(),
                 GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
                 Scrub: partial(_scrub_report, background, membership),
+                GetVitals: vitals.answer,
+                RecordBackup: vitals.record_backup,
                 GetActivity: lambda asked: activity(),
                 GetRegionReport: lambda asked: _region_report(regions, home),
             },

@@ -57,6 +57,11 @@ class NodeReports:
             **settings_in_force(self._membership.state, self._membership.view.me),
         }
 
+    def notes(self) -> list[str]:
+        """Return the warnings about settings that are not in effect."""
+        spare = [spare_warning(self._membership.view.ring.partitions)]
+        return [*self._warnings, *(spare if self._background.target_ring.is_spare else [])]
+
     def stats(self) -> NodeFacts:
         """Return the stats that this node contributes to the cluster's status."""
         view, store, connections = self._membership.view, self._copies.store, self._connections
@@ -77,10 +82,9 @@ class NodeReports:
             self._background.blocked_transfers(),
             store.disk.is_full,
             [
-                *self._warnings,
-                *([spare_warning(view.ring.partitions)] if is_spare else []),
+                *self.notes(),
                 *connections.security.warnings(connections.ports.addresses),
-                *filter(None, [store.disk.why_broken, damage]),
+                *filter(None, [store.disk.why_broken, store.why_hung, damage]),
             ],
             self._is_draining(),
             is_spare,

@@ -51,6 +51,16 @@ class Certificate(NamedTuple):
     fingerprint, such as ``sha256:9f…``."""
 
 
+class PathStats(NamedTuple):
+    """The kernel's measurements of one connection since it was opened. They are 0 if unknown."""
+
+    packets: int = 0
+    """The number of packets with data that this side has sent."""
+    lost: int = 0
+    """The number of these packets that did not arrive."""
+    round_trip_s: float = 0.0
+
+
 class Connection(Protocol):
     """A reliable, ordered stream of bytes, such as a TCP connection."""
 
@@ -76,6 +86,10 @@ class Connection(Protocol):
 
     def unacknowledged_bytes(self) -> int:
         """Return how many sent bytes the other host has not acknowledged yet, or 0 if unknown."""
+        ...
+
+    def path_stats(self) -> PathStats:
+        """Return the packet loss and the latency on the way to the other host."""
         ...
 
     def receive_now(self, max_bytes: int) -> bytes:

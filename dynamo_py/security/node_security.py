@@ -291,14 +291,20 @@ class NodeSecurity:
 
     def warnings(self, addresses: Mapping[str, str]) -> list[str]:
         """Return a warning for each security problem. ``addresses`` are the bound addresses."""
-        found = [*filter(None, [self.exposure(addresses.values())])]
-        found += self._node_name_warnings()
+        now_s = self._wall_ms() / 1000
+        expiring = [validity.warning(now_s) for validity in self.expiring()]
+        return [*filter(None, [self.exposure(addresses.values())]), *expiring, *self.problems()]
+
+    def expiring(self) -> list[Validity]:
+        """Return the certificates of this node and of its recent clients that expire soon."""
+        known = [*self._keys.validities, *self._expiring.values()] if self._keys else []
+        return [each for each in known if each.days_left(self._wall_ms() / 1000) < WARNED_DAYS[0]]
+
+    def problems(self) -> list[str]:
+        """Return the warnings about the security files, except for expiring certificates."""
+        found = self._node_name_warnings()
         if self._keys is not None:
-            now_s = self._wall_ms() / 1000
-            known = [*self._keys.validities, *self._expiring.values()]
-            expiring = (each for each in known if each.days_left(now_s) < WARNED_DAYS[0])
-            found += [validity.warning(now_s) for validity in expiring]
-            found += self._keys.lists.warnings(now_s)
+            found += self._keys.lists.warnings(self._wall_ms() / 1000)
             found += [
                 f"the node's certificate names {name}, which fits no host: a * needs two names"
                 " after it"

@@ -31,6 +31,7 @@ Invariants:
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -42,7 +43,7 @@ from dynamo_py.observability.histogram import Histogram
 from dynamo_py.runtime.environment import Offload, Phases, SyncFile
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
-from dynamo_py.storage.disk_health import DiskHealth
+from dynamo_py.storage.disk_health import HUNG_S, DiskHealth
 from dynamo_py.storage.engine import Engine, RowChange
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.pending import OnCommit, PendingBatch, call_back, copied
@@ -61,6 +62,9 @@ so a thread writes it."""
 
 SYNC_INTERVAL_S = 1.0
 """With ``durability=interval``, the maximum time that an applied batch waits for its fsync."""
+
+RECENT_COMMITS = 5
+"""Number of commits that `Committer.recent_commit_s` covers."""
 
 BatchRows = Callable[[int], Sequence[RowChange]]
 
@@ -136,6 +140,26 @@ class Committer(VisibleRows):
         self._changes = self._failures = 0
         self.durations = Histogram()
         """A histogram of the commit durations since the node started."""
+        self._recent_s: deque[float] = deque(maxlen=RECENT_COMMITS)
+        self._waiting_since = math.inf
+        """When the oldest batch began to wait for the disk, or infinity if no batch is waiting."""
+
+    @property
+    def recent_commit_s(self) -> float:
+        """The median duration of the latest commits."""
+        return sorted(self._recent_s)[len(self._recent_s) // 2] if self._recent_s else 0.0
+
+    @property
+    def wait_s(self) -> float:
+        """How long the oldest uncommitted write has been waiting for the disk."""
+        since = self._waiting_since
+        return 0.0 if since == math.inf else trio.current_time() - since
+
+    @property
+    def why_hung(self) -> str:
+        """A warning if the disk has stopped completing writes without an error. Otherwise empty."""
+        wait_s = self.wait_s
+        return f"the disk hangs: a write has waited for {wait_s:.0f} s" if wait_s >= HUNG_S else ""
 
     @property
     def refusal(self) -> StorageError | None:
@@ -192,7 +216,8 @@ class Committer(VisibleRows):
         self._is_in_flight = True
         batch = self._pending.take()
         is_synced = self._is_sync_needed(batch)
-        end = partial(self._end, batch, trio.current_time(), is_synced)
+        self._waiting_since = started = trio.current_time()
+        end = partial(self._end, batch, started, is_synced)
         try:
             self._write(batch, is_synced, end)
         except Exception as error:
@@ -232,7 +257,7 @@ class Committer(VisibleRows):
         self, batch: PendingBatch, started: float, is_synced: bool, error: Exception | None
     ) -> None:
         """Call the batch's callbacks, and schedule the next batch."""
-        was_unsynced = self._is_unsynced
+        was_unsynced, self._waiting_since = self._is_unsynced, math.inf
         try:
             if error is None:
                 self._succeed(batch, trio.current_time(), started, is_synced=is_synced)
@@ -255,6 +280,7 @@ class Committer(VisibleRows):
             self._is_unsynced = not is_synced and self.engine.durability != "commit"
             self._changes += len(batch.changes)
             self.durations.count(now - started)
+            self._recent_s.append(now - started)
         self._pending.drop(batch)
         self._cache.renew(batch.changes.values())
         call_back([batch], None)
@@ -311,7 +337,9 @@ class Committer(VisibleRows):
             elif not self._pending:
                 await self._wait_idle()
             elif not self._checkpoints.is_below_limit:
+                self._waiting_since = trio.current_time()
                 await self._checkpoints.wait_step()
+                self._waiting_since = math.inf
             else:
                 self._commit()
         if self._is_unsynced and not self.disk.why_broken:

@@ -30,6 +30,11 @@ PROBE_BYTES = 1024 * 1024
 node does not alternate between accepting and rejecting writes."""
 
 _PROBE_PARTITION = -1  # No partition of the ring has this number.
+PROBE_REMOVAL = RowChange(Space.META, _PROBE_PARTITION, b"probe", None)
+"""Removes the row of a test write. Committing it tests the disk without changing any data."""
+
+HUNG_S = 5.0
+"""A disk counts as hung if a write has waited this long, which is the default timeout of a put."""
 
 log = get_logger(__name__)
 
@@ -134,9 +139,8 @@ class DiskHealth:
 
 def _write_and_remove(engine: Engine) -> None:
     """Write a test row to the log and the tables, then remove it. Raises like `Engine.apply`."""
-    key = b"probe"
-    engine.apply([RowChange(Space.META, _PROBE_PARTITION, key, bytes(PROBE_BYTES))])
+    engine.apply([RowChange(Space.META, _PROBE_PARTITION, PROBE_REMOVAL.key, bytes(PROBE_BYTES))])
     # Stop once the log is empty, because the later steps can take a long time.
     while engine.checkpoint() and engine.log_bytes:
         pass
-    engine.apply([RowChange(Space.META, _PROBE_PARTITION, key, None)])
+    engine.apply([PROBE_REMOVAL])

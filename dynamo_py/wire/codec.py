@@ -36,6 +36,7 @@ from dynamo_py.wire.client import (
     settings,
     users,
     values,
+    vitals,
 )
 from dynamo_py.wire.client import regions as region_requests
 from dynamo_py.wire.client.buckets import is_strong
@@ -81,7 +82,8 @@ PROTOCOL_VERSION = 1
 
 TOPICS = (
     *(values, finding, changes, cuts, buckets),
-    *(cluster, members, region_requests, settings, activity, users, backups, fencing, scrub),
+    *(cluster, members, region_requests, settings, activity, users, backups, fencing),
+    *(scrub, vitals),
     *(replicas, index, change_log, snapshots, ballots),
     *(membership, anti_entropy, tombstones, transfers, regions, home),
 )

@@ -78,6 +78,8 @@ LEVEL_WITH_REPEATED_DELETES = 4
 """The first level at which a node can replicate a deletion again without making it newer."""
 LEVEL_WITH_SCRUBS = 4
 """The first level at which nodes verify their stored data."""
+LEVEL_WITH_VITALS = 4
+"""The first level at which nodes probe their disks and links."""
 UNKNOWN_LEVEL = -1
 """The placeholder level for a member that has not been up since this node started."""
 

@@ -93,12 +93,21 @@ SYMPTOMS = {
 }
 """The test for each symptom, by a quotation from its heading."""
 
+DIAGNOSED = "diagnosis/test_incidents.py::test_a_fault_gives_one_finding_that_ends_with_it"
 ALERTS = {
     "DynamoNodeDown": STARTS,
     "DynamoMajorityDown": PAGES,
     "DynamoNodeNotSeen": "simulation/test_lost_connections.py::test_nodes_and_clients_work_",
     "DynamoDiskFull": DISK,
     "DynamoCommitsFail": DISK,
+    "DynamoDiskHangs": DIAGNOSED,
+    "DynamoDiskSlow": DIAGNOSED,
+    "DynamoDiskFilling": DISK,
+    "DynamoLinkBroken": DIAGNOSED,
+    "DynamoLinkPoor": DIAGNOSED,
+    "DynamoBackupOverdue": "diagnosis/test_incidents.py::test_the_time_of_a_backup_survives_",
+    "DynamoLockStuck": "diagnosis/test_rules.py::test_activity",
+    "DynamoScansSkipTombstones": "diagnosis/test_rules.py::test_activity",
     "DynamoRequestsFail": QUORUM,
     "DynamoOverloaded": OVERLOAD,
     "DynamoConnectionsRefused": LIMITS,

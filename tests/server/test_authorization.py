@@ -102,6 +102,7 @@ from dynamo_py.wire.client.values import (
     Quorum,
     Scan,
 )
+from dynamo_py.wire.client.vitals import GetVitals, RecordBackup
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import GetTable
 from dynamo_py.wire.rights import ADMIN, READ, ROLE, WRITE, Rights
@@ -132,6 +133,8 @@ REQUESTS: dict[str, list[Message]] = {
     "read on everything": [
         GetStatus(),
         GetHints(),
+        GetVitals(),
+        RecordBackup(),
         GetSync(compare=False),
         GetTransfers(),
         GetPlan(),

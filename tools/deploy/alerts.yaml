@@ -57,6 +57,77 @@ groups:
           summary: "{{ $labels.instance }} cannot write to its disk"
           runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
 
+      - alert: DynamoDiskHangs
+        expr: dynamo_commit_wait_seconds > 5
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has stopped completing writes"
+          runbook_url: docs/DOCTOR.md#disks
+
+      - alert: DynamoDiskSlow
+        expr: rate(dynamo_commit_seconds_total[5m]) > 0.1 * rate(dynamo_commits_total[5m])
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Commits on {{ $labels.instance }} take more than 100 ms"
+          runbook_url: docs/DOCTOR.md#disks
+
+      - alert: DynamoDiskFilling
+        expr: >-
+          dynamo_disk_used_bytes > 0.85 * (dynamo_disk_used_bytes + dynamo_disk_free_bytes)
+          or (dynamo_disk_used_bytes > dynamo_disk_free_bytes
+          and predict_linear(dynamo_disk_free_bytes[1h], 6 * 3600) < 0)
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is 85% full, or will be full within six hours"
+          runbook_url: docs/DOCTOR.md#disks
+
+      - alert: DynamoLinkBroken
+        expr: dynamo_peers_unreachable > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot connect to a node that is up. Run dyn-cli doctor"
+          runbook_url: docs/DOCTOR.md#nodes-and-links
+
+      - alert: DynamoLinkPoor
+        expr: dynamo_peer_packet_loss_ratio > 0.02 or dynamo_peer_round_trip_seconds > 0.1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A link of {{ $labels.instance }} is lossy or slow. Run dyn-cli doctor"
+          runbook_url: docs/DOCTOR.md#nodes-and-links
+
+      - alert: DynamoBackupOverdue
+        expr: >-
+          time() - max by (job) (dynamo_last_backup_timestamp_seconds > 0)
+          > min by (job) (dynamo_backup_age_seconds_max > 0)
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The last complete backup ended {{ $value | humanizeDuration }} ago"
+          runbook_url: docs/DOCTOR.md#background-work
+
+      - alert: DynamoLockStuck
+        expr: dynamo_lock_longest_wait_seconds > 600
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A client has waited {{ $value | humanizeDuration }} for a lock. Run dyn-cli doctor"
+          runbook_url: docs/DOCTOR.md#clients-and-their-data
+
+      - alert: DynamoScansSkipTombstones
+        expr: >-
+          rate(dynamo_scan_tombstones_total[5m]) > 500
+          and rate(dynamo_scan_tombstones_total[5m]) > 0.9 * rate(dynamo_scan_rows_total[5m])
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Scans on {{ $labels.instance }} read mostly deleted keys. Run dyn-cli doctor"
+          runbook_url: docs/DOCTOR.md#clients-and-their-data
+
       - alert: DynamoRequestsFail
         expr: >-
           sum by (job, region) (rate(dynamo_requests_failed_total[5m]))

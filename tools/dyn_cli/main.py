@@ -59,6 +59,7 @@ COMMANDS = LazyCommands(
         "restore": "dyn_cli.backups.restore:restore",
         "scrub": "dyn_cli.node.scrub:scrub",
         "salvage": "dyn_cli.node.salvage:salvage",
+        "doctor": "dyn_cli.cluster.doctor:doctor",
         "top": "dyn_cli.cluster.top:top",
         "hints": "dyn_cli.cluster.hints:hints",
         "repair": "dyn_cli.cluster.repair:repair",

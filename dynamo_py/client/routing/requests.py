@@ -79,6 +79,7 @@ from dynamo_py.wire.client.values import (
     Quorum,
     Scan,
 )
+from dynamo_py.wire.client.vitals import GetVitals, RecordBackup
 from dynamo_py.wire.handshake import hello_from_client
 from dynamo_py.wire.key_requests import (
     BULK,
@@ -214,6 +215,10 @@ class Requests(RequestSender, Protocol):
 
     def coordinator_of(self, partition: int) -> str:
         """Return the address that gets batches for ``partition`` first, if it is known."""
+        ...
+
+    async def ask_at(self, address: str, message: Message, *, timeout_s: float) -> Message:
+        """Like `ask`, but make one attempt, at the node of this region that has ``address``."""
         ...
 
     async def get_each(self, gets: ManyGets) -> None:
@@ -590,6 +595,17 @@ class RemoteRequests:
             return reply
         return await self._retry(message, order, failure, started, timeout_s, deadline)
 
+    async def ask_at(self, address: str, message: Message, *, timeout_s: float) -> Message:
+        """See `Requests.ask_at`."""
+        if address not in self._router.addresses:
+            raise NodeUnavailable(f"{address} is no node of this region", outcome="not_applied")
+        deadline = self.monotonic() + timeout_s
+        while self._links.is_new(address) and self.monotonic() < deadline:
+            await self._sleep(DIAL_POLL_S)
+        answer = self._answer()
+        self._links.request(address, message, wait_s=timeout_s, on_reply=answer)
+        return await answer.wait()
+
     async def _retry(
         self,
         message: Message,
@@ -939,7 +955,7 @@ def _is_too_old(error: DynamoError, message: Message) -> bool:
     is_new = isinstance(message, Find | GetTokenBound | RaiseTokens | RestoreUsers)
     is_new |= isinstance(message, ReadChanges | AwaitChanges | ExpireCursors | GetOtherRegions)
     is_new |= isinstance(message, GetRegions | AddRegion | RemoveRegion | SetHome | SetReplicas)
-    is_new |= isinstance(message, ConfirmEverywhere)
+    is_new |= isinstance(message, ConfirmEverywhere | GetVitals | RecordBackup)
     return is_new and isinstance(error, ProtocolError)
 
 

@@ -33,6 +33,8 @@ from dynamo_py.errors import WrongState
 from dynamo_py.wire.peer.membership import MemberEntry
 
 _PRESENT_STATE = {MEMBER: "is a member", LEAVING: "is leaving", REMOVED: "is removed"}
+STAGED_ADVICE = ": `dyn-cli cluster plan`, then `commit`"
+"""The end of the line about a staged change in the cluster status."""
 _STAGED_STATE = {MEMBER: "join", LEAVING: "leave", REMOVED: "be removed"}
 
 
@@ -191,7 +193,7 @@ def staged_waits(members: MemberMap) -> list[str]:
         if entry.staged:
             is_replaced = entry.staged == REMOVED and entry.successor
             to = "be replaced" if is_replaced else _STAGED_STATE.get(entry.staged, entry.staged)
-            waits.append(f"{entry.name} is staged to {to}: `dyn-cli cluster plan`, then `commit`")
+            waits.append(f"{entry.name} is staged to {to}{STAGED_ADVICE}")
     return waits
 
 

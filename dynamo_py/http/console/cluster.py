@@ -3,49 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from dynamo_py.cluster.changes.staging import staged_changes
+from dynamo_py.diagnosis.examination import situation_with
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.summary import Summary, bytes_per_second, left_to_move, starting, summarize
+from dynamo_py.diagnosis.words import counted
 from dynamo_py.http.console.page import ConsolePage
-from dynamo_py.http.console.summary import (
-    NO_HINTS,
-    NO_LOSS,
-    Situation,
-    Summary,
-    bytes_per_second,
-    left_to_move,
-    starting,
-    summarize,
-)
-from dynamo_py.http.console.words import counted
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.resource import route
 from dynamo_py.maintenance.anti_entropy.scheduler import NOT_COMPARED
+from dynamo_py.wire.client.activity import GetActivity
 from dynamo_py.wire.client.cluster import (
-    GetHints,
     GetRing,
     GetStatus,
     GetSync,
     GetTransfers,
-    HintFigures,
     PairSync,
     Ring,
     Status,
     Sync,
     TransferFigures,
-    Transfers,
 )
-from dynamo_py.wire.client.members import GetLoss, Loss
-from dynamo_py.wire.client.regions import GetRegions, Region, Regions
+from dynamo_py.wire.client.vitals import GetVitals
+from dynamo_py.wire.messages import DECLARED, Message, Request
 
 STATUS_AGE_S = 1.0
 REST_AGE_S = 8.0
 """How long slowly changing reports are cached. Replicas are compared only every 10 s, and a large
 cluster has thousands of replica pairs to report."""
+PROBE_AGE_MS = 10_000
+"""Interval at which the nodes probe their disks and links while a console is open."""
 ROWS_MAX = 100
 """Maximum number of rows in a table. The page shows how many rows were omitted."""
+
+M = TypeVar("M", bound=Message)
 
 
 class ClusterPage(ConsolePage):
@@ -59,14 +53,15 @@ class ClusterPage(ConsolePage):
     async def _document(self, request: HttpRequest) -> dict[str, Any]:
         """Return all data for the cluster view, except for the ring."""
         if not self.node.has_cluster:
-            summary = starting(self.node.why_not_serving(), self.node.exposure)
-            return {"name": self.node.config.name, "summary": _summary(summary)}
+            name = self.node.config.name
+            summary = starting(name, self.node.why_not_serving(), self.node.exposure)
+            return {"name": name, **_summary(summary)}
         found = await self._situation(request)
         status = found.status
         left_bytes, left_s = left_to_move(found)
         return {
             "name": self.node.config.name,
-            "summary": _summary(summarize(found)),
+            **_summary(summarize(found)),
             "cluster": status.cluster,
             "release": status.release,
             "partitions": status.partitions,
@@ -75,7 +70,7 @@ class ClusterPage(ConsolePage):
             "ring": f"{self.node.view.client_digest:x}",
             "nodes": [_node(node) for node in status.nodes],
             "regions": [each._asdict() for each in found.regions],
-            "staged": list(found.staged),
+            "staged": staged_changes(self.node.view.members),
             "waiting": status.waiting_for,
             "warnings": status.warnings,
             "hints": [kept._asdict() for kept in found.hints.kept[:ROWS_MAX]],
@@ -91,13 +86,6 @@ class ClusterPage(ConsolePage):
             ),
         }
 
-    async def _regions(self, request: HttpRequest) -> list[Region]:
-        """Return the regions if there are several. A single region has no lag to ask about."""
-        if len(self.node.view.regions.present) < 2:
-            return []
-        found = await self.ask_cached(request, GetRegions(), Regions, age_s=STATUS_AGE_S)
-        return found.regions
-
     @route("GET", "/console/data/ring", {200: DOCUMENT})
     async def console_ring(self, request: HttpRequest) -> HttpResponse:
         """Get the owner of each token on the ring.
@@ -109,37 +97,24 @@ class ClusterPage(ConsolePage):
         return json_response({"ring": f"{ring.digest:x}", "nodes": names, "owners": ring.owners})
 
     async def _situation(self, request: HttpRequest) -> Situation:
-        """Collect the reports that describe the cluster's state.
-
-        Each report causes work on every node, so hints and data loss are queried only if the status
-        shows that they are relevant.
-        """
-        get = partial(self.ask_cached, request)
-        status = await get(GetStatus(), Status, age_s=STATUS_AGE_S)
-        nodes = status.nodes
-        hints, loss = NO_HINTS, NO_LOSS
-        if any(node.hints > 0 for node in nodes):
-            hints = await get(GetHints(), HintFigures, age_s=STATUS_AGE_S)
-        regions = await self._regions(request)
-        local = Situation(status, regions=regions).local
-        if down := [node.name for node in local if node.state == "down"]:
-            loss = await get(GetLoss(down), Loss, age_s=STATUS_AGE_S)
+        """Collect the reports that describe the cluster's state, without waiting for probes."""
+        nodes = (await self.ask_cached(request, GetStatus(), Status, age_s=STATUS_AGE_S)).nodes
         is_moving = any(node.membership != "member" or node.incomplete > 0 for node in nodes)
-        moving_age_s = STATUS_AGE_S if is_moving else REST_AGE_S
-        return Situation(
-            status,
-            hints,
-            await get(GetTransfers(), Transfers, age_s=moving_age_s),
-            await get(GetSync(compare=False), Sync, age_s=REST_AGE_S),
-            loss,
-            staged_changes(self.node.view.members),
-            self.node.exposure,
-            regions,
-        )
+        slow = (GetSync, GetActivity) if is_moving else (GetSync, GetActivity, GetTransfers)
+
+        async def ask(message: Request[M], /) -> M:
+            kind = cast(type[M], DECLARED[type(message)].answer)
+            age_s = REST_AGE_S if isinstance(message, slow) else STATUS_AGE_S
+            return await self.ask_cached(request, message, kind, age_s=age_s)
+
+        return await situation_with((await ask(GetVitals(PROBE_AGE_MS))).nodes, ask)
 
 
 def _summary(found: Summary) -> dict[str, Any]:
-    return {"tone": found.tone.name.lower(), "text": found.text, "todo": found.todo}
+    return {
+        "summary": {"tone": found.tone.name.lower(), "text": found.text, "todo": found.todo},
+        "findings": [each.as_json() for each in found.findings[:ROWS_MAX]],
+    }
 
 
 def _node(node: Any) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from dynamo_py.net.tcp.sockets import (
     STALLED_S,
     Endpoint,
     not_found_in_time,
+    path_stats,
     places,
     reason_of,
     set_tcp_options,
@@ -32,7 +33,7 @@ from dynamo_py.net.tcp.sockets import (
     unacknowledged_bytes,
 )
 from dynamo_py.observability.log import get_logger
-from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening
+from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening, PathStats
 from dynamo_py.runtime.loop.event_loop import current_phases, event_loop
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.runtime.loop.uring import syncing_by_uring
@@ -179,6 +180,10 @@ class TcpConnection:
         if sent < len(data):
             self._event_loop.request_trio_turn()  # The caller will wake a task to send the rest.
         return sent
+
+    def path_stats(self) -> PathStats:
+        """See `dynamo_py.net.tcp.sockets.path_stats`."""
+        return path_stats(self._socket)
 
     def unacknowledged_bytes(self) -> int:
         """See `dynamo_py.net.tcp.sockets.unacknowledged_bytes`."""

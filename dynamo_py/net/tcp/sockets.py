@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import socket
+import struct
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -14,6 +15,7 @@ from termios import TIOCOUTQ
 from typing import Any
 
 from dynamo_py.errors import InvalidRequest, NodeUnavailable
+from dynamo_py.runtime.environment import PathStats
 from dynamo_py.runtime.process_limits import explanation
 
 CONNECT_S = 2.0
@@ -44,6 +46,8 @@ CLIENT_READ_BYTES = 64 * 1024
 """Maximum size of one socket read in the sync and asyncio clients."""
 _SO_NWRITE = 0x1024
 """The macOS socket option for the size of the send queue, for which `socket` has no constant."""
+_TCP_INFO = struct.Struct("=68xI28xI52xI56xI")
+"""The fields rtt, total_retrans, data_segs_out and dsack_dups of `tcp_info`, since Linux 4.19."""
 
 
 class HandshakeRefused(NodeUnavailable):
@@ -133,6 +137,19 @@ def unacknowledged_bytes(connected: socket.socket) -> int:
         return int.from_bytes(ioctl(connected, TIOCOUTQ, bytes(4)), sys.byteorder)
     except (OSError, ValueError):  # ValueError means that this process has closed the socket.
         return 0
+
+
+def path_stats(connected: socket.socket) -> PathStats:
+    """Return the kernel's measurements of a TCP connection. Only Linux provides them."""
+    if sys.platform != "linux":
+        return PathStats()
+    try:
+        info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        round_trip_us, retransmitted, packets, duplicates = _TCP_INFO.unpack(info)
+    except (OSError, struct.error):
+        return PathStats()
+    # A late acknowledgement causes a retransmission too, which the peer reports as a duplicate.
+    return PathStats(packets, max(0, retransmitted - duplicates), round_trip_us / 1e6)
 
 
 def set_tcp_options(connected: socket.socket, unacked_s: float = UNACKED_S) -> None:

@@ -18,7 +18,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.net.tls.core import HANDSHAKE, REFUSAL, TlsSession
 from dynamo_py.observability.log import get_logger
-from dynamo_py.runtime.environment import Certificate, Connection, Offload, Transport
+from dynamo_py.runtime.environment import Certificate, Connection, Offload, PathStats, Transport
 from dynamo_py.runtime.loop.event_loop import event_loop
 from dynamo_py.wire.handshake import HANDSHAKE_S
 
@@ -224,6 +224,10 @@ class TlsConnection:
         """Encrypt and send as much as possible without waiting. Return the number of bytes sent."""
         return self._session.send_now(data, self._carrier.send_now)
 
+    def path_stats(self) -> PathStats:
+        """Return the measurements of the underlying connection."""
+        return self._carrier.path_stats()
+
     def unacknowledged_bytes(self) -> int:
         """Return the number of encrypted bytes that have not reached the other host yet."""
         return self._carrier.unacknowledged_bytes() + self._session.unsent_bytes
@@ -330,6 +334,7 @@ class AcceptedConnection:
         self.send_all = connection.send_all
         self.send_now = connection.send_now
         self.send_later = connection.send_later
+        self.path_stats = connection.path_stats
         self.unacknowledged_bytes = connection.unacknowledged_bytes
 
     def tolerate_stalls(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.cuts.coordinator import CutCoordinator
@@ -44,14 +45,15 @@ from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
 from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.users import ChangeGrant
+from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, Vitals
 from dynamo_py.wire.key_requests import ABOUT_KEYS
 from dynamo_py.wire.levels import LEVEL_WITH_SCRUBS
 from dynamo_py.wire.messages import Done, Message, Request
 from dynamo_py.wire.rights import ADMIN_OF_ALL
 
-DRAIN_S = 5.0
-"""Timeout for a drain request that is forwarded to another node. That node first queries all other
-members."""
+DRAIN_S = 9.0
+"""Timeout for a drain request that is forwarded to another node. That node first has all other
+members probed."""
 NOBODY = -1
 
 
@@ -87,6 +89,7 @@ class Administration:
         self.draining = Draining(
             lambda: membership.view,
             stats=lambda view: stats_of_all(peers, view),
+            vitals=self._vitals,
             hints=hints,
             on_drained=on_drained,
         )
@@ -95,9 +98,10 @@ class Administration:
             GetStatus: lambda asked: self.status(),
             **dict.fromkeys((GetHints, GetSync, GetActivity, GetTransfers), self._report),
             Scrub: self._scrub,
+            GetVitals: lambda asked: self._vitals(membership.view, asked),
             Explain: self._explain,
             DrainNode: self._drain,
-            ExpireCursors: self._expire_cursors,
+            **dict.fromkeys((ExpireCursors, RecordBackup), self._tell_all),
             CountKeys: KeyCounting(lambda: membership.view, peers, wall_ms=wall_ms).count,
         }
         self._handlers = one_table(
@@ -152,6 +156,12 @@ class Administration:
             sorted(map(view.name_of, able - found.keys())),
         )
 
+    async def _vitals(self, view: ClusterView, asked: GetVitals) -> Vitals:
+        members = [view.me] if asked.is_local else view.up
+        found = await ask_members(self._peers, view, members, asked)
+        nodes = (each for report in found.values() for each in report.nodes)
+        return Vitals(sorted(nodes, key=lambda each: each.node))
+
     async def _ring(self, asked: GetRing) -> Ring:
         view = self._membership.view
         nodes = sorted(view.local_nodes.values(), key=lambda seen: seen.node)
@@ -175,8 +185,9 @@ class Administration:
         slow = [] if trail is None else trail.lines(view.name_of)
         return await explain(self._peers, view, asked.key, slow, self._wall_ms())
 
-    async def _expire_cursors(self, asked: ExpireCursors) -> Done:
-        # A member may miss this, because any one primary's mark is enough to reject a cursor.
+    async def _tell_all(self, asked: ExpireCursors | RecordBackup) -> Done:
+        # A member may miss these. Any one primary's mark is enough to reject a cursor, and the
+        # latest backup that any member knows counts.
         view = self._membership.view
         await ask_members(self._peers, view, view.up, asked)
         return Done()

@@ -11,18 +11,22 @@ accepting them. Any other hints stay on disk, and are delivered after the restar
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 import trio
 
 from dynamo_py.cluster.view import DOWN, ClusterView, NodeView
+from dynamo_py.diagnosis.examination import probed
+from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
 from dynamo_py.errors import WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.buckets import BucketEntry
 from dynamo_py.wire.client.cluster import HintFigures
 from dynamo_py.wire.client.members import Drained, HintsLeft
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY
+from dynamo_py.wire.client.vitals import GetVitals, NodeVitals, Vitals
 from dynamo_py.wire.peer.membership import NodeFacts
 
 PROGRESS_S = 0.5
@@ -42,16 +46,17 @@ class Draining:
         view: Callable[[], ClusterView],
         *,
         stats: Callable[[ClusterView], Awaitable[Mapping[bytes, NodeFacts | None]]],
+        vitals: Callable[[ClusterView, GetVitals], Awaitable[Vitals]],
         hints: Callable[[], HintFigures],
         on_drained: Callable[[], Awaitable[None]],
     ) -> None:
-        """``stats`` collects the stats of all members, and ``hints`` reports this node's hints.
+        """``stats`` and ``vitals`` ask all members, and ``hints`` reports this node's hints.
 
         ``on_drained`` stops accepting client requests, notifies the other nodes, and waits for the
         requests in flight.
         """
         self._view = view
-        self._stats = stats
+        self._stats, self._vitals = stats, vitals
         self._hints = hints
         self._on_drained = on_drained
         self.is_drained = False
@@ -87,14 +92,22 @@ class Draining:
             view = self._view()
             if view.remote:  # Other regions cannot cover for this node, so do not wait for them.
                 view = replace(view, up=view.local_up)
-            reason = "" if is_forced else why_needed(view, await self._stats(view))
-            if reason:
+            if not is_forced and (reason := await self._why_needed(view)):
                 raise WrongState(
                     f"{view.name_of(view.me)} is not drained: {reason}. --force drains it even so"
                 )
         except BaseException:
             self.is_asked = self.is_drained
             raise
+
+    async def _why_needed(self, view: ClusterView) -> str:
+        stats = await self._stats(view)
+        if reason := why_needed(view, stats, []):
+            return reason
+        answering = replace(view, up=frozenset(node for node, found in stats.items() if found))
+        vitals = await probed(partial(self._vitals, answering), PROBE_S)
+        # Ask again, because a disk that hangs in the probe can silence its whole node.
+        return why_needed(view, await self._stats(answering), vitals)
 
     def _remaining_hints(self) -> tuple[int, list[HintsLeft]]:
         """Return the number of hints still being delivered, and the hints that will stay here."""
@@ -115,7 +128,9 @@ class Draining:
         return count + len(found.counting), undeliverable
 
 
-def why_needed(view: ClusterView, stats: Mapping[bytes, NodeFacts | None]) -> str:
+def why_needed(
+    view: ClusterView, stats: Mapping[bytes, NodeFacts | None], vitals: Sequence[NodeVitals]
+) -> str:
     """Return the reason why the cluster cannot spare this node, or "" if it can be drained."""
     if len(view.nodes) == 1:
         return "it is the only node, and nobody else has its data"
@@ -127,6 +142,9 @@ def why_needed(view: ClusterView, stats: Mapping[bytes, NodeFacts | None]) -> st
         if node != view.me and (why := _why_unavailable(view.nodes[node], stats.get(node)))
     }
     left = view.local_nodes.keys() - unavailable.keys() - {view.me}
+    unfit = unfit_nodes(vitals, {view.name_of(node) for node in left})
+    unavailable |= {node: why for node in left if (why := unfit.get(view.name_of(node), ""))}
+    left -= unavailable.keys()
     lists = [each.primaries for each in view.placement.preference_lists]
     own_lists = [primaries for primaries in lists if view.me in primaries]
     if not own_lists:

@@ -8,20 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dynamo_py.diagnosis.rules.clients import HOT_GROUP_PER_S, HOT_GROUP_SHARE
+from dynamo_py.diagnosis.rules.data import GROUP_ADVICE, LARGE_GROUP_KEYS
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.keys import SEPARATOR
 
-LARGE_KEYS = 1_000_000
-"""A group with this many keys counts as large. Groups up to this size were measured to be repaired
-and transferred without slowing down other requests (tools/bench/groups.py)."""
-BUSY_PER_S = 1000
-BUSY_SHARE = 0.5
-"""A group counts as busy if it gets at least `BUSY_SHARE` of a node's gets and puts, and at least
-`BUSY_PER_S` requests per second."""
 WARNED_MAX = 1000
 """Maximum number of warnings. Each is remembered, so that it is logged only once."""
 
-ADVICE = "spread it over several groups, such as NAME-0 to NAME-9"
+ADVICE = f"spread it {GROUP_ADVICE}"
 
 log = get_logger(__name__)
 
@@ -48,10 +43,10 @@ class GroupWarnings:
         self._largest_keys = largest[0][1] if largest else 0
         self._busiest_per_s = busiest[0][1] if busiest else 0.0
         for group, keys in largest:
-            if keys >= LARGE_KEYS:
+            if keys >= LARGE_GROUP_KEYS:
                 self._warn("a group is very large", group, keys=keys)
         for group, per_s in busiest:
-            if per_s >= max(BUSY_PER_S, BUSY_SHARE * requests_per_s):
+            if per_s >= max(HOT_GROUP_PER_S, HOT_GROUP_SHARE * requests_per_s):
                 self._warn("a group has most requests of this node", group, per_second=round(per_s))
 
     def _warn(self, what: str, group: bytes, **stats: int) -> None:

@@ -47,7 +47,7 @@ import trio
 
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import CONNECT_S, UNACKED_S, Endpoint, numeric_address, split_address
-from dynamo_py.runtime.environment import Certificate, Connection, Listening, Phases
+from dynamo_py.runtime.environment import Certificate, Connection, Listening, PathStats, Phases
 from dynamo_py.runtime.loop.phases import Reader
 from dynamo_py.runtime.loop.signal import Latch, Signal
 from dynamo_py.runtime.loop.task_reader import fail_trio_run, read_in_phases
@@ -378,6 +378,8 @@ class NetworkPath:
         self.is_blocked = False
         self.delay_s = 0.0
         self.lost_share = 0.0
+        self.losses = 0
+        """The number of times that the latest segment was lost before its `arrival`."""
         self.stopped: dict[Pipe, None] = {}
         """The pipes that found the route closed, and have not yet retransmitted successfully."""
         self._latency = network.latency
@@ -403,6 +405,7 @@ class NetworkPath:
         losses = 0
         while self.lost_share and losses < LOSSES_MAX and draw.random() < self.lost_share:
             losses += 1
+        self.losses = losses
         due += RETRANSMISSION_FIRST_S * float(2**losses - 1)
         return ceil(due * GRID_PER_S) / GRID_PER_S
 
@@ -443,6 +446,7 @@ class Pipe:
         self.is_forgotten = False
         """Whether a firewall has lost track of the connection, and drops its segments."""
         self.is_stopped = False
+        self.sent = self.lost = 0
         self._events = events
         self._deliver = deliver
         self._give_up = give_up
@@ -460,6 +464,8 @@ class Pipe:
             self._stop()
             return
         self._last_due = due = max(self.route.arrival(leaves_in_s), self._last_due)
+        self.sent += 1
+        self.lost += self.route.losses
         self._send(Segment(due, what))
 
     def truncate(self, count: int) -> None:
@@ -665,6 +671,10 @@ class SimulatedConnection:
     def receive_now(self, max_bytes: int) -> bytes:
         """Return no bytes, so that the caller waits for input in the usual way."""
         return b""
+
+    def path_stats(self) -> PathStats:
+        """Return the number of segments that were sent and lost."""
+        return PathStats(self.pipe.sent + self.pipe.lost, self.pipe.lost)
 
     def unacknowledged_bytes(self) -> int:
         """Return the number of bytes in flight."""

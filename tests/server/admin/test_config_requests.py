@@ -147,6 +147,7 @@ async def test_a_request_is_passed_on_to_the_node_that_it_names():
 
 async def test_a_node_uses_each_setting_that_can_be_changed_while_it_runs(tmp_path):
     wanted = {
+        "backup_age_s_max": 60.0,
         "change_log_bytes": 2**21,
         "change_log_s": 30.0,
         "coordinator.hedge_s": 0.2,

@@ -20,6 +20,7 @@ async def test_a_drain_ends_though_a_node_that_is_up_takes_no_hints(autojump_clo
     draining = Draining(
         lambda: cast(Any, view),
         stats=cast(Any, None),
+        vitals=cast(Any, None),
         hints=lambda: HintFigures([HintsKept("n1", "n2", 7, 0, 0, 0, -1)], 0, [], []),
         on_drained=trio.lowlevel.checkpoint,
     )

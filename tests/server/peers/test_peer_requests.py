@@ -20,6 +20,7 @@ from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
 from dynamo_py.wire.client.values import Get, Put, Quorum, Scan
+from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, Vitals
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import Done, Failure
@@ -62,6 +63,8 @@ REPORTS = {
     GetHints: lambda asked: HINTS,
     GetSync: lambda asked: SYNC if asked.compare else Sync([], []),
     GetActivity: lambda asked: ACTIVITY,
+    GetVitals: lambda asked: Vitals([]),
+    RecordBackup: lambda asked: Done(),
     Scrub: lambda asked: ScrubReport([], [], []),
 }
 

@@ -19,7 +19,7 @@ from dyn_cli.framework.bulk_options import (
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import ExitStatus, OutputFailed, Refused, TimedOut
-from dyn_cli.framework.options import Settings
+from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
 
@@ -93,9 +93,13 @@ def backup(
         return _check(place)
     if keep:
         return _save_in_series(settings, place, scope, keep, is_incremental)
-    manifest = with_store_in_trio(
-        settings, lambda store: _save(store, place, scope, settings, is_incremental), timeout_s=None
-    )
+
+    async def save(store: Store) -> Manifest:
+        manifest = await _save(store, place, scope, settings, is_incremental)
+        await _record(store, manifest)
+        return manifest
+
+    manifest = with_store_in_trio(settings, save, timeout_s=None)
     saved_buckets = manifest.keys if manifest.increment is None else read_chain(place).buckets
     return backup_report.of_backup(manifest, saved_buckets)
 
@@ -148,6 +152,7 @@ def _save_in_series(
     answer = backup_report.of_backup(manifest, chain.buckets)
     series.delete_unfinished(spared=spared)
     if answer.status is ExitStatus.DONE:
+        _connect_and_record(settings, manifest)
         with progress_line("checking and deleting old backups"):
             series.delete_old(chain, keep)
     assert isinstance(answer.document, dict)
@@ -160,6 +165,24 @@ def _save_in_series(
         ),
         ExitStatus.ANSWER_IS_NO if series.not_deleted else answer.status,
     )
+
+
+async def _record(store: Store, manifest: Manifest) -> None:
+    """Tell the nodes about the backup if it is complete, so that `doctor` knows its age."""
+    from dynamo_py.errors import DynamoError
+    from dynamo_py.wire.client.vitals import RecordBackup
+
+    is_partial = manifest.scope.buckets or manifest.scope.prefix
+    if not (is_partial or manifest.degraded or (manifest.lag and manifest.lag.gaps)):
+        with suppress(DynamoError):  # The backup is good even if the nodes are old or have stopped.
+            await store.low_level.requests.ask(RecordBackup(), timeout_s=REQUEST_TIMEOUT_S)
+
+
+def _connect_and_record(settings: Settings, manifest: Manifest) -> None:
+    from dynamo_py.errors import DynamoError
+
+    with suppress(DynamoError):
+        with_store_in_trio(settings, lambda store: _record(store, manifest), timeout_s=None)
 
 
 async def _save(

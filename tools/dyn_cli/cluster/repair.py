@@ -74,7 +74,7 @@ def check(settings: Settings, node: str | None) -> Answer:
 
     The command compares all replicas, and waits up to 10 s (or --timeout) for differing replicas to
     become equal. The exit status is 1 if some still differ, or if NODE should not be stopped.
-    With NODE, only its region is checked.
+    With NODE, only its region is checked, and the other nodes there test their disks and links.
 
     \b
     Example:
@@ -115,9 +115,28 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     replicas = own.replicas if own else status.replicas
     nodes = [seen for seen in status.nodes if seen.region == region]
     reasons = [] if node is None else _reasons(node, nodes, replicas, pairs, left)
+    if node is not None:
+        reasons += await _why_others_are_unfit(store, node, nodes)
     if own and 0 < own.target_replicas < replicas:
         reasons.append(f"the number of replicas is being lowered to {own.target_replicas}")
     return Checked(not pending, left, condition.report.silent, node, reasons)
+
+
+async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeStatus]) -> list[str]:
+    """Probe the nodes that would remain. Equal replicas do not prove that they can write."""
+    from dynamo_py.diagnosis.examination import vitals_of_all
+    from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
+    from dynamo_py.wire.levels import LEVEL_WITH_VITALS, RELEASES
+
+    others = [seen for seen in nodes if seen.name != node and seen.state == "up"]
+    able = [seen for seen in others if seen.release not in ("", *RELEASES[:LEVEL_WITH_VITALS])]
+    vitals = await vitals_of_all(store.low_level.requests, able, CHECK_S, PROBE_S) if able else []
+    answering = {seen.name for seen in others if seen not in able and seen.keys >= 0}
+    answering |= {each.node for each in vitals}
+    unfit = {seen.name: "has a full disk" for seen in others if seen.disk_full}
+    unfit |= unfit_nodes(vitals, answering.intersection(seen.name for seen in others))
+    unfit |= {seen.name: "does not answer" for seen in others if seen.name not in answering}
+    return [f"{name} {reason}" for name, reason in sorted(unfit.items())]
 
 
 def _region_of(node: str, status: Status) -> str:

@@ -168,6 +168,9 @@ const membersTable = (nodes, found, selected, point) =>
 function work(found) {
   const isDown = new Set(found.nodes.filter((node) => node.state === "down").map((node) => node.name));
   return [
+    found.findings.length > 0 &&
+      h("section", null, h("h2", null, "Findings"), h("ul", null, found.findings.map((each) =>
+        h("li", null, h("strong", null, `${each.severity}: `, name(each.culprit)), " — ", name(each.evidence), ". Remedy: ", name(each.remedy), ".")))),
     found.moving.length > 0 &&
       table("Data transfers", [["From"], ["To"], ["Copied"], ["Rate", "n minor"], ["Time left", "n"]],
         found.moving.map((move) => ({ cells: [
@@ -192,7 +195,6 @@ function work(found) {
         ] }))),
     found.waiting.length > 0 &&
       h("details", null, h("summary", null, `The cluster is waiting for ${count(found.waiting.length, "condition")}`), lines(found.waiting)),
-    list("Warnings", found.warnings),
     list("Nodes that sent no stats", found.silent),
   ];
 }

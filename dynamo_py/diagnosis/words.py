@@ -1,7 +1,8 @@
-"""Formats sizes, durations, counts and lists for the console's messages."""
+"""Formats sizes, durations, counts and names for findings and the console."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
@@ -48,3 +49,25 @@ def share(part: int, whole: int) -> str:
     if part >= whole:
         return "100 %"
     return f"{min(99, max(1, round(100 * part / whole)))} %"
+
+
+def named(noun: str, names: Sequence[str]) -> str:
+    """Format names with their noun, such as ``node n1`` or ``nodes n1 and n2``."""
+    return f"{noun}{'s' if names[1:] else ''} {listed(names)}"
+
+
+def client(user: str, host: str) -> str:
+    """Name a client, such as ``user bob at 10.0.0.9``."""
+    return f"user {user} at {host}" if user else f"client at {host}"
+
+
+def command(*arguments: str) -> str:
+    """Format a call of dyn-cli that is safe to paste into a shell, whatever its arguments are."""
+    return f"`dyn-cli {shlex.join(arguments)}`"
+
+
+def key_command(name: str, routing_key: bytes) -> str:
+    """Format the command ``name`` for a key. A key that cannot be typed is replaced by KEY."""
+    bucket, _, key = routing_key.decode(errors="surrogateescape").partition("\0")
+    key = key if key.isprintable() and "`" not in key else "KEY"
+    return command(name, "--bucket", bucket, *["--"] * key.startswith("-"), key)

@@ -7,7 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from dynamo_py.http.console.summary import Situation, Summary, Tone, starting, summarize
+from dynamo_py.cluster.changes.staging import STAGED_ADVICE
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.summary import Summary, Tone, starting, summarize
 from dynamo_py.wire.client.cluster import (
     HintFigures,
     HintsKept,
@@ -20,6 +22,7 @@ from dynamo_py.wire.client.cluster import (
 )
 from dynamo_py.wire.client.members import Loss
 from dynamo_py.wire.client.regions import Region
+from dynamo_py.wire.client.vitals import DiskVitals, NodeVitals
 
 MIB = 1024 * 1024
 
@@ -30,10 +33,15 @@ def node(name: str, **fields: Any) -> NodeStatus:
     return msgspec.structs.replace(usual, **fields)
 
 
-def summary_of(*nodes: NodeStatus, **fields: Any) -> Summary:
+def summary_of(*nodes: NodeStatus, waiting=(), exposure="", **fields: Any) -> Summary:
     """Return the summary of a cluster that keeps 3 replicas of each key."""
-    status = Status("c", 1, "", True, list(nodes), [], 64, 3)
-    return summarize(Situation(status, **fields))
+    status = Status("c", 1, "", True, list(nodes), list(waiting), 64, 3)
+    vitals = [
+        NodeVitals(each.name, 240_000, disk=DiskVitals(is_full=each.disk_full), exposure=exposure)
+        for each in nodes
+        if each.state != "down"
+    ]
+    return summarize(Situation(status, vitals=vitals, **fields))
 
 
 def five(**third: Any) -> list[NodeStatus]:
@@ -57,7 +65,7 @@ def test_a_node_that_is_down_is_to_be_started_or_removed():
         "4 of 5 nodes are up (n3 down for 4 min), 59 % of the keys are missing a replica,"
         " 156 writes are waiting for n3"
     )
-    assert found.todo == ["start n3, or remove it if it is permanently lost"]
+    assert found.todo == ["start n3, or run `dyn-cli cluster remove n3` if it is permanently lost"]
     assert found.tone is Tone.WARNING
 
 
@@ -86,7 +94,10 @@ def test_without_a_majority_the_others_must_be_started_immediately():
 @pytest.mark.parametrize(
     ("down_ms", "advice"),
     [
-        (240_000, "start n1 and n2, or remove any node that is permanently lost"),
+        (
+            240_000,
+            "start n1 and n2, or run `dyn-cli cluster remove NODE` for each permanently lost node",
+        ),
         (9_000, "start n1 and n2"),
     ],
 )
@@ -140,9 +151,14 @@ def test_replicas_that_differ_are_not_called_equal(pair, text):
         (
             {"disk_full": True},
             Tone.DANGER,
-            "free up disk space on n3, which can only accept deletes until then",
+            "free up disk space on n3, which can only accept deletes until then;"
+            " `dyn-cli bucket list --all` shows the buckets",
         ),
-        ({"ahead_ms": -40_000}, Tone.WARNING, "correct the clock of n3, which is 40 s behind"),
+        (
+            {"ahead_ms": -40_000},
+            Tone.WARNING,
+            "correct the clock of n3, which is 40 s behind: `timedatectl set-ntp true`",
+        ),
         (
             {"state": "drained"},
             Tone.WARNING,
@@ -162,8 +178,8 @@ def test_the_state_names_all_nodes_that_need_something():
 
 
 def test_a_planned_change_is_to_be_committed_or_discarded():
-    found = summary_of(*five(), staged=["n3 leaves"])
-    assert found.todo == ["commit or discard the planned membership change"]
+    found = summary_of(*five(), waiting=[f"n3 is staged to leave{STAGED_ADVICE}"])
+    assert found.todo == ["commit or discard the planned membership change: `dyn-cli cluster plan`"]
 
 
 def test_fewer_nodes_than_replicas_ask_for_more():
@@ -178,7 +194,7 @@ def test_the_most_urgent_comes_first():
 
 
 def test_a_node_without_a_cluster_says_what_it_waits_for():
-    assert starting("this node waits for a seed: n1 does not answer") == Summary(
+    assert starting("n2", "this node waits for a seed: n1 does not answer") == Summary(
         Tone.BUSY, "this node waits for a seed: n1 does not answer"
     )
 
@@ -187,7 +203,7 @@ def test_an_open_cluster_asks_operators_to_restrict_access():
     exposure = "whoever reaches this node can read and write everything: make certificates"
     found = summary_of(*five(), exposure=exposure)
     assert found.tone is Tone.WARNING
-    assert found.todo == starting("", exposure).todo
+    assert found.todo == starting("n1", "", exposure).todo
     assert found.todo == [f"restrict access to this cluster, because {exposure}"]
 
 
@@ -215,5 +231,5 @@ def test_each_region_is_judged_separately(down, remote, tone, task):
     silent = [name for name in down if name in "xyz"]
     found = summary_of(*nodes, regions=regions, sync=Sync([], silent))
     assert (found.tone, len(found.todo)) == (tone, bool(task))
-    assert "".join(found.todo).endswith(task)
+    assert task in "".join(found.todo)
     assert "3 replicas in eu" in found.text

@@ -1,0 +1,11 @@
+"""Finds the causes of a cluster's problems, for `dyn-cli doctor` and the console.
+
+The steps follow Dhalion (Floratou et al., VLDB 2017). Only the first one does I/O.
+
+    examination.py   collects the nodes' measurements in a `Situation`
+    rules/           turns symptoms into findings, each with a culprit and a remedy
+    diagnose.py      hides the findings that another finding explains, and sorts the rest
+    summary.py       writes the console's headline
+
+`stopping.py` uses the same measurements to decide whether a node can be stopped.
+"""

@@ -1,0 +1,42 @@
+"""Converts the inputs of a diagnosis to JSON that can be shared."""
+
+from __future__ import annotations
+
+import dataclasses
+import hmac
+
+import msgspec
+
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.wire.client.activity import ErrorCount
+from dynamo_py.wire.client.cluster import Sync
+from dynamo_py.wire.keys import SEPARATOR
+
+
+def inputs_of(found: Situation, salt: bytes) -> dict[str, object]:
+    """Return the reports with named fields.
+
+    A key can be a secret, such as a session id, so keys are replaced by hashes with a random
+    ``salt``. The messages of clients' errors are left out, because they can quote keys and values.
+    """
+
+    def plain(value: object) -> object:
+        match value:
+            case bytes():
+                bucket = value.partition(SEPARATOR)[0].decode(errors="replace")
+                return f"{bucket}/#{hmac.digest(salt, value, 'sha256')[:6].hex()}"
+            case ErrorCount():
+                return {"kind": value.kind, "errors": value.errors, "age_ms": value.age_ms}
+            case Sync():
+                differing = [pair for pair in value.pairs if pair.problem]
+                return {"pairs": len(value.pairs), "differing": plain(differing)}
+            case msgspec.Struct():
+                return plain(msgspec.structs.asdict(value))
+            case dict():
+                return {name: plain(each) for name, each in value.items()}
+            case list() | tuple():
+                names, items = getattr(value, "_fields", None), list(map(plain, value))
+                return dict(zip(names, items, strict=True)) if names else items
+        return value
+
+    return {each.name: plain(getattr(found, each.name)) for each in dataclasses.fields(found)}

@@ -1,0 +1,59 @@
+"""Applies all rules to a situation, and keeps only the causes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.rules import (
+    clients,
+    data,
+    disks,
+    links,
+    members,
+    progress,
+    security,
+    settings,
+)
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import listed
+
+_RULES = (
+    *(disks.findings, members.findings, links.findings, progress.findings),
+    *(data.findings, clients.findings, security.findings, settings.findings),
+)
+_BAD_STORES = {Code.DAMAGE, Code.DISK_FAILED, Code.HUNG_DISK, Code.DISK_FULL}
+_BAD_LINKS = {Code.BROKEN_LINK, Code.LOSSY_LINK, Code.SLOW_LINK, Code.REGION_BEHIND}
+_OUTAGES = {*_BAD_STORES, Code.NODE_DOWN, Code.BROKEN_LINK}
+
+_CAUSES = {
+    Code.STUCK_CHANGE: {*_OUTAGES, Code.DUPLICATE_NAME},
+    Code.PURGE_BACKLOG: {*_OUTAGES, Code.STUCK_CHANGE, Code.REGION_BEHIND},
+    Code.REPLICAS_DIFFER: {*_OUTAGES, Code.STUCK_CHANGE},
+    Code.NOT_SERVING: {*_OUTAGES, Code.NODE_DRAINED},
+    Code.NOT_EXAMINED: _BAD_LINKS,
+    Code.NODE_BUSY: {Code.NOISY_CLIENT, Code.HOT_KEY, Code.HOT_GROUP, Code.TOMBSTONE_SCANS},
+}
+"""The causes that hide each symptom. If a symptom lists nodes, its causes must cover them all."""
+_ORDER = {code: place for place, code in enumerate(Code)}
+
+
+def diagnose(found: Situation) -> list[Finding]:
+    """Return the findings, worst first."""
+    findings = [finding for rule in _RULES for finding in rule(found)]
+    causes = sorted(
+        (each for each in findings if not _is_explained(each, findings)),
+        key=lambda each: (-each.severity, _ORDER[each.code]),
+    )
+    waiting = progress.waiting_work(found)
+    for place, cause in enumerate(causes):
+        if waiting and cause.code in _OUTAGES:
+            evidence = f"{cause.evidence}; this holds up {listed(waiting)}"
+            causes[place] = cause._replace(evidence=evidence)
+    return causes
+
+
+def _is_explained(symptom: Finding, findings: Sequence[Finding]) -> bool:
+    codes = _CAUSES.get(symptom.code, ())
+    causes = [each for each in findings if each.code in codes and each.severity > Severity.NOTE]
+    return bool(causes) and set(symptom.nodes) <= {node for each in causes for node in each.nodes}

@@ -1,0 +1,144 @@
+"""Requests that cause trouble: hot keys, scans over tombstones, and noisy clients.
+
+A heavy load is no fault. These rules look for load that is concentrated on one key or group, that
+is wasted, or that one client causes at the expense of others.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from typing import TypeVar
+
+from dynamo_py.config import SIBLINGS_WARNING
+from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
+from dynamo_py.diagnosis.rules.data import GROUP_ADVICE
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import NAMED_MAX, client, command, key_command, share
+from dynamo_py.replica.conflicts import shown_key
+from dynamo_py.ring import group_of, is_sorted
+from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
+from dynamo_py.wire.locks import LOCK_PREFIX, LOCKS
+
+WINDOW_MS_MIN = 1000
+"""A node that has measured for less than this time has no reliable rates."""
+HOT_SHARE = 0.3
+"""A key is hot if it gets this share of the requests of the nodes that serve it."""
+NOTED_KEY_PER_S, HOT_KEY_PER_S = 50, 200
+HOT_GROUP_SHARE, HOT_GROUP_PER_S = 0.5, 1000
+"""A group is hot if it gets both this share of the requests and this rate."""
+TOMBSTONES_MIN = 1000
+TOMBSTONE_SHARE = 0.9
+"""Scans are wasteful if they have skipped `TOMBSTONES_MIN` rows, and this share of all rows."""
+NOISY_SHARE = 0.9
+"""A noisy client causes this share of the requests in flight."""
+NOISY_REQUESTS, NOISY_SCANS = 128, 16
+"""A noisy client also has at least this many requests, or pages of scans, in flight."""
+
+K = TypeVar("K", bound=Hashable)
+
+
+def findings(found: Situation) -> Iterator[Finding]:
+    """Yield the findings about the clients' requests."""
+    nodes = [each for each in found.activity if each.window_ms >= WINDOW_MS_MIN]
+    specific = [*_hot_keys(nodes), *_tombstone_scans(nodes)]
+    yield from (finding for finding, _ in specific)
+    explained = {sender for finding, sender in specific if finding.severity > Severity.NOTE}
+    yield from (each for each in _noisy_client(nodes) if each.culprit not in explained)
+
+
+def _rates(
+    nodes: Iterable[NodeActivity], counts: Callable[[NodeActivity], Iterable[tuple[K, int]]]
+) -> dict[K, float]:
+    """Add up the nodes' counts per second. The highest rate comes first."""
+    rates: defaultdict[K, float] = defaultdict(float)
+    for node in nodes:
+        for name, count in counts(node):
+            rates[name] += count * 1000 / node.window_ms
+    return dict(sorted(rates.items(), key=lambda each: -each[1]))
+
+
+def _requests_per_s(nodes: Iterable[NodeActivity]) -> float:
+    return sum(_rates(nodes, lambda node: [*node.gets, *node.puts]).values())
+
+
+def _hot_keys(nodes: list[NodeActivity]) -> Iterator[tuple[Finding, str]]:
+    """Yield the hot keys and groups, each with its main client if that is known."""
+    exploding = {key for node in nodes for key, n in node.siblings if n >= SIBLINGS_WARNING}
+    explained = set()
+    for key, rate in list(_rates(nodes, lambda node: node.hot).items())[:NAMED_MAX]:
+        total = _requests_per_s(node for node in nodes if key in dict(node.hot))
+        is_hot = rate >= max(NOTED_KEY_PER_S, HOT_SHARE * total)
+        if not is_hot or key in exploding or key.startswith(LOCK_PREFIX):
+            continue
+        explained.add(group_of(key) if is_sorted(key) else key)
+        senders = [each for node in nodes for each in node.hot_clients if each.key == key]
+        main = max(senders, key=lambda each: each.figure, default=None)
+        sender = client(main.user, main.host) if main else ""
+        evidence = _concentration(rate, total) + (sender and f", mostly from {sender}")
+        remedy = (
+            f"cache {shown_key(key)} in its clients, or spread it over several keys;"
+            f" {key_command('explain', key)} shows its nodes"
+        )
+        severity = warning_if(rate >= HOT_KEY_PER_S)
+        yield Finding(Code.HOT_KEY, severity, f"key {shown_key(key)}", evidence, remedy), sender
+    for group, rate in list(_rates(nodes, lambda node: node.hot_groups).items())[:NAMED_MAX]:
+        total = _requests_per_s(node for node in nodes if group in dict(node.hot_groups))
+        if group not in explained and rate >= max(HOT_GROUP_PER_S, HOT_GROUP_SHARE * total):
+            culprit, evidence = f"group {shown_key(group)}", _concentration(rate, total)
+            remedy = f"spread the keys of {shown_key(group)} {GROUP_ADVICE}"
+            yield Finding(Code.HOT_GROUP, Severity.WARNING, culprit, evidence, remedy), ""
+
+
+def _concentration(rate: float, total: float) -> str:
+    part = share(round(rate), round(total))
+    return f"it gets {rate:,.0f} requests a second, which is {part} of the load on its nodes"
+
+
+def _foreground(node: NodeActivity) -> list[ClientLoad]:
+    """Leave out backups, which are throttled, and locks, whose requests mostly wait."""
+    return [each for each in node.clients if not each.background and each.bucket != LOCKS]
+
+
+def _tombstone_scans(nodes: list[NodeActivity]) -> Iterator[tuple[Finding, str]]:
+    """Yield the buckets whose scans mostly skip tombstones, each with its main client."""
+    by_bucket: defaultdict[str, list[ClientLoad]] = defaultdict(list)
+    for load in (each for node in nodes for each in _foreground(node) if each.bucket):
+        by_bucket[load.bucket].append(load)
+    for bucket, loads in sorted(by_bucket.items()):
+        rows, skipped = sum(n.rows for n in loads), sum(n.tombstones for n in loads)
+        if skipped >= max(TOMBSTONES_MIN, TOMBSTONE_SHARE * rows):
+            main = max(loads, key=lambda each: each.tombstones)
+            sender, culprit = client(main.user, main.host), f"bucket {bucket}"
+            evidence = f"{skipped:,} of {rows:,} rows in recent scans were deleted or expired"
+            remedy = (
+                f"make {sender} resume its scans of {bucket} after the last key that it has"
+                f" handled, or use the change feed: {command('changes', '--bucket', bucket)}"
+            )
+            yield Finding(Code.TOMBSTONE_SCANS, Severity.WARNING, culprit, evidence, remedy), sender
+
+
+def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:
+    busy_ms = _rates(nodes, lambda n: [(client(c.user, c.host), c.busy_ms) for c in _foreground(n)])
+    if not busy_ms:
+        return
+    name = next(iter(busy_ms))
+
+    def own(node: NodeActivity) -> list[ClientLoad]:
+        return [each for each in _foreground(node) if client(each.user, each.host) == name]
+
+    main = max((each for node in nodes for each in own(node)), key=lambda each: each.busy_ms)
+    in_flight = busy_ms[name] / 1000
+    is_scanner = main.scans + main.rows > main.gets + main.puts
+    is_heavy = in_flight >= (NOISY_SCANS if is_scanner else NOISY_REQUESTS)
+    if is_heavy and busy_ms[name] >= NOISY_SHARE * sum(busy_ms.values()):
+        kind = "scans" if is_scanner else "puts" if main.puts > main.gets else "gets"
+        where = f" in bucket {main.bucket}" if main.bucket else ""
+        part = share(round(busy_ms[name]), round(sum(busy_ms.values())))
+        yield Finding(
+            Code.NOISY_CLIENT,
+            warning_if(len(busy_ms) > 1),
+            name,
+            f"it has {in_flight:,.0f} requests in flight ({part} of all), mostly {kind}{where}",
+            f"make {name} send fewer {kind} concurrently; `dyn-cli top` shows the effect",
+        )

@@ -1,0 +1,122 @@
+"""Stored data that causes trouble: many siblings, huge groups, growing buckets and stuck locks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+
+from dynamo_py.config import SIBLINGS_MAX, SIBLINGS_WARNING
+from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import (
+    NAMED_MAX,
+    client,
+    command,
+    counted,
+    key_command,
+    size,
+    span,
+)
+from dynamo_py.replica.conflicts import shown_key
+from dynamo_py.wire.client.activity import HeldLock, KeyFigure
+from dynamo_py.wire.locks import LOCK_PREFIX
+
+NOTED_GROUP_KEYS = 10_000
+NOTED_GROUP_PARTITIONS = 4
+"""A group of `NOTED_GROUP_KEYS` is noted if it has as many keys as this many average partitions."""
+LARGE_GROUP_KEYS = 1_000_000
+"""A group with this many keys counts as large. Groups up to this size were measured to be repaired
+and transferred without slowing down other requests (tools/bench/groups.py)."""
+GROUP_ADVICE = "over several groups, such as NAME-0 to NAME-9"
+GROWTH_BYTES_MIN = 1024 * 1024
+DOUBLING_S_MAX = 86_400
+"""A bucket that has gained `GROWTH_BYTES_MIN` is noted if it would double within this time."""
+NOTED_LOCK_MS = 5000
+STUCK_LOCK_MS = 60_000
+"""A lock is stuck if one client has held it for this long, and another client is waiting."""
+
+
+def findings(found: Situation) -> Iterator[Finding]:
+    """Yield the findings about keys, groups, buckets and locks, at most `NAMED_MAX` of each."""
+    yield from _siblings(found)
+    yield from _large_groups(found)
+    yield from _growing_buckets(found)
+    yield from _stuck_locks(found)
+
+
+def _highest(lists: Iterable[list[KeyFigure]]) -> list[tuple[bytes, int]]:
+    """Merge the replicas' figures, and return the keys with the highest ones."""
+    highest: Counter[bytes] = Counter()
+    for figures in lists:
+        highest |= Counter(dict(figures))
+    return highest.most_common(NAMED_MAX)
+
+
+def _siblings(found: Situation) -> Iterator[Finding]:
+    for key, count in _highest(each.siblings for each in found.activity):
+        if count < SIBLINGS_WARNING:
+            return
+        writers = [w for each in found.activity for w in each.sibling_writers if w.key == key]
+        last = max(writers, key=lambda each: each.figure, default=None)
+        writer = client(last.user, last.host) if last else "its writers"
+        yield Finding(
+            Code.SIBLINGS,
+            critical_if(count >= SIBLINGS_MAX),
+            f"key {shown_key(key)}" + (f", written by {writer}" if last else ""),
+            f"it has {count} siblings, and puts are rejected beyond {SIBLINGS_MAX}",
+            f"merge the siblings that {key_command('get', key)} shows, and make {writer} use"
+            " `update` or pass the context of a get",
+        )
+
+
+def _large_groups(found: Situation) -> Iterator[Finding]:
+    stored = sum(max(0, node.keys) for node in found.local)
+    average = stored / (found.copies * found.status.partitions)
+    noted_keys = min(LARGE_GROUP_KEYS, max(NOTED_GROUP_KEYS, NOTED_GROUP_PARTITIONS * average))
+    for group, keys in _highest(each.large_groups for each in found.activity):
+        if keys >= noted_keys:
+            yield Finding(
+                Code.LARGE_GROUP,
+                warning_if(keys >= LARGE_GROUP_KEYS),
+                f"group {shown_key(group)}",
+                f"its {keys:,} keys share one partition, and the average one has {average:,.0f}",
+                f"spread the keys of {shown_key(group)} {GROUP_ADVICE}",
+            )
+
+
+def _growing_buckets(found: Situation) -> Iterator[Finding]:
+    sizes, gains, hourly = Counter[str](), Counter[str](), Counter[str]()
+    for each in (bucket for node in found.activity for bucket in node.buckets):
+        sizes[each.bucket] += each.bytes
+        gains[each.bucket] += each.growth_bytes
+        hourly[each.bucket] += each.growth_bytes * 3_600_000 // max(1000, each.growth_ms)
+    for bucket, rate in hourly.most_common(NAMED_MAX):
+        if gains[bucket] >= GROWTH_BYTES_MIN and rate * DOUBLING_S_MAX >= sizes[bucket] * 3600:
+            yield Finding(
+                Code.GROWING_BUCKET,
+                Severity.NOTE,
+                f"bucket {bucket}",
+                f"its replicas take about {size(sizes[bucket])}, and grow by {size(rate)} an hour",
+                f"if {bucket} should not grow, delete its old keys, or let new values expire with"
+                f" {command('bucket', 'set', bucket, 'ttl=SECONDS')}",
+            )
+
+
+def _stuck_locks(found: Situation) -> Iterator[Finding]:
+    locks = [lock for each in found.activity for lock in each.locks if lock.waiters]
+    oldest: dict[bytes, HeldLock] = {}
+    for lock in sorted(locks, key=lambda each: -each.age_ms):
+        oldest.setdefault(lock.key, lock)
+    for lock in list(oldest.values())[:NAMED_MAX]:
+        if lock.age_ms >= NOTED_LOCK_MS:
+            name = shown_key(lock.key.removeprefix(LOCK_PREFIX))
+            yield Finding(
+                Code.STUCK_LOCK,
+                warning_if(lock.age_ms >= STUCK_LOCK_MS),
+                f"lock {name}",
+                f"{lock.holder} has held it for {span(lock.age_ms / 1000)}, with"
+                f" {counted(lock.waiters, 'client')} waiting for up to"
+                f" {span(lock.longest_wait_ms / 1000)}",
+                f"check whether the holder of lock {name} hangs ({lock.holder}); after `kill PID`"
+                " on its host, the lease expires",
+            )

@@ -1,0 +1,100 @@
+"""Disks that are damaged, failed, hung, slow, full or filling."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import command, counted, share, size, span
+from dynamo_py.storage.disk_health import HUNG_S
+from dynamo_py.wire.client.vitals import DiskVitals, NodeVitals
+
+SLOW_COMMIT_MS = 100
+STALLED_MS = 2000
+"""A single commit that takes this long is enough to call a disk slow."""
+LAG_FACTOR = 5
+"""A commit takes a few turns of the event loop. The disk is at fault only if a commit takes this
+many times as long as a turn."""
+USED_SHARE_MAX = 0.85
+FULL_IN_S_MIN = 6 * 3600
+"""A disk that is half full needs attention if it will be full within this time."""
+URGENT_FULL_IN_S = 3600
+
+
+def findings(found: Situation) -> Iterator[Finding]:
+    """Yield the findings about each node's disk."""
+    for node in found.nodes:
+        from_status = NodeVitals(
+            node.name,
+            0,
+            disk=DiskVitals(is_full=node.disk_full),
+            damage=["the store is damaged"] * node.is_damaged,
+        )
+        vitals = found.vitals_of.get(node.name, from_status)
+        for code, severity, evidence, remedy in (
+            *_damage(vitals),
+            *_speed(vitals),
+            *_space(vitals, found),
+        ):
+            yield Finding(code, severity, f"disk of {node.name}", evidence, remedy, (node.name,))
+
+
+_Symptoms = Iterator[tuple[Code, Severity, str, str]]
+
+
+def _damage(vitals: NodeVitals) -> _Symptoms:
+    name, scrub = vitals.node, command("scrub", vitals.node)
+    if vitals.damage:
+        advice = f": {vitals.damage_advice}" if vitals.damage_advice else ""
+        remedy = f"run {scrub}, because data on {name} is damaged{advice}"
+        yield Code.DAMAGE, Severity.CRITICAL, "; ".join(vitals.damage), remedy
+    elif vitals.disk.failure:
+        remedy = f"check the disk of {name} with `dmesg`, and then restart {name}"
+        yield Code.DISK_FAILED, Severity.CRITICAL, vitals.disk.failure, remedy
+    elif vitals.damage_found:
+        evidence = f"{name} has repaired {counted(vitals.damage_found, 'damaged part')}"
+        remedy = f"check the disk of {name} with `dmesg`, and run {scrub}"
+        yield Code.DAMAGE_REPAIRED, Severity.NOTE, f"{evidence} since it started", remedy
+
+
+def _speed(vitals: NodeVitals) -> _Symptoms:
+    name, disk = vitals.node, vitals.disk
+    commit_ms = max(disk.commit_ms, disk.wait_ms if disk.wait_ms >= STALLED_MS else 0)
+    if disk.wait_ms >= HUNG_S * 1000:
+        yield (
+            Code.HUNG_DISK,
+            Severity.CRITICAL,
+            f"a write has been waiting for the disk for {span(disk.wait_ms / 1000)}",
+            f"check the disk of {name} with `dmesg`, and stop no other node until it works again",
+        )
+    elif commit_ms >= max(SLOW_COMMIT_MS, LAG_FACTOR * vitals.lag_ms):
+        yield (
+            Code.SLOW_DISK,
+            Severity.WARNING,
+            f"a commit takes {commit_ms:,} ms",
+            f"look for other users of the disk of {name} with `iostat -x 1`, or use a faster disk",
+        )
+
+
+def _space(vitals: NodeVitals, found: Situation) -> _Symptoms:
+    name, disk = vitals.node, vitals.disk
+    total_bytes, left_s = disk.used_bytes + disk.free_bytes, disk.full_in_s
+    facts = [f"{name} rejects all writes except deletes"] if disk.is_full else []
+    if total_bytes:
+        used = share(disk.used_bytes, total_bytes)
+        facts.append(f"the disk is {used} full, with {size(disk.free_bytes)} left")
+    if left_s is not None and not disk.is_full:
+        facts.append(f"it will be full in {span(left_s)}")
+    buckets = [bucket for each in found.activity if each.node == name for bucket in each.buckets]
+    if buckets:
+        facts.append(f"the largest bucket is {buckets[0].bucket}, with {size(buckets[0].bytes)}")
+    is_soon_full = left_s is not None and left_s < FULL_IN_S_MIN
+    remedy = f"free up disk space on {name}"
+    how = "`dyn-cli bucket list --all` shows the buckets"
+    if disk.is_full:
+        remedy = f"{remedy}, which can only accept deletes until then; {how}"
+        yield Code.DISK_FULL, Severity.CRITICAL, "; ".join(facts), remedy
+    elif disk.used_bytes > total_bytes * (0.5 if is_soon_full else USED_SHARE_MAX):
+        severity = critical_if(left_s is not None and left_s < URGENT_FULL_IN_S)
+        yield Code.DISK_FILLING, severity, "; ".join(facts), f"{remedy}, or add nodes; {how}"

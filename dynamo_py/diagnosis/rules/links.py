@@ -1,0 +1,148 @@
+"""Links that are broken, lossy or slow, and regions that are behind.
+
+Each node reports its own links. If several bad links have a node in common, that node's network is
+the culprit. The remaining bad links between two regions count as a single link.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import NAMED_MAX, command, listed, share, span
+
+CONNECTING_MS = 5000
+"""A node that has started more recently may not have its links yet."""
+LOST_MIN = 5
+LOST_SHARE_MIN = 0.02
+"""A link is lossy if it has lost at least `LOST_MIN` packets, and this share of them."""
+SLOW_MS = 100
+"""The round trip from which a link within a region is slow."""
+LAG_FACTOR = 5
+"""A link is slow only if a round trip takes this many times the lag of its nodes' event loops."""
+REGION_LAG_S_MAX = 60.0
+"""A region with a greater lag needs attention, as in the alert `DynamoRegionBehind`."""
+BLAMED_MAX = 5
+"""Maximum number of findings about links."""
+
+Pair = tuple[str, ...]
+"""The sorted names of a link's two nodes, or of their regions."""
+
+
+class _Fault(NamedTuple):
+    code: Code
+    evidence: str
+
+
+def findings(found: Situation) -> Iterator[Finding]:
+    """Yield the findings about the network."""
+    behind = list(_regions_behind(found))
+    yield from behind
+    explained = {name for each in behind for name in each.nodes}
+    faults = {
+        pair: fault
+        for pair, fault in _faults(found).items()
+        if _is_local(pair, found) or explained.isdisjoint(pair)
+    }
+    for _ in range(BLAMED_MAX):
+        if faults:
+            culprit, pairs = _likeliest_culprit(faults, found)
+            yield _finding(culprit, {pair: faults.pop(pair) for pair in pairs})
+
+
+def _regions_of(pair: Pair, found: Situation) -> Pair:
+    return tuple(sorted({found.status_of[name].region for name in pair}))
+
+
+def _is_local(pair: Pair, found: Situation) -> bool:
+    return len(_regions_of(pair, found)) == 1
+
+
+def _faults(found: Situation) -> dict[Pair, _Fault]:
+    """Return the worst fault of each link whose two nodes are running."""
+    reports = found.vitals_of
+    running = found.status_of.keys() - {node.name for node in found.down}
+    running -= {name for name, each in reports.items() if each.uptime_ms < CONNECTING_MS}
+    seen: defaultdict[Pair, defaultdict[Code, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for name in sorted(running & reports.keys()):
+        for peer, fault in _faults_seen_by(name, found):
+            if peer in running and peer != name:
+                seen[tuple(sorted((name, peer)))][fault.code].append(fault.evidence)
+    # Loss comes first, because a link that loses many packets may also fail to carry a ping.
+    order = (Code.LOSSY_LINK, Code.BROKEN_LINK, Code.SLOW_LINK)
+    return {
+        pair: next(_Fault(code, ", and ".join(texts[code])) for code in order if code in texts)
+        for pair, texts in sorted(seen.items())
+    }
+
+
+def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]:
+    vitals = found.vitals_of[name]
+    for peer in vitals.unreachable:
+        yield peer, _Fault(Code.BROKEN_LINK, f"{name} cannot reach {peer}")
+    for peer, round_trip_ms, packets, lost in vitals.links:
+        if peer in vitals.unreachable:
+            continue
+        if lost >= max(LOST_MIN, LOST_SHARE_MIN * packets):
+            evidence = f"{name} loses {share(lost, packets)} of its packets to {peer}"
+            yield peer, _Fault(Code.LOSSY_LINK, evidence)
+        elif peer in found.vitals_of and _is_local((name, peer), found):
+            lag_ms = vitals.lag_ms + found.vitals_of[peer].lag_ms
+            if round_trip_ms >= max(SLOW_MS, LAG_FACTOR * lag_ms):
+                evidence = f"a round trip from {name} to {peer} takes {round_trip_ms:,} ms"
+                yield peer, _Fault(Code.SLOW_LINK, evidence)
+
+
+def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple[str, list[Pair]]:
+    """Return the culprit that explains the most faults, and the links of these faults."""
+    counts = Counter(name for pair in faults for name in pair)
+    name, count = counts.most_common(1)[0]
+    own = [pair for pair in faults if name in pair]
+    regions = _regions_of(own[0], found)
+    alike = [pair for pair in faults if _regions_of(pair, found) == regions]
+    if len(regions) > 1 and len(alike) > count:
+        return f"link between regions {listed(regions)}", alike
+    if count == 1:
+        return f"link between {listed(own[0])}", own
+    others = {each for pair in own for each in pair} - {name}
+    if all(counts[each] == count for each in others):  # No node is worse than the others.
+        pairs = [pair for pair in faults if others.intersection(pair)]
+        names = sorted({each for pair in pairs for each in pair})
+        return f"network between {listed(names)}", pairs
+    return f"network of {name}", own
+
+
+def _finding(culprit: str, faults: Mapping[Pair, _Fault]) -> Finding:
+    codes = {each.code for each in faults.values()}
+    if Code.LOSSY_LINK in codes or Code.BROKEN_LINK not in codes:
+        code = Code.LOSSY_LINK if Code.LOSSY_LINK in codes else Code.SLOW_LINK
+        remedy = f"check the {culprit} for congestion and errors, with `mtr` and `ip -s link`"
+    else:
+        code = Code.BROKEN_LINK
+        remedy = f"repair the {culprit}, and test the peer ports both ways with `nc -vz HOST PORT`"
+    evidence = [each.evidence for each in faults.values()]
+    if len(evidence) > NAMED_MAX:
+        evidence[NAMED_MAX:] = [f"{len(evidence)} links are affected"]
+    nodes = tuple(sorted({name for pair in faults for name in pair}))
+    return Finding(code, Severity.WARNING, culprit, "; ".join(evidence), remedy, nodes)
+
+
+def _regions_behind(found: Situation) -> Iterator[Finding]:
+    down = {node.name for node in found.down}
+    if any(2 * len(down.intersection(each.nodes)) >= len(each.nodes) > 0 for each in found.regions):
+        return  # The outage explains the lag in both directions.
+    for region in found.regions:
+        if region.state == "active" and region.lag_seconds > REGION_LAG_S_MAX:
+            lag = span(region.lag_seconds)
+            yield Finding(
+                Code.REGION_BEHIND,
+                Severity.WARNING,
+                f"region {region.name}",
+                f"it may lack the other regions' writes of the last {lag}",
+                f"check the link to region {region.name}, which is {lag} behind;"
+                f" {command('region', 'list')} shows its progress",
+                tuple(region.nodes),
+            )

@@ -1,0 +1,136 @@
+"""Nodes that are down, serve no requests, lack CPU time or have a wrong clock."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import command, counted, listed, named, share, span
+from dynamo_py.wire.client.cluster import NodeStatus
+from dynamo_py.wire.client.regions import Region
+from dynamo_py.wire.levels import LEVEL_WITH_VITALS, RELEASES
+
+BRIEF_OUTAGE_MS = 60_000
+"""A node that has been down, or starting, for less than this time may just be restarting."""
+BUSY_LAG_MS = 250
+"""The lag of the event loop from which a node counts as busy."""
+
+
+def findings(found: Situation) -> Iterator[Finding]:
+    """Yield the findings about the members."""
+    if down := [node for node in found.down if node in found.local]:
+        yield _down_here(down, found)
+    for region in found.regions:
+        down = [node for node in found.down if node.region == region.name]
+        if down and not region.is_local:
+            yield _down_elsewhere(down, region)
+    for node in found.nodes:
+        if node not in found.down:
+            yield from _of_running_node(node, found)
+    yield from _not_examined(found)
+    for name, count in Counter(node.name for node in found.nodes).items():
+        if count > 1:
+            ids = listed([node.id for node in found.nodes if node.name == name])
+            evidence = f"the members {ids} have the same name"
+            remedy = f"run `dyn-cli cluster leave ID` for one of the nodes named {name}"
+            yield Finding(Code.DUPLICATE_NAME, Severity.WARNING, f"node {name}", evidence, remedy)
+    if (missing := found.status.replicas - found.copies) > 0:
+        yield Finding(
+            Code.TOO_FEW_NODES,
+            Severity.NOTE,
+            "cluster",
+            f"every key has only {counted(found.copies, 'replica')}",
+            f"add {counted(missing, 'node')} so that every key can have"
+            f" {found.status.replicas} replicas",
+        )
+
+
+def outage_ms(node: NodeStatus) -> int:
+    """Return how long a node has been known to be down."""
+    return max(0, node.state_ms) if node.state == "down" else 0
+
+
+def _outage(down: Sequence[NodeStatus]) -> str:
+    down_s = min(map(outage_ms, down)) / 1000
+    since = f" for {span(down_s)}" if down_s >= 1 else ""
+    return f"{listed([n.name for n in down])} {'have' if down[1:] else 'has'} not answered{since}"
+
+
+def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
+    names, loss = tuple(node.name for node in down), found.loss
+    evidence, remedy = _outage(down), f"start {listed(names)}"
+    if loss.gone:
+        evidence += f", so {share(loss.gone, loss.partitions)} of the keys have no replica"
+    elif loss.newest:
+        evidence += f", so {share(loss.newest, loss.partitions)} of the keys have no majority"
+    has_majority = 2 * len(down) < len(found.local)
+    if not has_majority:
+        remedy += ", because a node that restarts will not serve until a majority is up"
+    elif not down[1:]:
+        remedy += f", or run {command('cluster', 'remove', *names)} if it is permanently lost"
+    elif min(map(outage_ms, down)) >= BRIEF_OUTAGE_MS:  # Removing several nodes can lose data.
+        remedy += ", or run `dyn-cli cluster remove NODE` for each permanently lost node"
+    severity = critical_if(not has_majority or bool(loss.gone or loss.newest))
+    return Finding(Code.NODE_DOWN, severity, named("node", names), evidence, remedy, names)
+
+
+def _down_elsewhere(down: Sequence[NodeStatus], region: Region) -> Finding:
+    """A node of another region that seems to be down may be behind a broken link."""
+    names = tuple(node.name for node in down)
+    remedy = f"start {listed(names)}, or repair the link to region {region.name}"
+    is_needed = region.is_home and 2 * len(down) >= len(region.nodes)
+    if is_needed:
+        remedy += ", because strong buckets and locks need that region"
+    culprit = f"region {region.name}" if len(down) == len(region.nodes) else named("node", names)
+    return Finding(Code.NODE_DOWN, critical_if(is_needed), culprit, _outage(down), remedy, names)
+
+
+def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
+    name, culprit = node.name, f"node {node.name}"
+    if node.ahead_ms:
+        skew = f"{span(abs(node.ahead_ms) / 1000)} {'ahead' if node.ahead_ms > 0 else 'behind'}"
+        evidence = f"its clock is {skew}, compared with most other clocks"
+        remedy = f"correct the clock of {name}, which is {skew}: `timedatectl set-ntp true`"
+        yield Finding(Code.WRONG_CLOCK, Severity.WARNING, culprit, evidence, remedy)
+    if node.state == "drained":
+        remedy = f"restart {name}, which will not serve clients until then"
+        evidence = f"{name} has been drained"
+        yield Finding(Code.NODE_DRAINED, Severity.WARNING, culprit, evidence, remedy, (name,))
+    if (vitals := found.vitals_of.get(name)) is None:
+        return
+    if vitals.why_not_serving and not _is_coming_or_going(node, found):
+        yield Finding(
+            Code.NOT_SERVING,
+            warning_if(not node.starting or vitals.uptime_ms >= BRIEF_OUTAGE_MS),
+            culprit,
+            vitals.why_not_serving,
+            f"read the log of {name}, which serves no requests",
+            () if node.starting else (name,),  # A starting node waits for the other nodes.
+        )
+    if vitals.lag_ms >= BUSY_LAG_MS:
+        evidence = f"each step of a request waits {vitals.lag_ms:,} ms for the event loop"
+        remedy = f"give {name} more CPU time, or add nodes; `dyn-cli top` shows the load"
+        yield Finding(Code.NODE_BUSY, Severity.NOTE, culprit, evidence, remedy)
+
+
+def _is_coming_or_going(node: NodeStatus, found: Situation) -> bool:
+    """Return whether it is normal that ``node`` does not serve requests."""
+    is_filling = node.incomplete != 0 and not node.starting
+    is_closed = any(each.name == node.region and each.state != "active" for each in found.regions)
+    return node.membership != "member" or not node.tokens or is_filling or is_closed
+
+
+def _not_examined(found: Situation) -> Iterator[Finding]:
+    missing = [n for n in found.nodes if n.name not in found.vitals_of and n not in found.down]
+    older = [node.name for node in missing if node.release in RELEASES[:LEVEL_WITH_VITALS]]
+    silent = tuple(node.name for node in missing if node.name not in older)
+    if older:
+        evidence = "releases before 0.5 do not measure their disks, links and clients"
+        remedy = f"upgrade {listed(older)}"
+        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, named("node", older), evidence, remedy)
+    if silent:
+        culprit, evidence = named("node", silent), "no measurements have arrived in time"
+        remedy = f"run `dyn-cli doctor` again, and check the load of {listed(silent)}"
+        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, culprit, evidence, remedy, silent)

@@ -1,0 +1,124 @@
+"""Work that is not getting done: membership changes, purging, repair and backups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dynamo_py.cluster.changes.staging import STAGED_ADVICE
+from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import counted, listed, named, span
+
+BLOCKED_MS = 60_000
+"""A change is stuck if it has met an obstacle, and has made no progress for this long."""
+STALLED_MS = 3_600_000
+"""The same without an obstacle, or while a replica bootstraps. A large partition takes long."""
+PURGE_OVERDUE_S_MAX = 600
+DIFFERING_MS_MAX = 3_600_000
+"""Maximum time for which two replicas may differ, as in the alert `DynamoReplicasDiffer`."""
+
+
+def findings(found: Situation) -> Iterator[Finding]:
+    """Yield the findings about unfinished work."""
+    yield from _stuck_change(found)
+    yield from _purge_backlog(found)
+    yield from _differing_replicas(found)
+    yield from _backups(found)
+    if staged := [line for line in found.status.waiting_for if line.endswith(STAGED_ADVICE)]:
+        evidence = listed([line.removesuffix(STAGED_ADVICE) for line in staged])
+        remedy = "commit or discard the planned membership change: `dyn-cli cluster plan`"
+        yield Finding(Code.CHANGE_STAGED, Severity.NOTE, "cluster", evidence, remedy)
+
+
+def waiting_work(found: Situation) -> list[str]:
+    """Describe the work that cannot finish during an outage."""
+    work = [change] if (change := _change(found)[0]) else []
+    if any(line.startswith("tombstones of ") for line in found.status.waiting_for):
+        work.append("the purging of deleted keys")
+    if hints := sum(kept.hints for kept in found.hints.kept):
+        work.append(f"the delivery of {counted(hints, 'hinted write')}")
+    return work
+
+
+def _change(found: Situation) -> tuple[str, list[str]]:
+    """Describe the membership change that is in progress, if any, and name its nodes."""
+    if leaving := [node.name for node in found.nodes if node.membership == "leaving"]:
+        return f"the leave of {listed(leaving)}", leaving
+    members = [node for node in found.local if node.membership == "member" and node.weight]
+    weight = sum(node.weight for node in members)
+    joining = [n.name for n in members if n.tokens < found.status.partitions * n.weight // weight]
+    if joining and (found.transfers.left or found.down):
+        return f"the join of {listed(joining)}", joining
+    return "the rebalancing" if found.transfers.left else "", []
+
+
+def _stuck_change(found: Situation) -> Iterator[Finding]:
+    if any(each.state == "copying" for each in found.transfers.transfers):
+        return
+    blocked_ms = STALLED_MS if any(node.incomplete > 0 for node in found.nodes) else BLOCKED_MS
+    stuck = [
+        each
+        for each in found.vitals_of.values()
+        if each.stalled_ms >= (blocked_ms if each.obstacles else STALLED_MS)
+    ]
+    if stuck:
+        worst, (change, names) = max(stuck, key=lambda each: each.stalled_ms), _change(found)
+        change = change or "the copying of replicas"
+        reasons = f": {'; '.join(worst.obstacles)}" if worst.obstacles else ""
+        stalled = span(worst.stalled_ms / 1000)
+        yield Finding(
+            Code.STUCK_CHANGE,
+            Severity.WARNING,
+            named("node", names or [worst.node]),
+            f"{change} has made no progress on {worst.node} for {stalled}{reasons}",
+            f"run `dyn-cli cluster transfers` and `dyn-cli cluster status` to unblock {change}",
+        )
+
+
+def _purge_backlog(found: Situation) -> Iterator[Finding]:
+    # A store that has been closed for days starts with overdue keys, through no fault of its own.
+    behind = [
+        each
+        for each in found.vitals_of.values()
+        if min(each.purge_overdue_s, each.uptime_ms / 1000) > PURGE_OVERDUE_S_MAX
+    ]
+    if behind:
+        worst, names = max(behind, key=lambda each: each.purge_overdue_s), [n.node for n in behind]
+        is_filling = any(each.state == "filling" for each in found.regions)
+        yield Finding(
+            Code.PURGE_BACKLOG,
+            warning_if(not (_change(found)[0] or is_filling)),
+            named("node", names),
+            f"{worst.node} holds {counted(worst.purge_pending, 'deleted or expired key')}, and the"
+            f" oldest should have been purged {span(worst.purge_overdue_s)} ago",
+            "run `dyn-cli cluster status` to see what purging waits for, or add nodes if it names"
+            " nothing",
+        )
+
+
+def _differing_replicas(found: Situation) -> Iterator[Finding]:
+    if pairs := [p for p in found.sync.pairs if p.problem and p.age_ms > DIFFERING_MS_MAX]:
+        worst = max(pairs, key=lambda pair: pair.age_ms)
+        yield Finding(
+            Code.REPLICAS_DIFFER,
+            Severity.WARNING,
+            named("node", sorted((worst.node, worst.peer))),
+            f"their replicas of partition {worst.partition} last matched"
+            f" {span(worst.age_ms / 1000)} ago: {worst.problem}",
+            "run `dyn-cli repair`, because some replicas keep differing",
+        )
+
+
+def _backups(found: Situation) -> Iterator[Finding]:
+    ages_s = [each.backup_age_s for each in found.vitals if each.backup_age_s is not None]
+    limits_s = [each.backup_age_s_max for each in found.vitals if each.backup_age_s_max]
+    remedy = "run `dyn-cli backup DIR --keep 7` regularly"
+    if limits_s and not ages_s:
+        evidence = "no complete backup has been recorded"
+        yield Finding(Code.NO_BACKUP, Severity.NOTE, "cluster", evidence, remedy)
+    elif limits_s and min(ages_s) > min(limits_s):
+        evidence = (
+            f"the last complete backup ended {span(min(ages_s))} ago, and backup_age_s_max allows"
+            f" {span(min(limits_s))}"
+        )
+        yield Finding(Code.BACKUP_OVERDUE, Severity.WARNING, "cluster", evidence, remedy)

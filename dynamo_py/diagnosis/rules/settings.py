@@ -1,0 +1,76 @@
+"""Settings that differ between the nodes of a region, or that have no effect."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+
+from dynamo_py.config import SETTINGS, variable_of
+from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import command, listed, named
+
+_GUARANTEES = (
+    *("durability", "forget_after_s", "change_log_s", "exchange_interval_s"),
+    *("security.mode", "security.trust_s"),
+)
+"""Settings whose weakest value limits the whole cluster."""
+COMPARED_SETTINGS = (
+    *_GUARANTEES,
+    *("hint_bytes", "change_log_bytes", "backup_age_s_max", "security.failed_logins_max"),
+    *("http.writable", "http.read_only", "http.open_health"),
+    *(name for name in SETTINGS if name.startswith(("coordinator.", "server."))),
+)
+"""The settings that nodes report in their vitals."""
+
+
+def findings(found: Situation) -> Iterator[Finding]:
+    """Yield the findings about settings."""
+    values: defaultdict[tuple[str, str], dict[str, str]] = defaultdict(dict)
+    for node, vitals in found.vitals_of.items():
+        for name, value in vitals.settings.items():
+            if name in SETTINGS:  # The node may run a later release.
+                values[found.status_of[node].region, name][node] = _as_typed(json.loads(value))
+    for (_, name), by_node in values.items():
+        if len(set(by_node.values())) > 1:
+            yield _difference(name, by_node)
+    yield from _other_warnings(found)
+
+
+def _as_typed(value: object) -> str:
+    return value if isinstance(value, str) else json.dumps(value).removesuffix(".0")
+
+
+def _difference(name: str, by_node: Mapping[str, str]) -> Finding:
+    """Blame the nodes that differ from the most common value, or in a tie from the default."""
+    counts, default = Counter(by_node.values()), _as_typed(SETTINGS[name].default)
+    usual = max(counts, key=lambda value: (counts[value], value in (default, "required")))
+    odd = [node for node, value in by_node.items() if value != usual]
+    if SETTINGS[name].change.when == "now":
+        change = command("config", "set", "NODE" if odd[1:] else odd[0], f"{name}={usual}")
+        remedy = f"run {change}, or change the other nodes too"
+    else:
+        remedy = f"restart {listed(odd)} with `{variable_of(name)}={usual}`, or change the others"
+    values = listed([f"{by_node[node]} on {node}" for node in odd])
+    evidence = f"{name} is {values}, but {usual} elsewhere"
+    severity = warning_if(name in _GUARANTEES)
+    return Finding(Code.SETTINGS_DIFFER, severity, named("node", odd), evidence, remedy)
+
+
+def _other_warnings(found: Situation) -> Iterator[Finding]:
+    """Yield the warnings of the status that no other rule covers."""
+    nodes: defaultdict[str, list[str]] = defaultdict(list)
+    for warning in found.status.warnings:
+        name, _, text = warning.partition(": ")
+        if name not in found.status_of:
+            nodes[warning] = []
+        elif name not in found.vitals_of:
+            nodes[text].append(name)
+    for name, vitals in found.vitals_of.items():
+        for text in vitals.notes:
+            nodes[text].append(name)
+    for text, names in nodes.items():
+        culprit = named("node", names) if names else "cluster"
+        remedy = f"review the settings with {command('config', 'get', *names[:1])}"
+        yield Finding(Code.CONFIGURATION, Severity.NOTE, culprit, text, remedy)

@@ -1,0 +1,78 @@
+"""The input of a diagnosis: the reports of all nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from dynamo_py.wire.client.activity import NodeActivity
+from dynamo_py.wire.client.cluster import HintFigures, NodeStatus, Status, Sync, Transfers
+from dynamo_py.wire.client.members import Loss
+from dynamo_py.wire.client.regions import Region
+from dynamo_py.wire.client.vitals import NodeVitals
+
+NO_LOSS = Loss([], 1, 0, 0, 0)
+NO_HINTS = HintFigures([], 0, [], [])
+NO_TRANSFERS = Transfers([], [], [], [])
+ALL_IN_SYNC = Sync([], [])
+
+
+@dataclass(frozen=True)
+class Situation:
+    """One node's reports about the cluster, and every node's reports about itself."""
+
+    status: Status
+    hints: HintFigures = NO_HINTS
+    transfers: Transfers = NO_TRANSFERS
+    sync: Sync = ALL_IN_SYNC
+    loss: Loss = NO_LOSS
+    """Counts the partitions that have replicas on members of the local region that are down."""
+    regions: Sequence[Region] = ()
+    """The regions, if there are several."""
+    vitals: Sequence[NodeVitals] = ()
+    activity: Sequence[NodeActivity] = ()
+
+    @property
+    def region(self) -> str:
+        """The name of the local region if there are several, and otherwise an empty string."""
+        return next((each.name for each in self.regions if each.is_local), "")
+
+    @property
+    def local(self) -> list[NodeStatus]:
+        """The members of the local region."""
+        region = self.region
+        return [node for node in self.nodes if region in ("", node.region)]
+
+    @property
+    def nodes(self) -> list[NodeStatus]:
+        """The cluster's members."""
+        return self.status.nodes
+
+    @cached_property
+    def status_of(self) -> dict[str, NodeStatus]:
+        """The members by name."""
+        return {node.name: node for node in self.nodes}
+
+    @cached_property
+    def vitals_of(self) -> dict[str, NodeVitals]:
+        """The vitals of the members that have sent them, by name."""
+        return {each.node: each for each in self.vitals if each.node in self.status_of}
+
+    @cached_property
+    def down(self) -> list[NodeStatus]:
+        """The members that send no report, and that are down or answer no other member."""
+        reports = self.vitals_of
+        misses = Counter(name for each in reports.values() for name in each.unreachable)
+        return [
+            node
+            for node in self.nodes
+            if node.name not in reports
+            and (node.state == "down" or (node.keys < 0 and misses[node.name] >= len(reports) > 0))
+        ]
+
+    @property
+    def copies(self) -> int:
+        """The number of replicas per key, limited to the number of nodes that own tokens."""
+        return min(self.status.replicas, sum(node.tokens > 0 for node in self.local)) or 1

@@ -1,0 +1,192 @@
+"""Summarizes the cluster's state in one sentence, and lists the tasks for its operators.
+
+The sentence has three parts: the state of the nodes, the state of the replicas, and any data that
+is being moved. The tasks are the remedies of the findings that need action, and usually there are
+none. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from dynamo_py.diagnosis.diagnose import diagnose
+from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.rules import security
+from dynamo_py.diagnosis.rules.members import BRIEF_OUTAGE_MS, outage_ms
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import counted, listed, share, size, span
+from dynamo_py.wire.client.cluster import NodeStatus, TransferFigures
+
+
+class Tone(IntEnum):
+    """The urgency of the cluster's state for its operators."""
+
+    GOOD = 0
+    BUSY = 1
+    """Work is in progress, and no action is needed."""
+    WARNING = 2
+    """An operator should act today."""
+    DANGER = 3
+    """An operator should act immediately."""
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """A sentence about the cluster's state, and the tasks for its operators."""
+
+    tone: Tone
+    text: str
+    """The sentence that describes the cluster's state."""
+    todo: list[str] = field(default_factory=list)
+    """The tasks for operators, with the most urgent first."""
+    findings: list[Finding] = field(default_factory=list)
+    """All findings, including those that need no action."""
+
+
+def starting(name: str, reason: str, exposure: str = "") -> Summary:
+    """Return the summary for a node that has no information about its cluster yet."""
+    findings = [security.exposure([name], exposure)] if exposure else []
+    todo = [each.remedy for each in findings]
+    return Summary(Tone.BUSY, reason or "this node is starting", todo, findings)
+
+
+def summarize(found: Situation) -> Summary:
+    """Diagnose the cluster, and return its summary."""
+    findings = diagnose(found)
+    tasks = [each for each in findings if _is_task(each, found)]
+    moving = _moving(found)
+    is_calm = moving == NOTHING_MOVES and _replicas(found) == _fully_replicated(found)
+    tone = Tone.GOOD if is_calm and all(n.state == "up" for n in found.nodes) else Tone.BUSY
+    if tasks:
+        tone = Tone.DANGER if tasks[0].severity is Severity.CRITICAL else Tone.WARNING
+    text = ", ".join((_nodes(found), _replicas(found), moving))
+    return Summary(tone, text, [each.remedy for each in tasks], findings)
+
+
+def _is_task(finding: Finding, found: Situation) -> bool:
+    if finding.severity is Severity.NOTE:
+        return finding.code in (Code.CHANGE_STAGED, Code.TOO_FEW_NODES)
+    if finding.code is Code.NODE_DOWN and finding.severity is Severity.WARNING:
+        # The sentence names the node, which is enough while it may just be restarting.
+        is_region = any(set(each.nodes) == set(finding.nodes) for each in found.regions)
+        down_ms = max(outage_ms(found.status_of[name]) for name in finding.nodes)
+        return is_region or down_ms >= BRIEF_OUTAGE_MS
+    return True
+
+
+# --- the three parts of the sentence --------------------------------------------------------------
+
+
+def _nodes(found: Situation) -> str:
+    nodes, down = found.nodes, found.down
+    up = len(nodes) - len(down)
+    notes = []
+    if down:
+        since_s = min(map(outage_ms, down)) / 1000
+        notes.append(f"{_names(down)} down" + (f" for {span(since_s)}" if since_s >= 1 else ""))
+    for affected, condition in (
+        ([n for n in nodes if n.state == "suspect" and n not in down], "just stopped responding"),
+        ([node for node in nodes if node.state == "drained"], "drained"),
+        ([node for node in nodes if node.disk_full], "out of disk space"),
+    ):
+        if affected:
+            notes.append(f"{_names(affected)} {condition}")
+    text = f"{up} of {counted(len(nodes), 'node')} {'is' if up == 1 else 'are'} up"
+    return f"{text} ({'; '.join(notes)})" if notes else text
+
+
+def _replicas(found: Situation) -> str:
+    loss, copies = found.loss, found.copies
+    keys = f"the keys in {found.region}" if found.region else "the keys"
+    if loss.gone:
+        return f"{share(loss.gone, loss.partitions)} of {keys} have no reachable replica"
+    if loss.newest:
+        part = share(loss.newest, loss.partitions)
+        return f"{part} of {keys} have most of their {copies} replicas on nodes that are down"
+    if loss.touched:
+        return f"{share(loss.touched, loss.partitions)} of {keys} are missing a replica"
+    bootstrapping = [node for node in found.nodes if node.incomplete > 0]
+    if bootstrapping:
+        return f"{_names(bootstrapping)} {_is(bootstrapping)} bootstrapping"
+    differing = sum(pair.differences for pair in found.sync.pairs if pair.problem)
+    if differing:
+        return f"replicas of {counted(differing, 'key')} differ and are being repaired"
+    remote = {node.name for node in found.nodes} - {node.name for node in found.local}
+    if any(pair.problem for pair in found.sync.pairs) or set(found.sync.silent) - remote:
+        return "replicas are still being compared"
+    return _fully_replicated(found)
+
+
+def _fully_replicated(found: Situation) -> str:
+    text = f"every key has {counted(found.copies, 'replica')}"
+    return f"{text} in {found.region}" if found.region else text
+
+
+NOTHING_MOVES = "no data is moving"
+
+
+def _moving(found: Situation) -> str:
+    running = found.transfers
+    if running.transfers or running.left:
+        leaving = [node.name for node in found.nodes if node.membership == "leaving"]
+        receivers = sorted({each.receiver for each in running.transfers})
+        left_bytes, left_s = left_to_move(found)
+        if not left_bytes:
+            return _last_step(found, leaving)
+        what = f"{size(left_bytes)} {'are' if left_bytes != 1 else 'is'} left to move"
+        if leaving:
+            what += f" from {listed(leaving)}"
+        elif receivers:
+            what += f" to {listed(receivers)}"
+        return what if left_s is None else f"{what}, in about {span(max(1, left_s))}"
+    hints = sum(kept.hints for kept in found.hints.kept)
+    if hints:
+        targets = sorted({kept.target for kept in found.hints.kept})
+        wait = "is waiting" if hints == 1 else "are waiting"
+        return f"{counted(hints, 'write')} {wait} for {listed(targets)}"
+    changing = [each for each in found.regions if each.state in ("filling", "leaving")]
+    return ", ".join(f"region {each.name} is {each.state}" for each in changing) or NOTHING_MOVES
+
+
+def _last_step(found: Situation, leaving: Sequence[str]) -> str:
+    """Describe a membership change whose data has all been copied.
+
+    The change can only complete while all nodes are up.
+    """
+    if found.down:
+        who = f"{listed(leaving)} can leave" if leaving else "the membership change can finish"
+        return f"{who} once {_names(found.down)} {_is(found.down)} up"
+    if leaving:
+        return f"{listed(leaving)} {'is' if len(leaving) == 1 else 'are'} leaving"
+    return "the membership is changing"
+
+
+def left_to_move(found: Situation) -> tuple[int, float | None]:
+    """Return the number of bytes left to transfer, and the estimated time in seconds.
+
+    The time is None while the transfer rate is unknown. Partitions whose transfer has not started
+    are assumed to have the average size.
+    """
+    transfers = found.transfers.transfers
+    held = sum(max(0, node.bytes) for node in found.local)
+    average = held / max(1, found.status.partitions * found.copies)
+    waiting = max(0, sum(count for _, count in found.transfers.left) - len(transfers))
+    left = sum(max(0, each.bytes_total - each.bytes) for each in transfers)
+    left += round(waiting * average)
+    rate = sum(map(bytes_per_second, transfers))
+    return left, left / rate if rate else None
+
+
+def bytes_per_second(each: TransferFigures) -> float:
+    """Return a transfer's average rate since it started, or 0 before its first byte."""
+    return each.bytes * 1000 / each.age_ms if each.age_ms else 0.0
+
+
+def _names(nodes: Sequence[NodeStatus]) -> str:
+    return listed([node.name for node in nodes])
+
+
+def _is(nodes: Sequence[NodeStatus]) -> str:
+    return "is" if len(nodes) == 1 else "are"

@@ -1,0 +1,81 @@
+"""Measures the speed of a node's disk, and how quickly it is filling."""
+
+from __future__ import annotations
+
+import shutil
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+import trio
+
+from dynamo_py.errors import DynamoError
+from dynamo_py.storage.committer import RECENT_COMMITS, Committer
+from dynamo_py.storage.disk_health import HUNG_S, PROBE_REMOVAL
+from dynamo_py.wire.client.vitals import DiskVitals
+
+SAMPLES_MAX = 180
+"""Number of samples of the free space that are kept. They cover half an hour."""
+TREND_PERIODS = 3
+TREND_S_MIN = 120.0
+"""Minimum time that the samples must cover to show a trend."""
+
+
+class DiskMeter:
+    """Measures the disk of ``store``, whose files are in ``directory`` if they are real."""
+
+    def __init__(self, store: Committer, directory: Path | None) -> None:
+        self._store, self._directory = store, directory
+        self._free: deque[tuple[float, int]] = deque(maxlen=SAMPLES_MAX)
+
+    def sample(self, now_s: float) -> None:
+        """Record the free space."""
+        self._free.append((now_s, self._space()[1]))
+
+    async def probe(self) -> None:
+        """Sync a few commits, because an idle node would not notice a slow or hung disk."""
+        store = self._store
+        # A failure reaches the report through the store's own state.
+        with trio.move_on_after(HUNG_S), suppress(DynamoError):
+            for _ in range(0 if store.why_hung else RECENT_COMMITS):
+                store.submit([PROBE_REMOVAL], None)
+                await store.drain(durable=True)
+
+    def report(self) -> DiskVitals:
+        """Return the current measurements."""
+        store, (used_bytes, free_bytes) = self._store, self._space()
+        rate = steady_fall(self._free)
+        return DiskVitals(
+            round(store.recent_commit_s * 1000),
+            round(store.wait_s * 1000),
+            used_bytes,
+            free_bytes,
+            round(free_bytes / rate) if rate >= 1 else None,
+            store.disk.is_full,
+            store.disk.why_broken,
+        )
+
+    def _space(self) -> tuple[int, int]:
+        """Return the used and the available bytes as `df` counts them, or zeros if unknown."""
+        if self._directory is not None:
+            with suppress(OSError):
+                usage = shutil.disk_usage(self._directory)
+                return max(0, usage.used), max(0, usage.free)
+        return 0, 0
+
+
+def steady_fall(samples: Sequence[tuple[float, int]]) -> float:
+    """Return the fall per second of a value, given pairs of a time and the value, or 0.
+
+    The result is the lowest rate of `TREND_PERIODS` periods, so that a single drop is no trend.
+    """
+    if len(samples) <= TREND_PERIODS or samples[-1][0] - samples[0][0] < TREND_S_MIN:
+        return 0.0
+    ends = [samples[(len(samples) - 1) * i // TREND_PERIODS] for i in range(TREND_PERIODS + 1)]
+    rates = (
+        (before - after) / max(1.0, end_s - start_s)
+        for (start_s, before), (end_s, after) in pairwise(ends)
+    )
+    return max(0.0, min(rates))

@@ -1,0 +1,138 @@
+"""Measures the latency and the packet loss of a node's links to the other members.
+
+Gossip cannot reveal a broken link, because it reaches a member through the other members too.
+Response times cannot tell a lossy link from a busy node, so the loss comes from the kernel's
+counters. A probe adds pings, which test each link directly, and give an idle link packets to lose.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterator
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView, NodeView
+from dynamo_py.errors import DynamoError
+from dynamo_py.net.links.links import Links
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.runtime.environment import PathStats
+from dynamo_py.wire.client.vitals import LinkVitals
+from dynamo_py.wire.peer.membership import AskProgress
+
+PING_S = 2.0
+"""Maximum duration of a probe. A member that sends nothing in this time is unreachable."""
+REDIAL_S = 0.1
+"""Pause before a ping is repeated if it has failed."""
+PINGS_MAX = 128
+"""Number of pings that a probe divides among the members."""
+PINGS_MIN = 3
+"""Minimum number of pings for each member of a large cluster."""
+SAMPLES_MAX = 6
+"""Number of samples of a link's counters that are kept. They cover a minute."""
+REPORTED_MAX = 16
+"""Maximum number of links in a report."""
+
+
+class LinkMeter:
+    """Measures the links that one node has opened."""
+
+    def __init__(self, links: Links, view: Callable[[], ClusterView]) -> None:
+        self._links, self._view = links, view
+        self._samples: dict[Link, deque[PathStats]] = {}
+        self._round_trips_s: dict[bytes, float] = {}
+        """The fastest ping of the latest probe, for each member that has answered."""
+        self._silent: dict[bytes, tuple[Link, int] | None] = {}
+        """The result of `_heard` for the other members."""
+
+    def _heard(self, seen: NodeView) -> tuple[Link, int] | None:
+        """Return a value that changes if the member sends anything, or None without a link."""
+        link = self._links.link_to(seen.peer_address)
+        return None if link is None else (link, link.received)
+
+    def _open_links(self) -> Iterator[tuple[NodeView, Link]]:
+        for seen in self._view().others_up:
+            if (link := self._links.link_to(seen.peer_address)) is not None:
+                yield seen, link
+
+    def sample(self) -> None:
+        """Record the counters of the open links, and forget the closed links."""
+        before, self._samples = self._samples, {}
+        for _, link in self._open_links():
+            samples = before.get(link) or deque([PathStats()], maxlen=SAMPLES_MAX)
+            samples.append(link.connection.path_stats())
+            self._samples[link] = samples
+
+    def _recent(self, link: Link) -> PathStats:
+        first, now = self._samples.get(link, [PathStats()])[0], link.connection.path_stats()
+        packets, lost = max(0, now.packets - first.packets), max(0, now.lost - first.lost)
+        return now._replace(packets=packets, lost=min(packets, lost))
+
+    def forget_probe(self) -> None:
+        """Discard the results of the latest probe."""
+        self._round_trips_s, self._silent = {}, {}
+
+    async def probe(self) -> None:
+        """Ping all members for at most `PING_S`, because gossip may not know that one is back."""
+        view = self._view()
+        others = [seen for node, seen in view.nodes.items() if node != view.me]
+        found: dict[bytes, float] = {}
+
+        async def ping(seen: NodeView) -> None:
+            found[seen.node] = await self._ping(seen, max(PINGS_MIN, PINGS_MAX // len(others)))
+
+        async with trio.open_nursery() as nursery:
+            for seen in others:
+                nursery.start_soon(ping, seen)
+        self._round_trips_s = {node: took_s for node, took_s in found.items() if took_s < math.inf}
+        self._silent = {s.node: self._heard(s) for s in others if found[s.node] == math.inf}
+
+    async def _ping(self, seen: NodeView, count: int) -> float:
+        """Return the fastest of ``count`` round trips, or infinity if the member sends nothing."""
+        links, address, fastest_s = self._links, seen.peer_address, math.inf
+        link = links.link_to(address)
+        received = link.received if link else 0
+        with trio.move_on_after(PING_S):
+            while count:
+                started_s = trio.current_time()
+                try:
+                    await links.ask(address, AskProgress(seen.node), wait_s=PING_S, node=seen.node)
+                except DynamoError:
+                    links.dial_again(address)
+                    await trio.sleep(REDIAL_S)
+                else:
+                    fastest_s, count = min(fastest_s, trio.current_time() - started_s), count - 1
+        # A ping may be queued behind other requests, whose replies show that the link works.
+        return min(fastest_s, PING_S) if link and link.received > received else fastest_s
+
+    def unreachable(self) -> list[str]:
+        """Return the names of the members that have been silent since the latest probe."""
+        return sorted(
+            seen.name
+            for node, seen in self._view().nodes.items()
+            if node in self._silent and self._heard(seen) in (None, self._silent[node])
+        )
+
+    def report(self) -> list[LinkVitals]:
+        """Return the links that have lost the most packets, and the slowest ones in this region."""
+        local, ranked = self._view().local_nodes, []
+        for seen, link in self._open_links():
+            recent = self._recent(link)
+            took_ms = round(self._round_trips_s.get(seen.node, 0) * 1000)
+            rank = round(recent.lost / max(1, recent.packets), 2), took_ms * (seen.node in local)
+            ranked.append((rank, LinkVitals(seen.name, took_ms, recent.packets, recent.lost)))
+        return sorted(each for _, each in sorted(ranked)[-REPORTED_MAX:])
+
+    def metrics(self) -> dict[str, float]:
+        """Return the figures of the worst links by name. They need no probe."""
+        view = self._view()
+        recent = {seen.node: self._recent(link) for seen, link in self._open_links()}
+        local = [each for node, each in recent.items() if node in view.local_nodes]
+        return {
+            "peers_unreachable": len(view.others_up) - len(recent),
+            "peer_packet_loss_ratio": max(
+                (each.lost / each.packets for each in recent.values() if each.packets), default=0
+            ),
+            "peer_round_trip_seconds": max((each.round_trip_s for each in local), default=0),
+        }

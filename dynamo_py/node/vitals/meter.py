@@ -1,0 +1,200 @@
+"""Takes a node's samples and probes, and answers requests for its vitals."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from pathlib import Path
+
+import trio
+
+from dynamo_py.cluster.cluster_clock import ClusterClock
+from dynamo_py.cluster.maps.members import LEAVING
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.config import NodeConfig, value_of
+from dynamo_py.diagnosis.rules.settings import COMPARED_SETTINGS
+from dynamo_py.maintenance.background import Background
+from dynamo_py.node.connections import Connections
+from dynamo_py.node.vitals.disk import DiskMeter
+from dynamo_py.node.vitals.last_backup import LastBackup
+from dynamo_py.node.vitals.links import LinkMeter
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.storage.committer import Committer
+from dynamo_py.wire.client.vitals import (
+    ExpiringCertificate,
+    GetVitals,
+    NodeVitals,
+    RecordBackup,
+    Vitals,
+)
+from dynamo_py.wire.messages import Done
+
+SAMPLE_S = 10.0
+"""Interval between samples of the free space, the links' counters and the progress of changes."""
+PROBE_AGE_S_MAX = 20.0
+"""Age from which the results of a probe are discarded."""
+LAG_SAMPLES = 5
+LAG_SLEEP_S = 0.005
+"""A probe measures by how much `LAG_SAMPLES` sleeps of this length overrun."""
+OBSTACLES_MAX = 3
+
+
+class VitalsMeter:
+    """Measures one node. Probes run only on request, so an idle node neither writes nor pings."""
+
+    def __init__(
+        self,
+        store: Committer,
+        directory: Path | None,
+        membership: Membership,
+        connections: Connections,
+        background: Background,
+        in_sync_replicas: InSyncReplicas,
+        clock: ClusterClock,
+        *,
+        config: Callable[[], NodeConfig],
+        why_not_serving: Callable[[], str],
+        notes: Callable[[], list[str]],
+    ) -> None:
+        self._store, self._membership, self._connections = store, membership, connections
+        self._background, self._replicas, self._clock = background, in_sync_replicas, clock
+        self._config, self._why_not_serving, self._notes = config, why_not_serving, notes
+        self._disk = DiskMeter(store, directory)
+        self._links = LinkMeter(connections.links, lambda: membership.view)
+        self._backup = LastBackup(store)
+        self._started_s = self._progressed_s = clock.monotonic()
+        self._work_left: tuple[object, ...] = ()
+        self._probed_s = -math.inf
+        self._is_probing = False
+        self._probe_wanted = Signal()
+        self._lag_s = 0.0
+
+    async def run(self) -> None:
+        """Take samples, and run the requested probes, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run_probes)
+            while True:
+                self._disk.sample(self._clock.monotonic())
+                self._links.sample()
+                self._note_progress()
+                await trio.sleep(SAMPLE_S)
+
+    async def _run_probes(self) -> None:
+        while True:
+            await self._probe_wanted.wait()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._disk.probe)
+                nursery.start_soon(self._links.probe)
+                self._lag_s = await _event_loop_lag_s()
+            self._is_probing = False
+
+    def _note_progress(self) -> None:
+        """Record the time if this node has no part in a change, or has made progress with it."""
+        view, background = self._membership.view, self._background
+        tokens = len(view.ring.tokens_of(view.me))
+        stored = self._store.stats() if self._is_handing_over() else None
+        left = (
+            background.sender.tokens_left and tokens,
+            len(self._replicas.incomplete()),
+            background.step_preparation.work,
+            stored and (stored.records, stored.hints),
+        )
+        if left != self._work_left or not any(left):
+            self._work_left, self._progressed_s = left, self._clock.monotonic()
+
+    def _is_handing_over(self) -> bool:
+        """Return whether this node is leaving, and has only replicas, logs or hints left."""
+        view = self._membership.view
+        member = view.members.get(view.me)
+        return member is not None and member.state == LEAVING and view.me not in view.ring.owners
+
+    def _obstacles(self) -> list[str]:
+        if self._is_handing_over():
+            return ["its last replicas, change logs or hints have not been accepted"]
+        blocked = self._background.blocked_transfers()
+        return [reason for _, reason in reversed(blocked)][:OBSTACLES_MAX]
+
+    def answer(self, asked: GetVitals) -> Vitals:
+        """Return this node's vitals, and start a probe if the request wants a newer one."""
+        now_s = self._clock.monotonic()
+        age_s = now_s - self._probed_s
+        if age_s >= PROBE_AGE_S_MAX:
+            self._links.forget_probe()
+            self._lag_s = 0.0
+        is_due = asked.probe_age_ms is not None and age_s * 1000 >= asked.probe_age_ms
+        if is_due and not self._is_probing:
+            self._is_probing, self._probed_s = True, now_s
+            self._probe_wanted.set()
+        self._note_progress()
+        return Vitals([self._with_security(self._report())])
+
+    def _report(self) -> NodeVitals:
+        config, view, now_s = self._config(), self._membership.view, self._clock.monotonic()
+        damage = self._background.scrubber.damage
+        purging = self._background.tombstone_collector.metrics()
+        backup_age_s = max(0, self._clock.wall_ms() - self._backup.time_ms) // 1000
+        settings = {name: value_of(config, name) for name in COMPARED_SETTINGS}
+        settings["security.mode"] = self._connections.security.mode
+        return NodeVitals(
+            view.name_of(view.me),
+            uptime_ms=round((now_s - self._started_s) * 1000),
+            is_probing=self._is_probing,
+            lag_ms=round(self._lag_s * 1000),
+            disk=self._disk.report(),
+            unreachable=self._links.unreachable(),
+            links=self._links.report(),
+            damage=damage.descriptions(),
+            damage_advice=damage.advice(),
+            damage_found=damage.found_count,
+            why_not_serving=self._why_not_serving(),
+            stalled_ms=round((now_s - self._progressed_s) * 1000),
+            obstacles=self._obstacles(),
+            purge_pending=max(0, round(purging["tombstones_pending"])),
+            purge_overdue_s=round(purging["tombstones_overdue_seconds"]),
+            backup_age_s=backup_age_s if self._backup.time_ms else None,
+            backup_age_s_max=math.ceil(config.backup_age_s_max),
+            notes=self._notes(),
+            settings={name: json.dumps(value) for name, value in settings.items()},
+        )
+
+    def _with_security(self, found: NodeVitals) -> NodeVitals:
+        security, addresses = self._connections.security, self._connections.ports.addresses
+        now_s = self._connections.environment.clock.wall_ms() / 1000
+        return found._replace(
+            certificates=[
+                ExpiringCertificate(
+                    each.file, each.subject, round(each.expires_s - now_s), each.warning(now_s)
+                )
+                for each in security.expiring()
+            ],
+            exposure=security.exposure(addresses.values()),
+            security=security.problems(),
+        )
+
+    def record_backup(self, asked: RecordBackup) -> Done:
+        """Store the current time as the time of the latest backup."""
+        self._backup.record(self._clock.wall_ms())
+        return Done()
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics by name."""
+        disk = self._disk.report()
+        return {
+            "commit_wait_seconds": disk.wait_ms / 1000,
+            "disk_used_bytes": disk.used_bytes,
+            "disk_free_bytes": disk.free_bytes,
+            "last_backup_timestamp_seconds": self._backup.time_ms // 1000,
+            "backup_age_seconds_max": self._config().backup_age_s_max,
+            **self._links.metrics(),
+        }
+
+
+async def _event_loop_lag_s() -> float:
+    lags_s = []
+    for _ in range(LAG_SAMPLES):
+        due_s = trio.current_time() + LAG_SLEEP_S
+        await trio.sleep_until(due_s)
+        lags_s.append(max(0.0, trio.current_time() - due_s))
+    return sorted(lags_s)[LAG_SAMPLES // 2]

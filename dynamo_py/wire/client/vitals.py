@@ -1,0 +1,146 @@
+"""Vitals: each node's own measurements of its disk, its links and its background work."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from dynamo_py.wire.messages import Counter, Done, Message, Request, Span, message, request
+from dynamo_py.wire.rights import EVERYTHING, READ_ALL, Rights
+
+
+class DiskVitals(NamedTuple):
+    """The speed and the free space of a node's disk."""
+
+    commit_ms: Counter = 0
+    """The median duration of the last five commits."""
+    wait_ms: Counter = 0
+    """How long the oldest uncommitted write has been waiting for the disk."""
+    used_bytes: Counter = 0
+    """The space in use on the file system, also by other programs. It is 0 if unknown."""
+    free_bytes: Counter = 0
+    """The space on the file system that is still available to the node."""
+    full_in_s: Counter | None = None
+    """The estimated time until no space is left. None unless the free space is falling steadily."""
+    is_full: bool = False
+    """Whether the node rejects all writes except deletes."""
+    failure: str = ""
+    """The error with which the node rejects all writes for another reason. Otherwise empty."""
+
+
+class LinkVitals(NamedTuple):
+    """The quality of the connection that a node has opened to another node."""
+
+    peer: str
+    """The name of the other node."""
+    round_trip_ms: Counter
+    """The fastest round trip in the latest probe."""
+    packets: Counter
+    """The number of packets that were sent in about the last minute, or 0 if unknown."""
+    lost: Counter
+    """The number of these packets that were lost."""
+
+
+class ExpiringCertificate(NamedTuple):
+    """A certificate that expires within 30 days, or has expired."""
+
+    file: str
+    """The certificate's file on the node, or empty if a client has presented the certificate."""
+    subject: str
+    """The name in the certificate."""
+    left_s: int
+    """The time until it expires. It is negative if the certificate has expired."""
+    warning: str
+    """The warning in the cluster's status, which ends with the remedy."""
+
+
+class NodeVitals(NamedTuple):
+    """One node's own view of its health."""
+
+    node: str
+    """The name of the node."""
+    uptime_ms: Counter
+    """The time since the node started."""
+    is_probing: bool = False
+    """Whether a probe is running, so that the figures do not include all of its results yet."""
+    lag_ms: Counter = 0
+    """The median delay of the node's event loop in the latest probe."""
+    disk: DiskVitals = DiskVitals()
+    """The state of the node's disk."""
+    unreachable: list[str] = []
+    """The names of the members that have not answered the latest probe, or anything since."""
+    links: list[LinkVitals] = []
+    """The links to the other members. A long list is shortened to the worst links."""
+    damage: list[str] = []
+    """Descriptions of the known damage in the node's store."""
+    damage_advice: str = ""
+    """The operator's next step, or empty if ``damage`` is empty."""
+    damage_found: Counter = 0
+    """The number of times that the node has found damage since it started."""
+    why_not_serving: str = ""
+    """The reason why the node's readiness check fails, or empty."""
+    stalled_ms: Counter = 0
+    """How long the node's part in a membership change has made no progress."""
+    obstacles: list[str] = []
+    """The reasons why its part cannot proceed, with the most frequent first."""
+    purge_pending: Counter = 0
+    """The number of deleted or expired keys that the node has not purged yet."""
+    purge_overdue_s: Counter = 0
+    """The time since the oldest of them should have been purged."""
+    backup_age_s: Counter | None = None
+    """The time since the latest `RecordBackup` that reached this node, or None."""
+    backup_age_s_max: Counter = 0
+    """The age from which a backup is overdue, or 0 if it never is."""
+    certificates: list[ExpiringCertificate] = []
+    """The certificates of this node and of its recent clients that expire soon."""
+    exposure: str = ""
+    """A warning, with advice, if anyone on the network can use the node. Otherwise empty."""
+    security: list[str] = []
+    """Its other warnings about security."""
+    notes: list[str] = []
+    """Its warnings about settings that are not in effect."""
+    settings: dict[str, str] = {}
+    """The settings that are usually equal on all nodes, with their values as JSON. Only an admin of
+    everything receives the settings that control access."""
+
+
+@message(217, since=4)
+class Vitals(Message, frozen=True):
+    """The reply to `GetVitals`."""
+
+    nodes: list[NodeVitals]
+    """One entry for each node that replied."""
+
+
+def _visible_vitals(user: str, rights: Rights, asked: Message, answer: Vitals) -> Vitals:
+    if EVERYTHING in rights.admin:
+        return answer
+
+    def public(settings: dict[str, str]) -> dict[str, str]:
+        return {n: v for n, v in settings.items() if not n.startswith(("security.", "http."))}
+
+    nodes = [each._replace(settings=public(each.settings)) for each in answer.nodes]
+    return replace(answer, nodes=nodes)
+
+
+@request(216, changes_state=False, needs=READ_ALL, shows=_visible_vitals, nodes_ask=True, since=4)
+class GetVitals(Request[Vitals], frozen=True):
+    """Request the vitals of all members that the receiving node can reach.
+
+    In a *probe*, a node syncs its disk a few times, and pings the other members. The reply does not
+    wait for it, so repeat the request until no node `NodeVitals.is_probing`.
+    """
+
+    probe_age_ms: Span | None = None
+    """If set, a node starts a probe unless it has started one within this time."""
+    is_local: bool = False
+    """Whether only the receiving node reports. That is implied if the sender is another node."""
+
+
+@request(218, changes_state=True, needs=READ_ALL, nodes_ask=True, since=4)
+class RecordBackup(Request[Done], frozen=True):
+    """Make all reachable members store the time of a complete backup that has just finished.
+
+    If the sender is another node, the request concerns only the receiving node.
+    """

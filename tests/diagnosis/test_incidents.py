@@ -1,0 +1,213 @@
+"""In a simulated cluster, the diagnosis names the fault that was injected, and nothing else."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import trio
+
+from dyn_cli.cluster.repair import _check
+from dynamo_py.config import SecurityConfig
+from dynamo_py.diagnosis.bundle import inputs_of
+from dynamo_py.diagnosis.diagnose import diagnose
+from dynamo_py.diagnosis.examination import examine
+from dynamo_py.diagnosis.findings import Severity
+from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.vitals import RecordBackup
+
+pytestmark = pytest.mark.slow
+simulation = partial(Simulation, security=SecurityConfig(mode="off"))
+
+
+async def findings(sim):
+    return diagnose(await examine(sim.store.low_level.requests, 5))
+
+
+async def warnings(sim):
+    return [(f.code, f.culprit) for f in await findings(sim) if f.severity > Severity.NOTE]
+
+
+async def load(sim, key=None):
+    bucket = sim.store.bucket("load")
+    for number in range(10**6):
+        with suppress(DynamoError):
+            await (bucket.get(key) if key else bucket.put(f"k{number}", b"v"))
+        await trio.sleep(0.001 if key else 0.1)
+
+
+def paths(sim, *pairs):
+    return [(sim.host(a).machine, sim.host(b).machine) for a, b in pairs]
+
+
+def hang_disk(sim):
+    sim.host(3).disk_delays_s.append(25)
+
+
+def block_one_way(sim):
+    sim.network.block(paths(sim, (1, 3)))
+
+
+def fill_disk(sim):
+    sim.host(3).disk.full = True
+    sim.nodes[3].committer.disk.measure_space()
+
+
+@pytest.mark.parametrize(
+    ("fault", "code", "culprit"),
+    [
+        (lambda sim: sim.crash(3), "node_down", "node n3"),
+        (lambda sim: sim.pause(1), "node_down", "node n1"),
+        (lambda sim: (sim.pause(1), sim.pause(2)), "node_down", "nodes n1 and n2"),
+        (lambda sim: sim.split([1], [2, 3]), "broken_link", "network of n1"),
+        (lambda sim: sim.split([1], [2], [3]), "broken_link", "network between n1, n2 and n3"),
+        (block_one_way, "broken_link", "link between n1 and n3"),
+        (lambda sim: sim.slow((2, 3)), "slow_link", "link between n2 and n3"),
+        (
+            lambda sim: sim.network.lose(paths(sim, (1, 3), (2, 3)), 0.15),
+            "lossy_link",
+            "network of n3",
+        ),
+        (lambda sim: sim.host(3).disk_delays_s.append(0.4), "slow_disk", "disk of n3"),
+        (hang_disk, "hung_disk", "disk of n3"),
+        (fill_disk, "disk_full", "disk of n3"),
+    ],
+)
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_a_fault_gives_one_finding_that_ends_with_it(fault, code, culprit, is_idle):
+    async def main(sim):
+        async with background() as nursery:
+            await trio.sleep(5)
+            if not is_idle:
+                nursery.start_soon(load, sim)
+            fault(sim)
+            await trio.sleep(10)
+            assert await warnings(sim) == [(code, culprit)]
+        sim.heal()
+        for number, host in enumerate(sim.hosts, 1):
+            host.disk_delays_s.clear()
+            host.disk.full = False
+            host.resume()
+            if not host.is_running:
+                sim.restart(number)
+        await trio.sleep(70)
+        assert await warnings(sim) == []
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_join_and_a_leave_under_load_give_no_warning(seed):
+    async def main(sim):
+        async with background() as nursery:
+            nursery.start_soon(load, sim)
+            await trio.sleep(5)
+            sim.add()
+            for step in range(12):
+                if step == 5:
+                    await sim.store.admin.leave("n2")
+                assert await warnings(sim) == []
+        assert [node.name for node in (await sim.store.admin.status()).nodes] == ["n1", "n3", "n4"]
+
+    simulation(seed, nodes=3, partitions=16).run(main)
+
+
+def test_a_dead_node_hides_the_work_that_it_blocks():
+    async def main(sim):
+        bucket = sim.store.bucket("b")
+        await bucket.overwrite_many({f"k{number}": b"v" for number in range(50)})
+        sim.crash(3)
+        for number in range(20):
+            await bucket.delete(f"k{number}")
+        await sim.store.admin.leave("n4")
+        await trio.sleep(700)
+        assert await warnings(sim) == [("node_down", "node n3")]
+        first, *_ = await findings(sim)
+        assert "the leave of n4" in first.evidence
+        assert "the purging of deleted keys" in first.evidence
+        found = await examine(sim.store.low_level.requests, 5)
+        assert found.vitals_of["n4"].stalled_ms > 600_000
+        assert found.vitals_of["n4"].obstacles
+
+    simulation(nodes=4, partitions=8).run(main)
+
+
+def test_a_distant_region_is_named_only_when_it_is_cut_off():
+    async def main(sim):
+        assert await warnings(sim) == []
+        sim.cut("us")
+        await trio.sleep(90)
+        assert await warnings(sim) == [("node_down", "region us")]
+
+    simulation(regions={"eu": 3, "us": 2}, partitions=8, far_s=0.1).run(main)
+
+
+def test_a_hot_key_is_named_but_the_inputs_reveal_neither_keys_nor_values():
+    async def main(sim):
+        await sim.store.bucket("load").put("session-id", b"password")
+        async with background() as nursery:
+            nursery.start_soon(load, sim, "session-id")
+            found = await examine(sim.store.low_level.requests, 5)
+        assert diagnose(found)[0].culprit == "key load/session-id"
+        inputs = json.dumps(inputs_of(found, b"salt"))
+        assert "load/#" in inputs
+        assert "session-id" not in inputs
+        assert "password" not in inputs
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_the_time_of_a_backup_survives_restarts_and_becomes_overdue():
+    async def main(sim):
+        assert [each.code for each in await findings(sim)] == ["no_backup"]
+        sim.crash(3)
+        await sim.store.low_level.requests.ask(RecordBackup(), timeout_s=5)
+        await trio.sleep(1)
+        for number in (1, 2):
+            sim.crash(number, lose="all")
+        for number in (1, 2, 3):
+            sim.restart(number)
+        await sim.wait_converged()
+        assert await findings(sim) == []
+        await trio.sleep(60)
+        assert await warnings(sim) == [("backup_overdue", "cluster")]
+
+    simulation(nodes=3, partitions=8, backup_age_s_max=60).run(main)
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        (hang_disk, "n3 has been waiting for its disk"),
+        (fill_disk, "n3 has a full disk"),
+        (block_one_way, "n1 cannot reach n3"),
+    ],
+)
+def test_an_idle_cluster_cannot_spare_a_node_beside_an_unfit_one(fault, reason):
+    async def main(sim):
+        await trio.sleep(5)
+        fault(sim)
+        assert reason in "".join((await _check(sim.store, "n2", 1)).reasons)
+        with pytest.raises(WrongState, match=reason):
+            await sim.store.admin.drain("n2")
+        assert not sim.nodes[2].is_drained
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_node_whose_disk_hangs_is_not_ready_and_may_itself_be_drained():
+    async def main(sim):
+        hang_disk(sim)
+        await sim.store.bucket("b").put("k", b"v")
+        await trio.sleep(6)
+        assert sim.nodes[3].why_not_serving().startswith("the disk hangs")
+        assert sim.nodes[3].metrics()["commit_wait_seconds"] > 5
+        assert (await sim.store.admin.status()).warnings[0].startswith("n3: the disk hangs")
+        await sim.store.admin.drain("n3")
+        assert sim.nodes[3].is_drained
+
+    simulation(nodes=3, partitions=8).run(main)

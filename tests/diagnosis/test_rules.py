@@ -1,0 +1,152 @@
+"""Each rule on both sides of its limit."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+from msgspec.structs import replace
+
+from dynamo_py.diagnosis.diagnose import diagnose
+from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import key_command
+from dynamo_py.node.vitals.disk import steady_fall
+from dynamo_py.wire.client.activity import (
+    BucketSize,
+    ClientLoad,
+    HeldLock,
+    KeyClient,
+    KeyFigure,
+    NodeActivity,
+)
+from dynamo_py.wire.client.cluster import NodeStatus, Status
+from dynamo_py.wire.client.vitals import DiskVitals, ExpiringCertificate, LinkVitals, NodeVitals
+from dynamo_py.wire.locks import LOCK_PREFIX
+
+DAY_S = 86_400
+MIB = 2**20
+
+
+def member(name, **fields):
+    return replace(NodeStatus(name, "", "", "", 1, "member", "up", 8, 0, 0, 0), **fields)
+
+
+def report(name, **fields):
+    return NodeVitals(name, 10**8, settings={"durability": '"commit"'})._replace(**fields)
+
+
+def lines(nodes, vitals, activity=()):
+    status = Status("c", 1, "", True, nodes, [], 8 * len(nodes), 3)
+    found = diagnose(Situation(status, vitals=vitals, activity=activity))
+    return "; ".join(f"{f.severity.name.lower()} {f.code}: {f.culprit}" for f in found)
+
+
+THREE = [member("n1"), member("n2"), member("n3")]
+
+
+@pytest.mark.parametrize(
+    ("of_n3", "expected"),
+    [
+        ({"disk": DiskVitals(400)}, "warning slow_disk: disk of n3"),
+        ({"disk": DiskVitals(400), "lag_ms": 200}, ""),
+        ({"disk": DiskVitals(400, 9000), "why_not_serving": "x"}, "critical hung_disk: disk of n3"),
+        ({"disk": DiskVitals(1, 0, 90, 10)}, "warning disk_filling: disk of n3"),
+        ({"disk": DiskVitals(1, 0, 80, 20)}, ""),
+        ({"disk": DiskVitals(1, 0, 60, 40, 600)}, "critical disk_filling: disk of n3"),
+        ({"disk": DiskVitals(failure="EIO")}, "critical disk_failed: disk of n3"),
+        ({"damage": ["bad"], "damage_found": 1}, "critical damage: disk of n3"),
+        ({"damage_found": 1}, "note damage_repaired: disk of n3"),
+        ({"why_not_serving": "out of memory"}, "warning not_serving: node n3"),
+        ({"links": [LinkVitals("n1", 1, 100, 9)]}, "warning lossy_link: link between n1 and n3"),
+        ({"links": [LinkVitals("n1", 1, 10_000, 9)]}, ""),
+        ({"links": [LinkVitals("n1", 300, 9, 0)], "lag_ms": 300}, "note node_busy: node n3"),
+        ({"unreachable": ["n1"], "uptime_ms": 100}, ""),
+        ({"unreachable": ["has left"]}, ""),
+        ({"stalled_ms": 90_000, "obstacles": ["x"]}, "warning stuck_change: node n3"),
+        ({"stalled_ms": 90_000}, ""),
+        ({"purge_overdue_s": DAY_S}, "warning purge_backlog: node n3"),
+        ({"purge_overdue_s": DAY_S, "uptime_ms": 9000}, ""),
+        ({"settings": {"durability": '"none"', "new": "1"}}, "warning settings_differ: node n3"),
+        (
+            {"certificates": [ExpiringCertificate("node.crt", "n", 5 * DAY_S, "a: b")]},
+            "critical certificate_expiring: node n3",
+        ),
+        (
+            {"certificates": [ExpiringCertificate("", "bob", 5 * DAY_S, "a: b")]},
+            "warning certificate_expiring: user bob",
+        ),
+    ],
+)
+def test_vitals(of_n3, expected):
+    assert lines(THREE, [report("n1"), report("n2"), report("n3", **of_n3)]) == expected
+
+
+def requests(user, **fields):
+    return ClientLoad(user, "h", "b", *[0] * 8)._replace(**fields)
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"gets": [(9, 900)], "hot": [KeyFigure(b"b\0k", 800)]}, "warning hot_key: key b/k"),
+        ({"gets": [(9, 9000)], "hot": [KeyFigure(b"b\0k", 800)]}, ""),
+        ({"gets": [(9, 9)], "hot": [KeyFigure(b"b\0k", 9)], "window_ms": 1}, ""),
+        (
+            {
+                "puts": [(9, 900)],
+                "hot": [KeyFigure(b"b\0k", 800)],
+                "siblings": [KeyFigure(b"b\0k", 40)],
+                "sibling_writers": [KeyClient(b"b\0k", "bob", "h", 40)],
+            },
+            "warning siblings: key b/k, written by user bob at h",
+        ),
+        ({"siblings": [KeyFigure(b"b\0k", 3)]}, ""),
+        ({"large_groups": [KeyFigure(b"s\0g", 12_000)]}, "note large_group: group s/g"),
+        ({"large_groups": [KeyFigure(b"s\0g", 10**6)]}, "warning large_group: group s/g"),
+        (
+            {"clients": [requests("bob", scans=9, rows=6010, tombstones=6000)]},
+            "warning tombstone_scans: bucket b",
+        ),
+        ({"clients": [requests("bob", scans=9, rows=6010, tombstones=6000, background=9)]}, ""),
+        ({"clients": [requests("bob", puts=9, busy_ms=10**6)]}, "note noisy_client: user bob at h"),
+        (
+            {"clients": [requests("bob", scans=9, busy_ms=60_000), requests("al", busy_ms=900)]},
+            "warning noisy_client: user bob at h",
+        ),
+        ({"clients": [requests(user, puts=9, busy_ms=10**6) for user in "ab"]}, ""),
+        ({"buckets": [BucketSize("b", 9 * MIB, 4 * MIB, 9000)]}, "note growing_bucket: bucket b"),
+        ({"buckets": [BucketSize("b", 10**6 * MIB, 4 * MIB, 9000)]}, ""),
+        ({"locks": [HeldLock(LOCK_PREFIX + b"j", "h", 10**6, 1, 9)]}, "warning stuck_lock: lock j"),
+        ({"locks": [HeldLock(LOCK_PREFIX + b"j", "h", 10**6, 0, 0)]}, ""),
+    ],
+)
+def test_activity(fields, expected):
+    activity = NodeActivity("n1", 1000, [], [], 0, [], [], [], [], [])._replace(**fields)
+    assert lines(THREE, [report(node.name) for node in THREE], [activity]) == expected
+
+
+def test_an_older_node_is_judged_by_its_status():
+    nodes = [*THREE[:2], member("n3", release="0.4", disk_full=True)]
+    found = lines(nodes, [report("n1"), report("n2")])
+    assert found == "critical disk_full: disk of n3; note not_examined: node n3"
+
+
+def test_one_isolated_node_among_300_is_one_finding():
+    names = [f"n{number}" for number in range(300)]
+    vitals = [report(name, unreachable=["n0"]) for name in names[1:]]
+    vitals.append(report("n0", unreachable=names[1:]))
+    assert lines(list(map(member, names)), vitals) == "warning broken_link: network of n0"
+
+
+@pytest.mark.parametrize(
+    ("free", "rate"),
+    [([900, 780, 660, 540], 2), ([900, 900, 100, 100], 0), ([1, 2, 3, 4], 0), ([900, 0], 0)],
+)
+def test_only_a_steady_fall_of_the_free_space_is_a_trend(free, rate):
+    assert steady_fall([(60 * minute, each) for minute, each in enumerate(free)]) == rate
+
+
+@pytest.mark.parametrize("key", ["a b", "$(reboot)", "it's; rm x", "--force"])
+def test_a_key_cannot_change_the_command_of_a_remedy(key):
+    words = shlex.split(key_command("get", b"b\0" + key.encode()).strip("`"))
+    assert words[4:] == (["--", key] if key.startswith("-") else [key])

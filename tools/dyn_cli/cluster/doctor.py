@@ -1,0 +1,82 @@
+"""The command `doctor`, which names the causes of a cluster's problems."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+
+import click
+
+from dyn_cli.framework.command import command
+from dyn_cli.framework.connection import with_store_in_trio
+from dyn_cli.framework.failures import ExitStatus
+from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
+from dyn_cli.framework.output import Answer
+from dyn_cli.framework.terminal import progress_line
+from dynamo_py.diagnosis import words
+from dynamo_py.diagnosis.findings import Code, Finding, Severity
+
+
+@command("doctor")
+@click.option(
+    "--ignore",
+    multiple=True,
+    metavar="CODE|CULPRIT",
+    help="Leave out the findings with this code or culprit. Can be repeated.",
+)
+def doctor(settings: Settings, ignore: tuple[str, ...]) -> Answer:
+    """Name the causes of problems, and their remedies.
+
+    Every node tests its disk and its links, and watches its clients for a few seconds. The exit
+    status is 1 if a finding is a warning or critical. --json includes the nodes' reports, without
+    values or secrets. --timeout applies to each request.
+    """
+    with progress_line("examining the nodes"):
+        state, findings, inputs = _examine(settings)
+    findings = [each for each in findings if each.code not in ignore and each.culprit not in ignore]
+    is_healthy = all(each.severity is Severity.NOTE for each in findings)
+    return Answer(
+        {"summary": state, "findings": [each.as_json() for each in findings], "inputs": inputs},
+        _lines(f"no problems: {state}" if is_healthy else state, findings),
+        ExitStatus.DONE if is_healthy else ExitStatus.ANSWER_IS_NO,
+    )
+
+
+def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object]]:
+    """Return a sentence about the cluster's state, the findings, and their inputs."""
+    from dynamo_py.diagnosis.bundle import inputs_of
+    from dynamo_py.diagnosis.examination import examine
+    from dynamo_py.diagnosis.summary import summarize
+    from dynamo_py.storage.engine import DamagedStore
+
+    timeout_s = settings.timeout_s or REQUEST_TIMEOUT_S
+    try:
+        found = with_store_in_trio(
+            settings, lambda store: examine(store.low_level.requests, timeout_s), timeout_s=None
+        )
+    except DamagedStore as error:
+        culprit = f"store in {settings.data}"
+        remedy = f"restore a backup, or run {words.command('salvage', str(settings.data), 'NEW')}"
+        finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, error.message, remedy)
+        return "the store cannot be opened", [finding], {}
+    summary, inputs = summarize(found), inputs_of(found, os.urandom(16))
+    if settings.data is None:
+        return summary.text, summary.findings, inputs
+    findings = [each for each in summary.findings if each.code is not Code.TOO_FEW_NODES]
+    prefix = words.command("--data", str(settings.data)).removesuffix("`")
+    return summary.text, [_with_prefix(each, prefix) for each in findings], inputs
+
+
+def _with_prefix(finding: Finding, prefix: str) -> Finding:
+    """Make the commands of a remedy refer to an embedded store. `salvage` names it by itself."""
+    first, *others = finding.remedy.split("`dyn-cli")
+    calls = (("`dyn-cli" if each.startswith(" salvage") else prefix) + each for each in others)
+    return finding._replace(remedy=first + "".join(calls))
+
+
+def _lines(state: str, findings: Sequence[Finding]) -> Iterator[str]:
+    for each in findings:
+        yield f"{each.severity.name.lower()}: {each.culprit} ({each.code})"
+        yield f"  evidence: {each.evidence}"
+        yield f"  remedy:   {each.remedy}"
+    yield state
