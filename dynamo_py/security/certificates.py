@@ -9,6 +9,7 @@ signatures, names and validity periods when a connection is established (see
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -54,7 +55,10 @@ class Validity(NamedTuple):
         when = f"expires in {days}, on {day}" if left >= 0 else f"has expired on {day}"
         place = f"in {self.file}" if self.file else "with which a client connects"
         whose = f"the certificate of {self.subject or 'nobody'} {place}"
-        return f"{whose} {when}: renew it (dyn-cli security renew)"
+        option = " --authority" if self.is_authority else ""
+        if not self.file:
+            option = f" --user {shlex.quote(self.subject)}"
+        return f"{whose} {when}: renew it (dyn-cli security renew DIR{option})"
 
 
 class RevocationLists(NamedTuple):

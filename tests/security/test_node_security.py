@@ -110,6 +110,7 @@ def test_a_client_whose_certificate_expires_soon_is_a_warning_until_he_shows_a_n
 
     show(5.5)
     assert "al with which a client connects expires in 5 days" in running.warnings()
+    assert "dyn-cli security renew DIR --user al)" in running.warnings()
     show(365)
     assert not running.warnings()
 

@@ -109,7 +109,10 @@ async def apply_settings(
     elif saved.access:
         report.notes.append(all_left_out(saved.access, "only a restore of everything adds users"))
     elif selection.is_everything and await has_security(requests):
-        report.notes.append("this backup has no users: only an admin of everything can save them")
+        report.notes.append(
+            "this backup has no users: either its cluster had none apart from the first admin,"
+            " who needs no restore, or it was not taken by an admin of everything"
+        )
         if manifest.increment:
             report.notes.append("an earlier state of the chain may have them: select it with --at")
     return report._replace(has_changed_resolver=properties.has_changed_resolver)

@@ -250,7 +250,8 @@ class TlsSession:
         whose = f"the certificate of {self._remote}"
         match error.verify_code:
             case 10:
-                return f"{whose} has expired: renew it (dyn-cli security renew)"
+                option = ", with --user NAME for a client" if self._host is None else ""
+                return f"{whose} has expired: renew it (dyn-cli security renew DIR{option})"
             case 9:
                 return f"{whose} is not valid yet: compare the clocks of both machines"
             case 18 | 19 | 20 | 21:
