@@ -4,14 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from dynamo_py.wire.client.activity import KeyFigure, NodeActivity, SlowRequest
+from dynamo_py.wire.client.activity import HeldLock, KeyClient, KeyFigure, NodeActivity, SlowRequest
 
 ROWS_MAX = 20
 """Maximum number of keys or slow requests in a returned list."""
 
 Kind = Literal["gets", "puts"]
+
+
+class ClientRates(NamedTuple):
+    """The load of one user from one host on one bucket, on all nodes. See `ClientLoad`."""
+
+    user: str
+    host: str
+    bucket: str
+    gets_per_second: float
+    puts_per_second: float
+    scans_per_second: float
+    rows_per_second: float
+    tombstones_per_second: float
+    in_flight: float
+    """The average number of unanswered requests."""
 
 
 def per_second(nodes: Iterable[NodeActivity], kind: Kind) -> float | None:
@@ -89,6 +104,47 @@ def highest(lists: Iterable[Sequence[KeyFigure]]) -> list[tuple[bytes, int]]:
 def _highest(numbers: dict[bytes, int]) -> list[tuple[bytes, int]]:
     found = [item for item in numbers.items() if item[1]]
     return sorted(found, key=lambda item: -item[1])[:ROWS_MAX]
+
+
+def busiest_clients(nodes: Iterable[NodeActivity]) -> list[ClientRates]:
+    """Return the clients with the most requests in flight."""
+    rates: dict[tuple[str, str, str], list[list[float]]] = {}
+    for node in nodes:
+        for each in node.clients if node.window_ms else ():
+            sums = each.gets, each.puts, each.scans, each.rows, each.tombstones, each.busy_ms / 1000
+            of_node = [total * 1000 / node.window_ms for total in sums]
+            rates.setdefault((each.user, each.host, each.bucket), []).append(of_node)
+    found = [
+        ClientRates(*client, *(round(sum(column), 2) for column in zip(*rows, strict=True)))
+        for client, rows in rates.items()
+    ]
+    return sorted(found, key=lambda each: -each.in_flight)[:ROWS_MAX]
+
+
+def client_by_key(lists: Iterable[Sequence[KeyClient]]) -> dict[bytes, KeyClient]:
+    """Merge the nodes' lists, and return the client with the highest count for each key."""
+    found = sorted((each for clients in lists for each in clients), key=lambda each: each.figure)
+    return {each.key: each for each in found}
+
+
+def held_locks(nodes: Iterable[NodeActivity]) -> list[HeldLock]:
+    """Return each held lock once, ordered by the longest wait and then by age."""
+    locks = [each for node in nodes for each in node.locks]
+    found: dict[bytes, HeldLock] = {}
+    for each in sorted(locks, key=lambda each: (-each.longest_wait_ms, -each.age_ms)):
+        first = found.get(each.key, each)
+        found[each.key] = first._replace(waiters=max(first.waiters, each.waiters))
+    return list(found.values())[:ROWS_MAX]
+
+
+def largest_buckets(nodes: Iterable[NodeActivity]) -> list[tuple[str, int, float]]:
+    """Return the largest buckets, each with its bytes on all nodes and their growth per second."""
+    found: dict[str, tuple[str, int, float]] = {}
+    for each in (each for node in nodes for each in node.buckets):
+        _, size_bytes, rate = found.get(each.bucket, ("", 0, 0.0))
+        rate += each.growth_bytes * 1000 / max(1000, each.growth_ms)
+        found[each.bucket] = each.bucket, size_bytes + each.bytes, rate
+    return sorted(found.values(), key=lambda each: -each[1])[:ROWS_MAX]
 
 
 def latest_slow(nodes: Iterable[NodeActivity]) -> list[tuple[str, SlowRequest]]:

@@ -114,6 +114,7 @@ class Coordinator:
         self._own_copies = own_copies
         self._forwarding = forwarding
         self.home = home
+        self.bucket_sizes = replica.bucket_sizes
         self._view = view
         self.monotonic = dependencies.clock.monotonic
         self.wall_ms = dependencies.clock.wall_ms

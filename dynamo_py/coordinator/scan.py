@@ -37,6 +37,7 @@ from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import Pace
+from dynamo_py.coordinator.page_work import current_work
 from dynamo_py.coordinator.replicas.cuts import (
     CutLost,
     decode_cut_id,
@@ -207,6 +208,7 @@ class ScanCoordinator:
         If a page contains only tombstones, the scan continues with larger pages. There may be many
         deleted keys, and the client would otherwise need a request for each empty page. The scan
         stops skipping tombstones after half its time, because a timeout would lose its progress.
+        It also stops if other pages are waiting for their turn.
         """
         if scan.partition >= view.ring.partitions:
             raise InvalidRequest(f"there is no partition {scan.partition}")
@@ -231,6 +233,8 @@ class ScanCoordinator:
             scan = msgspec.structs.replace(scan, start=page.next_start)
             page = await self._page(view, scan, READ_AHEAD_ROWS, deadline, received)
             is_degraded |= page.degraded
+            if current_work().are_others_waiting():
+                break
         return msgspec.structs.replace(page, degraded=is_degraded)
 
     async def _page(
@@ -448,12 +452,16 @@ class ScanCoordinator:
 
         With ``with_expired``, an expired value counts too, unless its key is strong.
         """
+        work = current_work()
         for key, copies in _distinct_records(pages, seen):
+            work.rows += 1
             first, *others = copies
             record = reduce(Record.merge, map(decode_record, others), decode_record(first))
             at_ms = 0 if with_expired and not is_strong(key) else now_ms
             if visible_values(record, at_ms, has_one_winner):
                 yield MergedRow(key, record, b"" if others else first)
+            else:
+                work.tombstones += 1
 
 
 def _end_of(pages: Sequence[Page], is_reversed: bool) -> bytes | None:

@@ -63,6 +63,8 @@ METRIC_TEXTS = {
     "http_connections": "Open HTTP connections.",
     "http_connections_closed_total": "HTTP connections closed because of a limit.",
     "largest_group_keys": "Approximate number of keys in the largest group of a sorted bucket.",
+    "lock_longest_wait_seconds": "Longest time for which a client has been waiting for a lock.",
+    "lock_waiters": "Clients that are waiting for a lock at this node.",
     "logins_failed_total": "Logins with a wrong credential.",
     "logins_refused_total": "Logins rejected because too many had failed or were waiting.",
     "logins_total": "Successful logins.",
@@ -97,6 +99,10 @@ METRIC_TEXTS = {
     "revocation_lists_outdated": (
         "Certificate revocation lists that are past their next update time."
     ),
+    "scan_pages_total": "Pages of scans, counts and finds that were answered, including errors.",
+    "scan_pages_waiting": "Pages of scans, counts and finds that are waiting for their turn.",
+    "scan_rows_total": "Keys that scans, counts and finds have read, including tombstones.",
+    "scan_tombstones_total": "Deleted or expired keys that scans, counts and finds have skipped.",
     "slow_probes_total": "Requests sent to a slow node to test whether it is still slow.",
     "scrubbed_rows_total": "Stored rows that scrubs have verified.",
     "stored_bytes": "Bytes stored on this node.",

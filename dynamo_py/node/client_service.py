@@ -23,11 +23,11 @@ from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.regions.confirming import Confirmations
 from dynamo_py.replica.lease_ages import LeaseAges
-from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.runtime.loop.timers import TICK_S, Timers
 from dynamo_py.server.access.audit_sharing import AuditSharing
 from dynamo_py.server.admin.administration import Administration
 from dynamo_py.server.admin.config_requests import ConfigRequests, RunningConfig
-from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.activity import SHOWN_MAX, ActivityMeter
 from dynamo_py.server.clients.client_requests import ClientRequests
 from dynamo_py.server.clients.jobs import ServingNode
 from dynamo_py.server.clients.lock_requests import LockRequests
@@ -61,6 +61,10 @@ class ClientService:
         self._activity, self._timers = activity, timers
         membership.observe(self._on_view)
         peers, monotonic = dependencies.peers, dependencies.clock.monotonic
+        self._monotonic, self._home = monotonic, coordinator.home
+        self._sizes, self._is_sampling_sizes = coordinator.bucket_sizes, False
+        self._sizes.advance(monotonic())
+        self._locks = LockRequests(lease_ages, partition_of=self._partition_of, monotonic=monotonic)
         self.administration = Administration(
             membership,
             connections.links,
@@ -82,7 +86,7 @@ class ClientService:
             administration=self.administration.answer,
             requests_max=config.server.client_requests_max,
             timers=timers,
-            locks=LockRequests(lease_ages, partition_of=self._partition_of, monotonic=monotonic),
+            locks=self._locks,
             on_latency=on_latency,
             in_flight=peers.in_flight,
             activity=activity,
@@ -143,8 +147,27 @@ class ClientService:
         self.requests.set_requests_max(config.server.client_requests_max)
 
     def activity(self) -> Activity:
-        """Return a report of the requests that this node has answered recently."""
-        return self._activity.report(self._name, self.requests.in_flight)
+        """Return a report of this node's recent requests, its locks and its buckets."""
+        if not self._is_sampling_sizes:
+            self._sample_sizes()
+        (found,) = self._activity.report(self._name, self.requests.in_flight).nodes
+        locks = self._locks.held(self._coordinates_lock, SHOWN_MAX)
+        buckets = self._sizes.report(self._own_partitions(), self._monotonic(), SHOWN_MAX)
+        return Activity([found._replace(locks=locks, buckets=buckets)], [])
+
+    def _sample_sizes(self) -> None:
+        self._is_sampling_sizes = self._sizes.sample(self._own_partitions())
+        if self._is_sampling_sizes:
+            self._timers.set(TICK_S, self._sample_sizes)
+
+    def _own_partitions(self) -> frozenset[int]:
+        view = self._membership.view
+        return view.placement.partitions_of(view.me)
+
+    def _coordinates_lock(self, key: bytes) -> bool:
+        view = self._membership.view
+        up = filter(view.is_up, view.route(view.partition_of(key)).primaries)
+        return self._home.is_here and next(up, None) == view.me
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics of client requests, by name."""
@@ -165,5 +188,6 @@ class ClientService:
 
     def _sample_request_counts(self) -> None:
         self._timers.set(PAST_STEP_S, self._sample_request_counts)
+        self._sizes.advance(self._monotonic())
         latencies = self.requests.latencies
         self._activity.record_answered(latencies[Get].total, latencies[Put].total)

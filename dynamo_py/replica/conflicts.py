@@ -15,6 +15,7 @@ from dynamo_py.causality.siblings import Record
 from dynamo_py.config import SIBLINGS_MAX
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable
+from dynamo_py.observability.rankings import drop_lower_half
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.wire.keys import SEPARATOR
 
@@ -26,7 +27,8 @@ LOGGED_KEY_BYTES_MAX = 100
 """Maximum number of bytes of a key that appear in the log."""
 
 KEYS_MAX = 1000
-"""Maximum number of keys that `Conflicts` tracks. While it is full, new keys are ignored."""
+"""Maximum number of keys that `Conflicts` tracks. At the limit, the half with the fewest values
+is dropped."""
 
 log = get_logger(__name__)
 
@@ -55,8 +57,10 @@ class Conflicts:
         count = sum(each.value is not None and not data_type_of(each) for each in record.siblings)
         if count < 2:
             self.values.pop(key, None)
-        elif key in self.values or len(self.values) < KEYS_MAX:
-            self.values[key] = count
+            return
+        if key not in self.values and len(self.values) >= KEYS_MAX:
+            drop_lower_half(self.values, int)
+        self.values[key] = count
 
     def _check(self) -> None:
         assert len(self.values) <= KEYS_MAX

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from dynamo_py.causality import Dot, decode_outline
+from dynamo_py.wire.locks import Claim, decode_claim
 
 TIMED_LOCKS_MAX = 10_000
 """Maximum number of locks that are timed individually."""
@@ -28,6 +29,9 @@ _Writes = tuple[tuple[Dot, bytes], ...]
 class _Timed(NamedTuple):
     writes: _Writes
     since_s: float
+    claim: Claim | None
+    acquired_s: float
+    """The time of the first write with this claim's id. Only reports use it."""
 
 
 class LeaseAges:
@@ -51,7 +55,11 @@ class LeaseAges:
             return
         self._timed.pop(key, None)
         if writes:
-            self._timed[key] = _Timed(writes, self._monotonic())
+            now_s, claim = self._monotonic(), _claim_in(after)
+            earlier = timed or self._untimed(before)
+            is_renewal = claim and earlier.claim and claim.id == earlier.claim.id
+            acquired_s = earlier.acquired_s if is_renewal else now_s
+            self._timed[key] = _Timed(writes, now_s, claim, acquired_s)
         if len(self._timed) > TIMED_LOCKS_MAX:
             self._others_since_s = self._timed.popitem(last=False)[1].since_s
 
@@ -73,6 +81,28 @@ class LeaseAges:
         if not writes or writes != _writes_in(self._copy_of(partition, key)):
             return 0.0
         return self._monotonic() - (self._others_since_s if timed is None else timed.since_s)
+
+    def held(self) -> list[bytes]:
+        """Return the keys of the timed locks whose leases have not expired, longest held first."""
+        now_s, timed = self._monotonic(), self._timed
+        keys = [k for k, t in timed.items() if t.claim and now_s - t.since_s < t.claim.ttl_s]
+        return sorted(keys, key=lambda key: timed[key].acquired_s)
+
+    def holder(self, partition: int, key: bytes) -> tuple[str, float] | None:
+        """Return a lock's holder and the seconds since its acquisition, or None if it is free."""
+        now_s = self._monotonic()
+        timed = self._timed.get(key) or self._untimed(self._copy_of(partition, key))
+        if timed.claim is None or now_s - timed.since_s >= timed.claim.ttl_s:
+            return None
+        return timed.claim.holder, now_s - timed.acquired_s
+
+    def _untimed(self, record: bytes | None) -> _Timed:
+        return _Timed((), self._others_since_s, _claim_in(record), self._others_since_s)
+
+
+def _claim_in(record: bytes | None) -> Claim | None:
+    siblings = decode_outline(record).siblings if record else ()
+    return decode_claim(siblings[0].value) if siblings else None
 
 
 def _writes_in(record: bytes | None) -> _Writes:

@@ -32,8 +32,10 @@ from dynamo_py.config import (
 from dynamo_py.errors import (
     Damaged,
     DynamoError,
+    TooManySiblings,
     without_frames,
 )
+from dynamo_py.replica.bucket_sizes import BucketSizes
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.conflicts import Conflicts
 from dynamo_py.replica.hints import Hints
@@ -121,6 +123,7 @@ class Replica:
             store, wall_ms=wall_ms, bytes_max=hint_bytes_max, on_dropped=self.records.record_loss
         )
         self.conflicts = Conflicts()
+        self.bucket_sizes = BucketSizes(store)
 
     # --- reading -------------------------------------------------------------------------------
 
@@ -218,6 +221,8 @@ class Replica:
                 if hinted_for is not None:
                     hints.keep(partition, key, record, encoded, target=hinted_for)
             except (DynamoError, MemoryError) as error:
+                if copy and isinstance(error, TooManySiblings):  # They may predate this process.
+                    self.conflicts.note(key, decode_outline(copy))
                 outcomes.append(without_frames(refusal_of(error)))
                 continue
             outcomes.append(written)
@@ -335,6 +340,7 @@ class Replica:
         """Update the state derived from the records, after the store has accepted ``changes``."""
         self._on_changes(changes)
         self.conflicts.note_changes(changes)
+        self.bucket_sizes.note_changes(changes)
         for change in changes:
             if change.key.startswith(STRONG_KEYS):
                 self.on_strong(change.partition, change.key, change.before, change.after)
@@ -411,6 +417,7 @@ class Replica:
         """
         self._minter.draw_boot()
         self.hints.recount()
+        self.bucket_sizes.reset()
 
     def _check(self) -> None:
         self._minter._check()

@@ -89,6 +89,7 @@ class StoredCopies:
             before_fields=storage.allow_fields,
         )
         self._report_reads_to_trees()
+        self.trees.on_page.subscribe(self.replica.bucket_sizes.count_page)
         self.change_log = self._open_change_log(clock)
         self.replica.records.is_alone = True  # Until the node learns of another member.
         if config.peer_listen is None:

@@ -27,4 +27,6 @@ def test_counters_are_no_conflicts_and_the_number_of_keys_is_bounded():
     assert not conflicts.values
     for number in range(KEYS_MAX + 1):
         conflicts.note(b"%d" % number, record_of(b"a", b"b"))
+    conflicts.note(b"late", record_of(b"a", b"b", b"c"))
+    assert conflicts.values[b"late"] == 3, "small conflicts do not hide a larger one"
     conflicts._check()

@@ -95,6 +95,7 @@ class FakeLink:
         self.replies: dict[int, tuple[Message, int]] = {}
         self.errors: dict[int, Exception] = {}
         self.lost = None
+        self.connection = SimpleNamespace(remote="10.0.0.7:5000")
         self.calls = 0
 
     def reply_all(self, replies):

@@ -25,7 +25,11 @@ from dynamo_py.server.access.authorization import check, is_own_password, shown
 from dynamo_py.server.dispatch import OF_CLIENTS
 from dynamo_py.wire.client.activity import (
     Activity,
+    BucketSize,
+    ClientLoad,
     ErrorCount,
+    HeldLock,
+    KeyClient,
     GetActivity,
     KeyFigure,
     NodeActivity,
@@ -348,10 +352,20 @@ def test_the_keys_of_requests_are_those_that_the_user_may_read():
     slow = [SlowRequest("get", key, 0, []) for key, _ in keys]
     errors = [ErrorCount("WrongState", 1, "'bob' holds a counter", 0)]
     node = NodeActivity("n1", 1000, [(1, 2)], [], 0, errors, keys, keys, keys, slow)
+    clients = [KeyClient(key, "bob", "web1", 2) for key, _ in keys]
+    sources: dict[str, list[object]] = {
+        "clients": [ClientLoad("bob", "web1", name, *[1] * 8) for name in ("carts", "carts2", "")],
+        "hot_clients": clients,
+        "sibling_writers": clients,
+        "locks": [HeldLock(key, "web1:7", 1, 0, 0) for key, _ in keys],
+        "buckets": [BucketSize(name, 1, 1, 1) for name in ("carts", "carts2")],
+    }
+    node = NodeActivity(**node._asdict() | sources)
     answer, asked = Activity([node], []), GetActivity()
     (seen,) = shown("ann", rights_of("reader"), asked, answer).nodes
     assert seen.hot == seen.large == seen.siblings == keys[:1]
     assert seen.slow == slow[:1]
+    assert [getattr(seen, name) for name in sources] == [each[:1] for each in sources.values()]
     assert (seen.gets, seen.errors[0].last) == ([(1, 2)], "")
     assert shown("ann", rights_of("reader of everything"), asked, answer) == answer
 

@@ -36,6 +36,7 @@ from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wi
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import older_members
 from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.page_work import current_work
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.coordinator.strong_expiry import unexpired
@@ -239,6 +240,8 @@ class FindCoordinator:
             match = _Match(asked, properties, left_s, reserved_s)
             page = await self._page(view, asked, match, deadline)
             page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
+            if current_work().are_others_waiting():
+                break
         is_mixed = not asked.conditions and view.level < LEVEL_WITH_CONDITIONS
         if is_mixed and has_long_term((start, *page.positions, page.next_start)):
             # Such a client may ask release 0.3 for another page, which orders long terms by key.
@@ -303,6 +306,7 @@ class FindCoordinator:
                     found += [_Result(each, routing_key, record) for each in positions]
                     largest_bytes = max(largest_bytes, len(record))
             done += len(keys)
+            current_work().rows += len(keys)
             wanted = min(READ_TOGETHER, max(READ_FIRST, asked.limit - len(found)))
             batch = max(1, min(wanted, PAGE_BYTES_MAX // largest_bytes))
         page = match.left.until(end)
@@ -453,6 +457,8 @@ class _Match:
         caller notices when the page is full.
         """
         seen = visible_values(decode_record(record), now_ms, self._has_one_winner)
+        if not seen:
+            current_work().tombstones += 1
         steps = self._search.steps(split_routing_key(key)[1], seen, limit=LIMIT_MAX + 1)
         found = next(steps)
         for step in steps:  # Only a very long list takes more than one step.

@@ -240,6 +240,7 @@ class HttpServer:
         """Pass a request to its handler. Errors from routing or a synchronous handler propagate."""
         route, request.parameters = self.routes.find(request.method, request.segments)
         if route.plain is not None:
+            REMOTE.set(request.remote)
             route.plain(request, partial(self._respond, http, request))
         elif route.handler is not None:
             self._workers.start(_Job(http, request, route.handler))

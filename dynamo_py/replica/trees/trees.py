@@ -109,6 +109,8 @@ class Trees:
         """Large records that are not yet hashed into their trees, by partition and key."""
         self.on_wanted: Subscribers[[]] = Subscribers()
         """Called when a tree needs to be built."""
+        self.on_page: Subscribers[[int, bytes, RowPage]] = Subscribers()
+        """Called with the partition, the start key and each page from which a tree is built."""
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -243,6 +245,7 @@ class Trees:
             page = RowPage((), damaged_keys=(ABOVE_ALL,))
         for key, record in page.rows:
             tree.add(key, record)
+        self.on_page(partition, tree.cursor, page)
         tree.cursor = page.next_start
         if page.damaged_keys:
             tree.damaged.update(page.damaged_keys)

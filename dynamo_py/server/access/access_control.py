@@ -61,7 +61,7 @@ from dynamo_py.wire.rights import ADMIN_OF_ALL, ALL_RIGHTS, EVERYTHING, Scopes
 FIRST_ADMIN = "first-admin"
 """The file in the certificate directory that contains the name of the first admin."""
 REMOTE: ContextVar[str] = ContextVar("remote", default="")
-"""The client address of the HTTP request that is being handled, for the audit log."""
+"""The client address of the HTTP request being handled, for the audit log and statistics."""
 
 _NOT_AUDITED: tuple[type, ...] = (
     *OF_ONE_KEY,

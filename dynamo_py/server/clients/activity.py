@@ -3,7 +3,8 @@
 Errors are always counted, and every few seconds the node records how many requests it has answered.
 All other statistics are collected only while someone keeps requesting reports, and for 5 s of every
 minute in order to warn about busy groups. At other times, the cost per request is one check of
-`ActivityMeter.is_watched`.
+`ActivityMeter.is_watched`. Requests are attributed to clients only for reports, but the writers of
+siblings are always recorded.
 
 The reported latencies and keys cover the last few seconds: the current time window and the previous
 window.
@@ -13,11 +14,20 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from dynamo_py.coordinator.page_work import PageWork
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import DynamoError
+from dynamo_py.observability.rankings import drop_lower_half
 from dynamo_py.ring import group_of, is_sorted
+from dynamo_py.server.clients.client_loads import (
+    Client,
+    ClientLoads,
+    SiblingWriters,
+    busiest_clients,
+    main_clients,
+)
 from dynamo_py.server.clients.group_warnings import GroupWarnings
 from dynamo_py.wire.client.activity import (
     PAST_STEP_S,
@@ -28,7 +38,9 @@ from dynamo_py.wire.client.activity import (
     NodeActivity,
     SlowRequest,
 )
-from dynamo_py.wire.client.values import Fetched, Get, Put
+from dynamo_py.wire.client.buckets import CountKeys
+from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.values import Fetched, Get, Put, Scan
 from dynamo_py.wire.messages import Message
 
 WATCHED_S = 30.0
@@ -48,9 +60,12 @@ STEPS_PER_OCTAVE = 4
 """The number of histogram steps for each doubling of latency. Latencies within one step differ by
 less than 20 %."""
 
+Paged = Scan | Find | CountKeys
+"""A request for one page of keys."""
+
 
 class _Window:
-    """Statistics about the gets and puts that have finished since ``started_s``."""
+    """Statistics about the requests that have finished since ``started_s``."""
 
     def __init__(self, started_s: float) -> None:
         self.started_s = started_s
@@ -59,14 +74,15 @@ class _Window:
         self.keys: Counter[bytes] = Counter()
         self.groups: Counter[bytes] = Counter()
         """The number of requests for each group of a sorted bucket."""
+        self.clients = ClientLoads()
 
     def record(self, message: Get | Put, latency_s: float) -> None:
         """Count a finished request."""
         step = int(STEPS_PER_OCTAVE * math.log2(max(1.0, latency_s * 1e6)))
         self.latencies[type(message)][step] += 1
-        self.keys = _counted(self.keys, message.key)
+        _count(self.keys, message.key)
         if is_sorted(message.key):
-            self.groups = _counted(self.groups, group_of(message.key))
+            _count(self.groups, group_of(message.key))
 
 
 class ActivityMeter:
@@ -97,6 +113,10 @@ class ActivityMeter:
         self.is_watched = False
         """Whether requests are being measured. If so, call `record` for each finished get or
         put."""
+        self.tracks_clients = False
+        """Whether requests are also attributed to clients, because a report was requested."""
+        self.sibling_writers = SiblingWriters(conflicts)
+        self._pages = self._rows = self._tombstones = 0
         self._watched_until_s = 0.0
         self._window = self._previous = _Window(0.0)
         self._value_sizes: dict[bytes, int] = {}
@@ -112,6 +132,7 @@ class ActivityMeter:
         before, self._answered = self._answered, (gets, puts)
         self._past.append((gets - before[0], puts - before[1]))
         self._steps += 1
+        self._end_expired_watch()
         if self._steps % SAMPLE_EVERY_STEPS == 0:
             self._watch(PAST_STEP_S + WINDOW_S)
         elif self._steps % SAMPLE_EVERY_STEPS == 1 and self._steps > 1:
@@ -127,8 +148,14 @@ class ActivityMeter:
         self._groups.update(self._largest_groups(SHOWN_MAX), rates, requests / seconds)
 
     def metrics(self) -> dict[str, float]:
-        """Return the metrics about large and busy groups, by name."""
-        return self._groups.metrics()
+        """Return the metrics about scans and about large and busy groups, by name."""
+        return {
+            "scan_pages_total": self._pages,
+            "scan_rows_total": self._rows,
+            "scan_tombstones_total": self._tombstones,
+            "largest_group_keys": sum(keys for _, keys in self._largest_groups(1)),
+            **self._groups.metrics(),
+        }
 
     def record_error(self, error: DynamoError, times: int = 1) -> None:
         """Count ``times`` requests that failed with ``error``."""
@@ -149,7 +176,41 @@ class ActivityMeter:
         elif isinstance(message, Put):
             self.record_size(message.key, len(message.value or b""))
         if self._monotonic() > self._watched_until_s:
-            self.is_watched = False
+            self.is_watched = self.tracks_clients = False
+
+    def record_client(self, client: Client, message: Get | Put, latency_s: float) -> None:
+        """Attribute a finished get or put to ``client``."""
+        self._window.clients.count_key(client, message.key)
+        load = self._window.clients.of(client, message.key)
+        load.busy_ms += latency_s * 1000
+        if isinstance(message, Get):
+            load.gets += 1
+        else:
+            load.puts += 1
+
+    def record_bulk(self, client: Client, keys: Sequence[bytes], latency_s: float) -> None:
+        """Attribute a finished write of several ``keys`` to ``client``."""
+        for key in keys:
+            load = self._window.clients.of(client, key)
+            load.puts += 1
+            load.busy_ms += latency_s * 1000 / len(keys)
+
+    def record_page(
+        self, client: Client | None, asked: Paged, work: PageWork, latency_s: float
+    ) -> None:
+        """Count a finished page. ``client`` is None if another node has forwarded the request."""
+        self._pages += 1
+        self._rows += work.rows
+        self._tombstones += work.tombstones
+        if self.tracks_clients and client is not None:
+            load = self._window.clients.of(client, _prefix_of(asked))
+            load.scans += 1
+            load.rows += work.rows
+            load.tombstones += work.tombstones
+            load.puts += work.deleted
+            load.busy_ms += latency_s * 1000
+            load.queued_ms += work.queued_s * 1000
+            load.background += isinstance(asked, Scan) and asked.patient
 
     def record_size(self, key: bytes, size_bytes: int) -> None:
         """Record the size of a key's value. Only the `SHOWN_MAX` largest values are remembered."""
@@ -168,8 +229,13 @@ class ActivityMeter:
         This also starts or extends the measuring of requests, for `WATCHED_S`.
         """
         now_s = self._monotonic()
+        self._end_expired_watch()
+        if not self.tracks_clients:  # The window of a sample has no clients, so start a new one.
+            self.is_watched, self.tracks_clients = False, True
         self._watch(WATCHED_S)
         windows = self._windows
+        hot = _highest(sum((window.keys for window in windows), Counter()))
+        siblings, loads = _highest(self._conflicts), [window.clients for window in windows]
         found = NodeActivity(
             node,
             int((now_s - windows[0].started_s) * 1000),
@@ -180,17 +246,24 @@ class ActivityMeter:
                 ErrorCount(kind, count, last, _age_ms(now_s, at_s))
                 for kind, (count, last, at_s) in sorted(self._errors.items())
             ],
-            _highest(sum((window.keys for window in windows), Counter())),
+            hot,
             _highest(self._value_sizes),
-            _highest(self._conflicts),
+            siblings,
             self._slow_requests(now_s),
             list(self._past),
             _highest(sum((window.groups for window in windows), Counter())),
             [KeyFigure(*each) for each in self._largest_groups(SHOWN_MAX)],
+            busiest_clients(loads, SHOWN_MAX),
+            main_clients(loads, [each.key for each in hot]),
+            self.sibling_writers.report([each.key for each in siblings], SHOWN_MAX),
         )
         if now_s - self._window.started_s >= WINDOW_S:
             self._previous, self._window = self._window, _Window(now_s)
         return Activity([found], [])
+
+    def _end_expired_watch(self) -> None:
+        if self._monotonic() > self._watched_until_s:
+            self.is_watched = self.tracks_clients = False
 
     def _watch(self, seconds: float) -> None:
         """Measure requests for at least the next ``seconds``."""
@@ -215,12 +288,17 @@ class ActivityMeter:
         assert len(self._value_sizes) <= SHOWN_MAX
 
 
-def _counted(counts: Counter[bytes], key: bytes) -> Counter[bytes]:
-    """Return ``counts`` with ``key`` incremented. If it is full, first drop its less busy half."""
+def _count(counts: Counter[bytes], key: bytes) -> None:
+    """Increment the count of ``key``. If ``counts`` is full, first drop its less busy half."""
     if key not in counts and len(counts) >= KEYS_MAX:
-        counts = Counter(dict(counts.most_common(KEYS_MAX // 2)))
+        drop_lower_half(counts, int)
     counts[key] += 1
-    return counts
+
+
+def _prefix_of(asked: Paged) -> bytes:
+    if isinstance(asked, CountKeys):
+        return b""
+    return asked.prefix if isinstance(asked, Scan) else asked.bucket
 
 
 def _age_ms(now_s: float, then_s: float) -> int:

@@ -33,6 +33,7 @@ from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.batches import ClientBatches
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode
 from dynamo_py.server.clients.lock_requests import LockRequests
+from dynamo_py.server.clients.page_turns import PageTurns
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.tasks import Administer, ClientTasks
 from dynamo_py.server.clients.upload_quota import UploadQuota
@@ -110,10 +111,17 @@ class ClientRequests:
             node, activity, ring_digest=ring_digest, on_latency=on_latency
         )
         self.latencies = self._replies.latencies
+        self._turns = PageTurns(
+            node.monotonic,
+            timers,
+            answered=lambda: self._replies.answered,
+            requests_max=lambda: self._admission.requests_max,
+        )
         self._tasks = ClientTasks(
             node,
             self._open_jobs,
             self._replies,
+            self._turns,
             finder=finder,
             feed=feed,
             confirmations=confirmations,
@@ -202,7 +210,9 @@ class ClientRequests:
                     continue
                 message = decode_body(frame.number, frame.body)
                 deadline = now_s + (frame.wait_ms / 1000 or DEFAULT_WAIT_S)
-                job = ClientJob(message, link, now_s, deadline, frame.request_id, frame.delay_ms)
+                job = ClientJob(
+                    message, link, now_s, deadline, frame.request_id, frame.delay_ms, link
+                )
                 if is_large and frame.number in _WITH_VALUES:
                     job.quota_bytes = self.upload_quota.take(link)
                 jobs_by_type[frame.number].append(job)
@@ -215,7 +225,7 @@ class ClientRequests:
         if not self._is_refused(link, frame):
             now_s = self._monotonic()
             deadline = now_s + (frame.wait_ms / 1000 or DEFAULT_WAIT_S)
-            job = ClientJob(message, link, now_s, deadline, frame.request_id, frame.delay_ms)
+            job = ClientJob(message, link, now_s, deadline, frame.request_id, frame.delay_ms, link)
             job.is_forwarded = True
             self._start([job])
 
@@ -295,7 +305,7 @@ class ClientRequests:
         if refusal is not None:
             raise refusal
         reply = AwaitedReply()
-        self._start_local(message, reply, timeout_s, None)
+        self._start_local(message, reply, timeout_s, None, "")
         try:
             return await reply.wait()
         except DynamoError as error:
@@ -341,13 +351,15 @@ class ClientRequests:
             except DynamoError as error:
                 on_reply(error)
                 return
-        self._start_local(message, on_reply, timeout_s, user)
+        self._start_local(message, on_reply, timeout_s, user, REMOTE.get())
 
     def _start_local(
-        self, message: Message, on_reply: OnReply, timeout_s: float, user: str | None
+        self, message: Message, on_reply: OnReply, timeout_s: float, user: str | None, remote: str
     ) -> None:
         now_s = self._monotonic()
-        job = ClientJob(message, on_reply, now_s, now_s + timeout_s, user=user, is_local=True)
+        job = ClientJob(
+            message, on_reply, now_s, now_s + timeout_s, source=remote, user=user, is_local=True
+        )
         self._start([job], timeout_s)
 
     def _reply_without_link(
@@ -445,6 +457,8 @@ class ClientRequests:
             "requests_failed_total": self._activity.errors,
             "requests_conflicted_total": self._replies.conflicts,
             "requests_redirected_total": self._replies.redirects,
+            "scan_pages_waiting": self._turns.waiting,
+            **self._locks.metrics(),
             **self._coordinator.metrics(),
         }
 
@@ -453,5 +467,6 @@ class ClientRequests:
         assert 0 <= self._open_jobs.count <= count_max
         self._coordinator._check()
         self._activity._check()
+        self._turns._check()
         self._waiting_readers._check()
         self.upload_quota._check()

@@ -31,7 +31,6 @@ class GroupWarnings:
 
     def __init__(self) -> None:
         self._warned: set[tuple[str, bytes]] = set()
-        self._largest_keys = 0
         self._busiest_per_s = 0.0
 
     def update(
@@ -45,7 +44,6 @@ class GroupWarnings:
         ``largest`` lists groups with their key counts, and ``busiest`` lists groups with their
         requests per second, both in descending order. ``requests_per_s`` is the node's total rate.
         """
-        self._largest_keys = largest[0][1] if largest else 0
         self._busiest_per_s = busiest[0][1] if busiest else 0.0
         for group, keys in largest:
             if keys >= LARGE_KEYS:
@@ -63,8 +61,5 @@ class GroupWarnings:
         log.warning(what, **names, **stats, advice=ADVICE)
 
     def metrics(self) -> dict[str, float]:
-        """Return the size of the largest group and the request rate of the busiest, as metrics."""
-        return {
-            "largest_group_keys": self._largest_keys,
-            "busiest_group_requests_per_second": round(self._busiest_per_s, 1),
-        }
+        """Return the request rate of the busiest group, as a metric."""
+        return {"busiest_group_requests_per_second": round(self._busiest_per_s, 1)}

@@ -17,6 +17,7 @@ from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Phases
 from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.client_loads import Client
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.wire.client.values import Put
 from dynamo_py.wire.messages import Message
@@ -49,6 +50,9 @@ class ClientJob(msgspec.Struct, gc=False):
     """The request's id on its link."""
     delay_ms: int = 0
     """How much longer than usual the request took to reach this node."""
+    source: Link | str = ""
+    """The link on which the request arrived, or the address of an HTTP client. Empty for this
+    process."""
     user: str | None = None
     """The user who sent the request, or None for an anonymous client or for this process."""
     quota_bytes: int = 0
@@ -58,6 +62,13 @@ class ClientJob(msgspec.Struct, gc=False):
     is_forwarded: bool = False
     was_started: bool = False
     """Whether this put may already have been stored by a batch that ended with a `Retry`."""
+
+    @property
+    def client(self) -> Client:
+        """The user and the host that sent the request."""
+        remote = self.source if isinstance(self.source, str) else self.source.connection.remote
+        host, _, port = remote.rpartition(":")
+        return self.user or "", host.strip("[]") if host and port.isdigit() else "local"
 
 
 class SharedTicket(msgspec.Struct, gc=False):

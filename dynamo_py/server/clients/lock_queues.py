@@ -16,6 +16,8 @@ SILENCE_S_MAX = 1.5
 0.5 s, which leaves 1 s for the round trip."""
 WAITERS_MAX = 10_000
 """Maximum number of waiters in all queues. Beyond it, the least recent poller is evicted."""
+WAIT_S_MAX = 1e9
+"""Upper bound of a reported wait. Clients state their waits, which must fit into a message."""
 
 
 class _Waiter(NamedTuple):
@@ -51,8 +53,16 @@ class LockQueues:
             if not queue:
                 del self._queues[key]
 
+    def waits(self, now_s: float) -> dict[bytes, tuple[int, float]]:
+        """Return the number of waiters and the longest wait in seconds, by lock key."""
+        self._evict(now_s)
+        return {
+            key: (len(queue), min(max(0.0, now_s - queue[0][0]), WAIT_S_MAX))
+            for key, queue in self._queues.items()
+        }
+
     def _evict(self, now_s: float) -> None:
-        while True:  # The waiter that has just polled always stays.
+        while self._waiters:
             (key, waiter), oldest = next(iter(self._waiters.items()))
             if now_s - oldest.polled_s <= SILENCE_S_MAX and len(self._waiters) <= WAITERS_MAX:
                 return

@@ -14,11 +14,13 @@ from __future__ import annotations
 
 from base64 import b64decode, b64encode
 from collections.abc import Callable
+from itertools import chain
 
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.server.clients.lock_queues import LockQueues
+from dynamo_py.wire.client.activity import HeldLock
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.locks import Claim, decode_claim
 from dynamo_py.wire.messages import Message
@@ -65,6 +67,30 @@ class LockRequests:
         # A retry has to reach the coordinator, because its first attempt may have been applied.
         is_held_back = ahead > 0 and put.attempt == 0
         return Get(put.key, Quorum(), put.ring) if is_held_back else put, answer
+
+    def held(self, is_coordinated: Callable[[bytes], bool], count: int) -> list[HeldLock]:
+        """Return up to ``count`` held locks, ordered by the longest wait and then by age.
+
+        A lock is included if it has waiters here, or if ``is_coordinated`` is true for its key.
+        """
+        waits, found = self._queues.waits(self._monotonic()), list[HeldLock]()
+        keys = sorted(waits, key=lambda key: -waits[key][1])
+        oldest = (key for key in self._ages.held() if key not in waits and is_coordinated(key))
+        for key in chain(keys, oldest):
+            if holder := self._ages.holder(self._partition_of(key), key):
+                (name, age_s), (waiters, wait_s) = holder, waits.get(key, (0, 0.0))
+                found.append(HeldLock(key, name, int(age_s * 1000), waiters, int(wait_s * 1000)))
+                if len(found) == count:
+                    break
+        return found
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics about clients that wait for locks, by name."""
+        waits = self._queues.waits(self._monotonic()).values()
+        return {
+            "lock_waiters": sum(waiters for waiters, _ in waits),
+            "lock_longest_wait_seconds": round(max((wait_s for _, wait_s in waits), default=0), 3),
+        }
 
     def _waiters_ahead(self, key: bytes, claim: Claim) -> int:
         if claim.waited_s is None:  # A renewal, or a client of release 0.3.

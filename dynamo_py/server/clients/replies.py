@@ -9,14 +9,22 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dynamo_py.errors import DynamoError, NodeUnavailable, WriteExpired, with_final_outcome
+from dynamo_py.config import SIBLINGS_MAX
+from dynamo_py.coordinator.page_work import PageWork
+from dynamo_py.errors import (
+    DynamoError,
+    NodeUnavailable,
+    TooManySiblings,
+    WriteExpired,
+    with_final_outcome,
+)
 from dynamo_py.net.links.link import OnReply, Reply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
-from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.activity import ActivityMeter, Paged
 from dynamo_py.server.clients.jobs import ClientJob, ServingNode
 from dynamo_py.server.clients.refusals import is_conflict
-from dynamo_py.wire.client.values import Get, GetCopy, Put
+from dynamo_py.wire.client.values import Get, GetCopy, Put, Stored, StoredMany
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import STALE_RING
 from dynamo_py.wire.key_requests import ROUTED
@@ -120,10 +128,46 @@ class ClientReplies:
             if not is_remote:
                 on_latency(latency_s + job.delay_ms / 1000)
         self.latencies[type(jobs[0].message)].count_all(latencies_s)
+        if type(jobs[0].message) is Put:
+            for outcome in outcomes:
+                if type(outcome) is not Stored or outcome.siblings > 1:
+                    self._record_sibling_writers(jobs, outcomes)
+                    break
         if self._activity.is_watched:
             for job, outcome, latency_s in zip(jobs, outcomes, latencies_s, strict=True):
                 assert isinstance(job.message, (Get, Put))
                 self._activity.record(job.message, outcome, latency_s)
+                if self._activity.tracks_clients and not job.is_forwarded:
+                    self._activity.record_client(job.client, job.message, latency_s)
+
+    def _record_sibling_writers(
+        self, jobs: Sequence[ClientJob], outcomes: Sequence[Message | DynamoError]
+    ) -> None:
+        for job, outcome in zip(jobs, outcomes, strict=True):
+            put = job.message
+            assert isinstance(put, Put)
+            if job.is_forwarded or put.value is None or put.data_type:
+                continue
+            if isinstance(outcome, TooManySiblings):
+                self._activity.sibling_writers.record(put.key, job.client, SIBLINGS_MAX)
+            elif isinstance(outcome, Stored) and outcome.siblings > 1:
+                self._activity.sibling_writers.record(put.key, job.client, outcome.siblings)
+
+    def measure_bulk(
+        self, job: ClientJob, keys: Sequence[bytes], outcome: Message | DynamoError
+    ) -> None:
+        """Record an answered job that wrote several ``keys``."""
+        if isinstance(outcome, StoredMany):
+            for key, stored in zip(keys, outcome.stored, strict=True):
+                if stored is not None and stored.siblings > 1:
+                    self._activity.sibling_writers.record(key, job.client, stored.siblings)
+        if self._activity.tracks_clients:
+            self._activity.record_bulk(job.client, keys, self._monotonic() - job.started_s)
+
+    def measure_page(self, job: ClientJob, asked: Paged, work: PageWork) -> None:
+        """Record a finished page of a scan, a count or an index query."""
+        client = None if job.is_forwarded else job.client
+        self._activity.record_page(client, asked, work, self._monotonic() - job.started_s)
 
     @property
     def answered(self) -> int:

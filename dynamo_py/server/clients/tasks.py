@@ -10,21 +10,26 @@ import trio
 from dynamo_py.coordinator.multi_key.bulk import BulkWriter
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
 from dynamo_py.coordinator.multi_key.restoring import Restorer
+from dynamo_py.coordinator.page_work import PAGE_WORK, PageWork
 from dynamo_py.coordinator.planning import GetOrPut
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
     NodeUnavailable,
+    Overloaded,
     with_final_outcome,
     without_frames,
 )
 from dynamo_py.feed.coordinator import FeedCoordinator
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.regions.confirming import Confirmations
+from dynamo_py.server.clients.activity import Paged
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode, SharedTicket
+from dynamo_py.server.clients.page_turns import PageTurns
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.workers import Workers
 from dynamo_py.wire.client.backups import RestoreMany
+from dynamo_py.wire.client.buckets import CountKeys, KeyCounts
 from dynamo_py.wire.client.changes import ReadChanges
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.regions import ConfirmEverywhere
@@ -47,6 +52,7 @@ class ClientTasks:
         node: ServingNode,
         open_jobs: OpenJobs,
         replies: ClientReplies,
+        turns: PageTurns,
         *,
         finder: FindCoordinator,
         feed: FeedCoordinator,
@@ -56,6 +62,7 @@ class ClientTasks:
         self._coordinator = node.coordinator
         self._open_jobs = open_jobs
         self._replies = replies
+        self._turns = turns
         self._bulk_writer = BulkWriter(node.coordinator)
         self._finder = finder
         self._feed = feed
@@ -120,6 +127,8 @@ class ClientTasks:
         if isinstance(job.message, GetOrPut):
             is_remote = job.message.is_decided and not self._coordinator.home.is_here
             self._replies.measure((job,), (outcome,), is_remote=is_remote)
+        elif isinstance(job.message, OverwriteMany | RestoreMany):
+            self._replies.measure_bulk(job, job.message.keys, outcome)
 
     def _with_current_age(self, job: ClientJob) -> Message:
         """Return the job's message, with an updated age if it is a retried write.
@@ -152,37 +161,73 @@ class ClientTasks:
                 return reply
             case ConfirmEverywhere():
                 return await self._confirmations.confirm(message, deadline=deadline)
-            case Scan() | Find() if message.needs_home:
-                home, read = self._coordinator.home, partial(self._page, message, deadline)
-                return await home.read_page(message, read, deadline, job.is_forwarded)
-            case Scan() | Find():
-                return await self._page(message, deadline)
+            case Scan() | Find() | CountKeys():
+                return await self._measured_page(message, job)
             case ReadChanges():
                 return await self._feed.read(message, deadline=deadline)
             case _:  # The admin handler also rejects messages that are not client requests.
                 return await self._administration(message, deadline, job.user)
 
-    async def _page(self, asked: Scan | Find, deadline: float) -> Message:
-        if isinstance(asked, Scan):
-            return await self._scan(asked, deadline)
-        return await self._finder.find(asked, deadline=deadline)
+    async def _measured_page(self, asked: Paged, job: ClientJob) -> Message:
+        """Return one page, and record the work that it took, even if it fails."""
+        work = PageWork(lambda: self._turns.waiting > 0)
+        token, read = PAGE_WORK.set(work), partial(self._page_in_turn, asked, job, work)
+        try:
+            if isinstance(asked, CountKeys) or not asked.needs_home:
+                return await read()
+            home = self._coordinator.home
+            return await home.read_page(asked, read, job.deadline, job.is_forwarded)
+        finally:
+            PAGE_WORK.reset(token)
+            self._replies.measure_page(job, asked, work)
 
-    async def _scan(self, scan: Scan, deadline: float) -> Message:
-        """Return one page of a scan, and leave half of the time to any concurrent gets and puts.
+    async def _page_in_turn(self, asked: Paged, job: ClientJob, work: PageWork) -> Message:
+        if isinstance(asked, Scan) and asked.patient:  # The throttle already paces such pages.
+            return await self._page_with_pause(asked, job, work)
+        arrived_s = self._monotonic()
+        try:
+            turn = await self._turns.take(*job.client, job.source, job.deadline)
+        except Overloaded:
+            self._replies.shed += 1
+            raise
+        finally:
+            work.queued_s = self._monotonic() - arrived_s
+        try:
+            return await self._page_with_pause(asked, job, work)
+        finally:
+            self._turns.end(turn)
+
+    async def _page_with_pause(self, asked: Paged, job: ClientJob, work: PageWork) -> Message:
+        """Return one page, and leave half of the time to any concurrent gets and puts.
 
         If gets or puts finished while the page was read, the reply is delayed by as long as the
         read took, up to `SCAN_PAUSE_MAX_S`. A scanning client requests its next page immediately,
-        so otherwise scans would occupy every core, and each get would wait behind a page.
+        so otherwise scans would occupy every core, and each get would wait behind a page. Other
+        kinds of pages pause only if the next page is already waiting.
         """
         started_s, answered = self._monotonic(), self._replies.answered
-        page = await self._coordinator.carry_out(scan, deadline=deadline)
-        if scan.deletes and isinstance(page, ScanPage) and page.contexts:
-            page = await self._bulk_writer.delete(scan, page, deadline=deadline)
-        if self._replies.answered != answered:
-            now_s = self._monotonic()
+        page = await self._page(asked, job, work)
+        now_s = self._monotonic()
+        self._turns.record_read(now_s - started_s)
+        has_successor = isinstance(asked, Scan) or self._turns.waiting
+        if has_successor and self._replies.answered != answered and not self._turns.urgent:
             pause_s = min(now_s - started_s, SCAN_PAUSE_MAX_S)
-            if now_s + 2 * pause_s < deadline:  # Leave time for the reply to travel.
+            if now_s + 2 * pause_s < job.deadline:  # Leave time for the reply to travel.
                 await trio.sleep(pause_s)
+        return page
+
+    async def _page(self, asked: Paged, job: ClientJob, work: PageWork) -> Message:
+        if isinstance(asked, Find):
+            return await self._finder.find(asked, deadline=job.deadline)
+        if isinstance(asked, CountKeys):
+            counted = await self._administration(asked, job.deadline, job.user)
+            assert isinstance(counted, KeyCounts)
+            work.rows += sum(each.keys for each in counted.counts)
+            return counted
+        page = await self._coordinator.carry_out(asked, deadline=job.deadline)
+        if asked.deletes and isinstance(page, ScanPage) and page.contexts:
+            page = await self._bulk_writer.delete(asked, page, deadline=job.deadline)
+            work.deleted = page.deleted
         return page
 
 

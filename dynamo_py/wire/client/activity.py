@@ -104,8 +104,8 @@ class HeldLock(NamedTuple):
     holder: str
     """The host name and process id of the holder."""
     age_ms: Counter
-    """The time since the holder acquired the lock. It is a lower bound if this node did not
-    coordinate the acquisition."""
+    """The time since the holder acquired the lock. Renewals do not reset it. It is a lower
+    bound if this node has restarted or received the lock's partition since then."""
     waiters: Counter
     """The number of clients that are waiting for the lock."""
     longest_wait_ms: Counter
@@ -120,9 +120,11 @@ class BucketSize(NamedTuple):
     bytes: Counter
     """The size of the bucket's keys and records, including tombstones."""
     growth_bytes: int
-    """The net change of that size during ``growth_ms``. It is negative if the bucket has shrunk."""
+    """The net change of that size during ``growth_ms``. It is negative if the bucket has shrunk.
+    Partitions that the node receives or gives away count too."""
     growth_ms: Counter
-    """The length of the period that ``growth_bytes`` covers. The period ends now."""
+    """The length of the period that ``growth_bytes`` covers. It is the last ten minutes, or the
+    time since the node started."""
 
 
 @part(fields_before=(10, 10, 13, 13))
@@ -169,7 +171,7 @@ class NodeActivity(NamedTuple):
     """For the keys with the most siblings, the last client whose write through this node left
     several of them, and their number after that write. The node records this at all times."""
     locks: list[HeldLock] = []
-    """The held locks whose requests this node handles, ordered by the longest wait and then by
+    """The held locks that this node coordinates, ordered by the longest wait and then by
     age."""
     buckets: list[BucketSize] = []
     """The largest and the fastest-growing buckets on this node, largest first."""

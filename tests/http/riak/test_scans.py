@@ -101,3 +101,16 @@ def test_lists_without_parameters_stay_as_they_are(node, ask):
     node.store.bucket("sorted/old").put("a", b"v")
     assert ask("GET", "/buckets/sorted%2Fold/keys?keys=true")[1] == b'{"keys":["a"]}'
     assert ask("GET", "/buckets/sorted%2Fold/keys")[1] == b"{}"
+
+
+def test_gets_and_scans_count_for_the_host_of_their_client(node, ask, items):
+    node.store.admin.activity()
+    ask("GET", "/buckets/watched/keys/k")
+    items("/buckets/watched/keys?limit=5")
+    node.store.bucket("watched").put("k", b"v")
+    (found,) = node.store.admin.activity().nodes
+    loads = [each for each in found.clients if each.bucket == "watched"]
+    assert {each.host: (each.gets, each.puts, each.scans > 0) for each in loads} == {
+        "127.0.0.1": (1, 0, True),
+        "local": (0, 1, False),
+    }

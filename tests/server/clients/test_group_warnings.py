@@ -29,15 +29,13 @@ def test_a_group_is_named_once_it_is_too_large_or_too_busy(caplog, keys, per_s, 
     assert [what for what in named if what not in caplog.text] == []
     assert len(caplog.records) == len(named)
     assert (ADVICE in caplog.text) == bool(named)
-    assert warnings.metrics() == {
-        "largest_group_keys": keys,
-        "busiest_group_requests_per_second": per_s,
-    }
+    assert warnings.metrics() == {"busiest_group_requests_per_second": per_s}
 
 
 def test_groups_are_counted_for_one_step_of_a_minute_though_nobody_asks(caplog):
     now_s = 0.0
     meter = build_activity_meter(lambda: now_s, largest_groups=lambda count: [(ANN, 9000)])
+    assert meter.metrics()["largest_group_keys"] == 9000, "without waiting for a sample"
     watched = []
     for _ in range(2 * SAMPLE_EVERY_STEPS + 1):
         now_s += PAST_STEP_S
@@ -48,10 +46,7 @@ def test_groups_are_counted_for_one_step_of_a_minute_though_nobody_asks(caplog):
                 get = Get(ANN + b"/%d" % (number % 7), Quorum(), 0)
                 meter.record(get, Fetched(b"record", 0, [], False, 0), 0.001)
     assert watched.count(True) < 6
-    assert meter.metrics() == {
-        "largest_group_keys": 9000,
-        "busiest_group_requests_per_second": BUSY_PER_S,
-    }
+    assert meter.metrics()["busiest_group_requests_per_second"] == BUSY_PER_S
     assert caplog.text.count("most requests") == 1
     (found,) = meter.report("n1", 0).nodes
     assert found.large_groups == [(ANN, 9000)]

@@ -1,4 +1,4 @@
-"""The `top` command, which shows request rates, the busiest and largest keys, and slow requests."""
+"""The `top` command, which shows request rates, the busiest clients and keys, and slow requests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from dyn_cli.framework.terminal import poll_until, screen
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.activity import Activity, NodeActivity, SlowRequest
+    from dynamo_py.wire.client.activity import Activity, KeyClient, NodeActivity, SlowRequest
 
 MEASURED_S = 2.0
 """Default time for which nodes collect stats before they are shown. Nodes start collecting when
@@ -45,9 +45,10 @@ ROWS_MAX = 10
     help="Time between refreshes.",
 )
 def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
-    """Show request rates, the busiest keys, and slow requests.
+    """Show request rates, the busiest clients and keys, and slow requests.
 
-    It also lists large values, keys with siblings, and busy or large groups in sorted buckets.
+    It also lists large values, keys with siblings, busy or large groups in sorted buckets, held
+    locks, and the largest buckets.
 
     On a terminal, the display refreshes at every --interval until you press Ctrl-C. Without a
     terminal, or with --json, the command measures for one interval and prints once. It shows only
@@ -58,6 +59,8 @@ def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
       half       median latency
       p99        99th percentile latency
       in flight  requests that are waiting for a response
+      scans/s    pages of scans, counts and finds
+      rows/s     keys that these pages read, including tombstones
       longest    the stage of a slow request that took the most time
     """
     if once or settings.is_json or not is_terminal(sys.stdout):
@@ -132,8 +135,42 @@ def _document(found: Activity) -> dict[str, object]:
         "largest_groups": [
             _group(key) | {"keys": n} for key, n in highest(n.large_groups for n in nodes)
         ],
+        **_sources_document(nodes),
         "silent": found.silent,
     }
+
+
+def _sources_document(nodes: Sequence[NodeActivity]) -> dict[str, object]:
+    from dynamo_py.client.activity import busiest_clients, held_locks, largest_buckets
+
+    return {
+        "clients": [each._asdict() for each in busiest_clients(nodes)],
+        "key_clients": _clients_document(node.hot_clients for node in nodes),
+        "sibling_writers": _clients_document(node.sibling_writers for node in nodes),
+        "locks": [
+            {
+                "name": _key_document(each.key)["key"],
+                "holder": each.holder,
+                "age_s": each.age_ms / 1000,
+                "waiters": each.waiters,
+                "longest_wait_s": each.longest_wait_ms / 1000,
+            }
+            for each in held_locks(nodes)
+        ],
+        "buckets": [
+            {"bucket": bucket, "bytes": size_bytes, "growth_bytes_per_second": round(rate, 2)}
+            for bucket, size_bytes, rate in largest_buckets(nodes)
+        ],
+    }
+
+
+def _clients_document(lists: Iterable[Sequence[KeyClient]]) -> list[dict[str, object]]:
+    from dynamo_py.client.activity import client_by_key
+
+    return [
+        _key_document(key) | {"user": each.user, "host": each.host}
+        for key, each in sorted(client_by_key(lists).items())
+    ]
 
 
 def _stats(name: str, nodes: Sequence[NodeActivity]) -> dict[str, Any]:
@@ -177,12 +214,17 @@ def _text(found: Activity) -> Iterator[str | TextTable]:
     slow = [_slow_row(node, each) for node, each in latest_slow(nodes)]
     busy_groups = ((group, _rate(n)) for group, n in busiest_groups(nodes))
     large_groups = ((group, f"{n:,}") for group, n in highest(n.large_groups for n in nodes))
+    hot = [(key, _rate(n)) for key, n in busiest(nodes)]
+    siblings, writers = highest(n.siblings for n in nodes), [n.sibling_writers for n in nodes]
     for title, table in (
-        ("busiest keys", _keys("requests/s", ((key, _rate(n)) for key, n in busiest(nodes)))),
+        ("busiest clients", _clients(nodes)),
+        ("busiest keys", _keys_with_clients("requests/s", hot, [n.hot_clients for n in nodes])),
         ("largest values", _keys("size", large)),
         ("busiest groups", _keys("requests/s", busy_groups, "group")),
         ("largest groups", _keys("keys", large_groups, "group")),
-        ("keys with several values", _keys("values", highest(node.siblings for node in nodes))),
+        ("keys with several values", _keys_with_clients("values", siblings, writers)),
+        ("held locks", _locks(nodes)),
+        ("largest buckets", _buckets(nodes)),
         (
             "slow requests",
             TextTable(
@@ -197,6 +239,57 @@ def _text(found: Activity) -> Iterator[str | TextTable]:
 def _keys(unit: str, found: Iterable[tuple[bytes, object]], what: str = "key") -> TextTable:
     rows = [(figure, *_typed(key)) for key, figure in found]
     return TextTable((unit, "bucket", what), rows[:ROWS_MAX])
+
+
+def _keys_with_clients(
+    unit: str, found: Iterable[tuple[bytes, object]], lists: Iterable[Sequence[KeyClient]]
+) -> TextTable:
+    from dynamo_py.client.activity import client_by_key
+
+    names = {key: _client(each.user, each.host) for key, each in client_by_key(lists).items()}
+    rows = [(figure, *_typed(key), names.get(key, "?")) for key, figure in found]
+    return TextTable((unit, "bucket", "key", "client"), rows[:ROWS_MAX])
+
+
+def _client(user: str, host: str) -> str:
+    return typed((f"{user}@{host}" if user else host).encode())
+
+
+def _clients(nodes: Sequence[NodeActivity]) -> TextTable:
+    from dynamo_py.client.activity import busiest_clients
+
+    rows = [
+        (_client(user, host), typed(bucket.encode()) if bucket else "(all)", *map(_rate, rates))
+        for user, host, bucket, *rates in busiest_clients(nodes)
+    ]
+    figures = ("gets/s", "puts/s", "scans/s", "rows/s", "tombstones/s", "in flight")
+    return TextTable(("client", "bucket", *figures), rows[:ROWS_MAX])
+
+
+def _locks(nodes: Sequence[NodeActivity]) -> TextTable:
+    from dynamo_py.client.activity import held_locks
+
+    rows = [
+        (
+            _typed(each.key)[1],
+            typed(each.holder.encode()),
+            span(each.age_ms / 1000),
+            each.waiters,
+            span(each.longest_wait_ms / 1000) if each.waiters else "-",
+        )
+        for each in held_locks(nodes)
+    ]
+    return TextTable(("lock", "holder", "held for", "waiters", "longest wait"), rows[:ROWS_MAX])
+
+
+def _buckets(nodes: Sequence[NodeActivity]) -> TextTable:
+    from dynamo_py.client.activity import largest_buckets
+
+    rows = [
+        (size(total), ("-" if rate < 0 else "") + size(round(abs(rate) * 60)), typed(name.encode()))
+        for name, total, rate in largest_buckets(nodes)
+    ]
+    return TextTable(("size", "growth/min", "bucket"), rows[:ROWS_MAX])
 
 
 def _typed(routing: bytes) -> tuple[str, str]:

@@ -8,7 +8,16 @@ import pytest
 
 from dyn_cli.main import run
 from dynamo_py.errors import NodeUnavailable, PermissionDenied
-from dynamo_py.wire.client.activity import Activity, KeyFigure, NodeActivity, SlowRequest
+from dynamo_py.wire.client.activity import (
+    Activity,
+    BucketSize,
+    ClientLoad,
+    HeldLock,
+    KeyClient,
+    KeyFigure,
+    NodeActivity,
+    SlowRequest,
+)
 
 SLOW = SlowRequest("put", b"carts\0new\nline", 4000, [("stored here", 2000), ("on disk", 61_000)])
 BUSY = NodeActivity(
@@ -19,6 +28,10 @@ BUSY = NodeActivity(
     slow=[SLOW],
     hot_groups=[KeyFigure(b"sorted/orders\0ann", 6)],
     large_groups=[KeyFigure(b"sorted/orders\0bob", 1_000_192)],
+    clients=[ClientLoad("ann", "web1", "jobs", 8, 0, 40, 2000, 1800, 5000, 0, 0)],
+    hot_clients=[KeyClient(b"carts\0alice", "ann", "web1", 8)],
+    locks=[HeldLock(b"strong/locks\0job", "web1:7", 9000, 2, 4000)],
+    buckets=[BucketSize("jobs", 900, -120, 60_000)],
 )
 IDLE = NodeActivity("n2", 0, [], [], 0, [], [], [], [], [])
 
@@ -34,7 +47,11 @@ def test_it_prints_once_what_was_measured_since_the_first_question(capsys):
     assert lines[2].split() == ["n1", "4.0", "0.9", "ms", "12", "ms", "0", "-", "-", "3"]
     assert lines[3].split() == ["n2", "?", "-", "-", "?", "-", "-", "0"]
     assert lines[5].split() == ["n3", "no", "answer"]
-    assert "4.0         carts   alice" in lines
+    assert "4.0         carts   alice  ann@web1" in lines
+    rows = [" ".join(line.split()) for line in lines]
+    assert "ann@web1 jobs 4.0 0 20 1000 900 2.5" in rows
+    assert "job web1:7 9 s 2 4 s" in rows
+    assert "900 B -120 B jobs" in rows
     assert "3.0         sorted/orders  ann" in lines
     assert "1,000,192  sorted/orders  bob" in lines
     assert lines[-1].startswith("63 ms  4 s  n1    put      carts   $'new\\nline'  on disk, 61 ms")
@@ -82,5 +99,24 @@ def test_json_has_every_figure_and_null_for_what_is_not_known(capsys):
                 "stages": [{"stage": "stored here", "ms": 2.0}, {"stage": "on disk", "ms": 61.0}],
             }
         ],
+        "clients": [
+            {
+                "user": "ann",
+                "host": "web1",
+                "bucket": "jobs",
+                "gets_per_second": 4,
+                "puts_per_second": 0,
+                "scans_per_second": 20,
+                "rows_per_second": 1000,
+                "tombstones_per_second": 900,
+                "in_flight": 2.5,
+            }
+        ],
+        "key_clients": [{"bucket": "carts", "key": "alice", "user": "ann", "host": "web1"}],
+        "sibling_writers": [],
+        "locks": [
+            {"name": "job", "holder": "web1:7", "age_s": 9, "waiters": 2, "longest_wait_s": 4}
+        ],
+        "buckets": [{"bucket": "jobs", "bytes": 900, "growth_bytes_per_second": -2}],
         "silent": ["n3"],
     }

@@ -1,0 +1,204 @@
+"""Shares a node fairly among scans, counts and index queries, and puts gets and puts before them.
+
+Each page needs a *turn*. There are as many turns as one scan can use, so a lone scan never waits.
+If more pages arrive, these rules apply:
+
+1. Waiting pages start round-robin by user, within a user by host, and within a host by connection.
+2. While the node also answers gets or puts, there are fewer turns, because each get waits behind
+   all pages that are being read. Distant replicas add turns, because waiting for them is free.
+3. Rule 2 is suspended while a page has waited for half of its timeout, so that yielding to gets
+   does not make scans fail.
+4. A turn ends after `TURN_S` even if its page is unfinished. Such a page usually waits for a slow
+   replica, and must not block the pages of other partitions.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Sequence
+
+import trio
+
+from dynamo_py.client.scans.scanning import CONCURRENT_PARTITIONS_MAX
+from dynamo_py.errors import Overloaded
+from dynamo_py.runtime.loop.timers import Timers
+
+TURNS_MAX = CONCURRENT_PARTITIONS_MAX
+"""Maximum number of pages that have a turn."""
+TURNS_MIN = 2
+"""The number of turns while more than `TURNS_MAX` pages compete with gets and puts."""
+DELAY_PER_TURN_S = 0.003
+TIMED_PAGES = 256
+"""The shortest read among the last `TIMED_PAGES` estimates the network's delay. Each
+`DELAY_PER_TURN_S` of it adds one turn to `TURNS_MIN`."""
+YIELD_S = 0.5
+"""How long after a get or put the pages still yield."""
+TURN_S = 0.025
+"""Maximum duration of a turn."""
+URGENT_SHARE = 0.5
+"""The share of its timeout after which a waiting page is urgent."""
+WAIT_SHARE_MAX = 0.9
+"""The share of its timeout after which a waiting page is rejected, so that its client learns the
+reason and does not take this node for dead."""
+QUEUE_SHARE = 0.5
+"""The share of a node's requests in flight that waiting pages may take. Beyond it, only clients
+without a waiting page may add one."""
+
+Turn = trio.Event
+"""Identifies a page, and is set when the page may start."""
+
+
+class _RoundRobin:
+    """A queue of paths of equal length, which alternates between the branches at every level."""
+
+    __slots__ = ("_branches",)
+
+    def __init__(self) -> None:
+        self._branches: OrderedDict[Hashable, _RoundRobin] = OrderedDict()
+
+    def __bool__(self) -> bool:
+        return bool(self._branches)
+
+    def has(self, prefix: Sequence[Hashable]) -> bool:
+        """Return whether a path starts with ``prefix``."""
+        return not prefix or (
+            prefix[0] in self._branches and self._branches[prefix[0]].has(prefix[1:])
+        )
+
+    def add(self, path: Sequence[Hashable]) -> None:
+        """Add ``path`` to the queue."""
+        if path:
+            self._branches.setdefault(path[0], _RoundRobin()).add(path[1:])
+
+    def remove(self, path: Sequence[Hashable]) -> None:
+        """Remove ``path``, which must be in the queue."""
+        if path:
+            self._branches[path[0]].remove(path[1:])
+            if not self._branches[path[0]]:
+                del self._branches[path[0]]
+
+    def pop(self) -> Hashable:
+        """Remove the next path, and return its last element."""
+        name, branch = self._branches.popitem(last=False)
+        last = branch.pop() if branch else name
+        if branch:
+            self._branches[name] = branch
+        return last
+
+
+class PageTurns:
+    """Decides when each page may be read."""
+
+    def __init__(
+        self,
+        monotonic: Callable[[], float],
+        timers: Timers,
+        *,
+        answered: Callable[[], int],
+        requests_max: Callable[[], int],
+    ) -> None:
+        """``answered`` returns the number of gets and puts that the node has answered, and
+        ``requests_max`` its limit on requests in flight."""
+        self._monotonic = monotonic
+        self._timers = timers
+        self._answered = answered
+        self._requests_max = requests_max
+        self._queue = _RoundRobin()
+        self.waiting = 0
+        """The number of pages that wait for a turn."""
+        self.urgent = 0
+        """The number of these pages that have waited for `URGENT_SHARE` of their timeout."""
+        self._ends_s: dict[Turn, float] = {}
+        """The time at which each current turn expires, earliest first."""
+        self._has_timer = False
+        self._reads_s: deque[float] = deque(maxlen=TIMED_PAGES)
+        self._last_answered = 0
+        self._checked_s = self._yields_until_s = -math.inf
+
+    async def take(self, user: str, host: str, connection: Hashable, deadline: float) -> Turn:
+        """Wait for a turn, which the caller must `end`. Raises `Overloaded` if there is none."""
+        turn = Turn()
+        if not self.waiting and len(self._ends_s) < TURNS_MAX:
+            self._ends_s[turn] = self._monotonic() + TURN_S
+            return turn
+        if self.waiting >= QUEUE_SHARE * self._requests_max() and self._queue.has((user, host)):
+            raise _too_many()
+        path = user, host, connection, turn
+        self._queue.add(path)
+        self.waiting += 1
+        self._start_next()
+        try:
+            await self._wait(turn, max(0.0, deadline - self._monotonic()))
+        except BaseException:
+            if not turn.is_set():
+                self._queue.remove(path)
+                self.waiting -= 1
+            self.end(turn)
+            raise
+        return turn
+
+    async def _wait(self, turn: Turn, timeout_s: float) -> None:
+        with trio.move_on_after(URGENT_SHARE * timeout_s):
+            await turn.wait()
+            return
+        self.urgent += 1
+        try:
+            self._start_next()
+            with trio.move_on_after((WAIT_SHARE_MAX - URGENT_SHARE) * timeout_s):
+                await turn.wait()
+        finally:
+            self.urgent -= 1
+        if not turn.is_set():
+            raise _too_many()
+
+    def record_read(self, seconds: float) -> None:
+        """Record how long it took to read a page."""
+        self._reads_s.append(seconds)
+
+    def end(self, turn: Turn) -> None:
+        """Pass ``turn`` on to the next page, unless it has already expired."""
+        self._ends_s.pop(turn, None)
+        if self.waiting:
+            self._start_next()
+
+    def _start_next(self) -> None:
+        now_s = self._monotonic()
+        self._ends_s = {turn: end_s for turn, end_s in self._ends_s.items() if end_s > now_s}
+        turns_max = TURNS_MAX
+        if self._must_yield(now_s):
+            for_delay = int(min(self._reads_s, default=0.0) / DELAY_PER_TURN_S)
+            turns_max = min(TURNS_MAX, TURNS_MIN + for_delay)
+        while self.waiting and len(self._ends_s) < turns_max:
+            turn = self._queue.pop()
+            assert isinstance(turn, Turn)
+            self.waiting -= 1
+            self._ends_s[turn] = now_s + TURN_S
+            turn.set()
+        if self.waiting and not self._has_timer:
+            self._has_timer = True
+            self._timers.set(TURN_S, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._has_timer = False
+        self._start_next()
+
+    def _must_yield(self, now_s: float) -> bool:
+        # Polling a counter costs gets and puts nothing. They may be as old as the previous poll.
+        if (answered := self._answered()) != self._last_answered:
+            self._last_answered, self._yields_until_s = answered, self._checked_s + YIELD_S
+        self._checked_s = now_s
+        is_crowded = self.waiting + len(self._ends_s) > TURNS_MAX
+        return is_crowded and now_s < self._yields_until_s and not self.urgent
+
+    def _check(self) -> None:
+        assert len(self._ends_s) <= TURNS_MAX
+        assert bool(self.waiting) == bool(self._queue)
+        assert self._has_timer or not self.waiting
+
+
+def _too_many() -> Overloaded:
+    return Overloaded(
+        "too many scans, counts and finds are waiting at this node: run fewer concurrently, or"
+        " try again (`dyn-cli top` shows their clients)"
+    )
