@@ -53,8 +53,7 @@ def block_one_way(sim):
 
 
 def fill_disk(sim):
-    sim.host(3).disk.full = True
-    sim.nodes[3].committer.disk.measure_space()
+    sim.host(3).disk.fill()
 
 
 @pytest.mark.parametrize(
@@ -90,7 +89,7 @@ def test_a_fault_gives_one_finding_that_ends_with_it(fault, code, culprit, is_id
         sim.heal()
         for number, host in enumerate(sim.hosts, 1):
             host.disk_delays_s.clear()
-            host.disk.full = False
+            host.disk.empty()
             host.resume()
             if not host.is_running:
                 sim.restart(number)

@@ -100,10 +100,10 @@ def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
         yield Finding(Code.NODE_DRAINED, Severity.WARNING, culprit, evidence, remedy, (name,))
     if (vitals := found.vitals_of.get(name)) is None:
         return
-    if vitals.why_not_serving and not _is_coming_or_going(node, found):
+    if vitals.why_not_serving:
         yield Finding(
             Code.NOT_SERVING,
-            warning_if(not node.starting or vitals.uptime_ms >= BRIEF_OUTAGE_MS),
+            warning_if(vitals.uptime_ms >= BRIEF_OUTAGE_MS),
             culprit,
             vitals.why_not_serving,
             f"read the log of {name}, which serves no requests",
@@ -113,13 +113,6 @@ def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
         evidence = f"each step of a request waits {vitals.lag_ms:,} ms for the event loop"
         remedy = f"give {name} more CPU time, or add nodes; `dyn-cli top` shows the load"
         yield Finding(Code.NODE_BUSY, Severity.NOTE, culprit, evidence, remedy)
-
-
-def _is_coming_or_going(node: NodeStatus, found: Situation) -> bool:
-    """Return whether it is normal that ``node`` does not serve requests."""
-    is_filling = node.incomplete != 0 and not node.starting
-    is_closed = any(each.name == node.region and each.state != "active" for each in found.regions)
-    return node.membership != "member" or not node.tokens or is_filling or is_closed
 
 
 def _not_examined(found: Situation) -> Iterator[Finding]:

@@ -110,6 +110,12 @@ class VitalsMeter:
         member = view.members.get(view.me)
         return member is not None and member.state == LEAVING and view.me not in view.ring.owners
 
+    def _is_coming_or_going(self) -> bool:
+        """Return whether a change of the membership explains why this node serves no requests."""
+        view = self._membership.view
+        is_filling = bool(self._replicas.incomplete()) and not self._replicas.is_suspended
+        return is_filling or bool(view.why_closed) or view.me not in view.ring.owners
+
     def _obstacles(self) -> list[str]:
         if self._is_handing_over():
             return ["its last replicas, change logs or hints have not been accepted"]
@@ -148,7 +154,7 @@ class VitalsMeter:
             damage=damage.descriptions(),
             damage_advice=damage.advice(),
             damage_found=damage.found_count,
-            why_not_serving=self._why_not_serving(),
+            why_not_serving="" if self._is_coming_or_going() else self._why_not_serving(),
             stalled_ms=round((now_s - self._progressed_s) * 1000),
             obstacles=self._obstacles(),
             purge_pending=max(0, round(purging["tombstones_pending"])),

@@ -79,7 +79,7 @@ class NodeVitals(NamedTuple):
     damage_found: Counter = 0
     """The number of times that the node has found damage since it started."""
     why_not_serving: str = ""
-    """The reason why the node's readiness check fails, or empty."""
+    """The reason why the node's readiness check fails. Empty if it is ready, joining or leaving."""
     stalled_ms: Counter = 0
     """How long the node's part in a membership change has made no progress."""
     obstacles: list[str] = []
