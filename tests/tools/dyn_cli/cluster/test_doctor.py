@@ -48,7 +48,7 @@ def test_only_a_backup_of_everything_ends_the_note(data, doctor, options, codes)
 @pytest.mark.slow
 def test_damage_comes_first_and_its_backup_does_not_count(data, doctor):
     lose_rows(data, "records")
-    assert run(["backup", str(data.parent / "saved"), "--data", str(data)]) == 1
+    assert run(["backup", str(data.parent / "saved"), "--data", str(data), "--timeout=1"]) == 1
     assert doctor() == (1, ["damage", "no_backup"])
     assert doctor("--ignore", "damage", "--ignore", "cluster") == (0, [])
 
