@@ -37,7 +37,7 @@ from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.admin.config_requests import RunningConfig
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
-from dynamo_py.server.peers.peer_requests import PeerRequests
+from dynamo_py.server.peers.peer_requests import PeerRequests, Report
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.server.peers.transfer_requests import TransferRequests
@@ -165,9 +165,7 @@ class PeerService:
             membership,
             reports={
                 GetNodeFacts: lambda asked: stats(),
-                GetHints: lambda asked: background.hint_delivery.report(),
-                GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
-                Scrub: partial(_scrub_report, background, membership),
+                **_background_reports(background, membership),
                 GetVitals: vitals.answer,
                 RecordBackup: vitals.record_backup,
                 GetActivity: lambda asked: activity(),
@@ -200,6 +198,16 @@ class PeerService:
 
     def _check(self) -> None:
         self._replicas._check()
+
+
+def _background_reports(
+    background: Background, membership: Membership
+) -> dict[type[Message], Report]:
+    return {
+        GetHints: lambda asked: background.hint_delivery.report(),
+        GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
+        Scrub: partial(_scrub_report, background, membership),
+    }
 
 
 def _scrub_report(background: Background, membership: Membership, asked: Scrub) -> ScrubReport:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import click
@@ -108,8 +109,6 @@ def _save_in_series(
     settings: Settings, parent: BackupPlace, scope: Scope, keep: int, is_incremental: bool
 ) -> Answer:
     """Take a backup in a subfolder of ``parent``, verify it, and only then delete old backups."""
-    from datetime import UTC, datetime
-
     import trio
 
     from dynamo_py.backup.chains.chain import read_chain
@@ -199,8 +198,6 @@ async def _save(
     ``resumes`` says whether error messages should tell the user that running the command again
     resumes the backup.
     """
-    from datetime import UTC, datetime
-
     from dynamo_py import __version__
     from dynamo_py.backup.taking import BackupRun, UnreadPartitions
     from dynamo_py.errors import DynamoError
