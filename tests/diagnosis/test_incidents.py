@@ -53,7 +53,7 @@ def block_one_way(sim):
 
 
 def fill_disk(sim):
-    sim.host(3).disk.fill()
+    sim.host(3).disk.fill(reserve_bytes=0)
 
 
 @pytest.mark.parametrize(
