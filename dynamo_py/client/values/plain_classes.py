@@ -13,7 +13,7 @@ import msgspec
 
 from dynamo_py.client.values.shapes import is_from_pydantic
 
-_NOT_SCHEMAS = ("metadata", "default", "config", "expected", "members")
+NOT_SCHEMAS = ("metadata", "default", "config", "expected", "members")
 """The entries of a core schema that hold a user's data."""
 _ALIASES = ("validation_alias", "serialization_alias")
 """The entries of a field's schema that msgspec's form does not have."""
@@ -40,7 +40,7 @@ def schema_in_msgspec_form(original: Any) -> Any:
         if kind in ("bytes", "timedelta"):
             return _in_msgspec_form(part)
         kept = ((name, each) for name, each in part.items() if name not in _ALIASES)
-        return {name: each if name in _NOT_SCHEMAS else copy(each) for name, each in kept}
+        return {name: each if name in NOT_SCHEMAS else copy(each) for name, each in kept}
 
     def copy_shared(name: str) -> str:
         """Copy a shared schema under a new name, because a pydantic model may use it too."""

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.values.exact_numbers import load_exact_decimals, parse_exactly
-from dynamo_py.client.values.plain_classes import schema_in_msgspec_form
+from dynamo_py.client.values.plain_classes import NOT_SCHEMAS, schema_in_msgspec_form
 from dynamo_py.client.values.shapes import is_readable_alias
 from dynamo_py.client.values.stored_forms import Form
 
@@ -67,8 +67,7 @@ def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[
     closed = [
         next((inner for inner in _schemas_in(each) if inner.get("type") in _OBJECTS), {})
         for each in schemas
-        if isinstance(each.get("type"), str)
-        and each.get("config", {}).get("extra_fields_behavior") in ("forbid", "allow")
+        if each.get("config", {}).get("extra_fields_behavior") in ("forbid", "allow")
     ]
     unreadable = {(name, alias) for name, alias, is_read in _aliases_in(schemas) if not is_read}
     if unreadable and any(is_read for _, _, is_read in _aliases_in(closed)):
@@ -140,10 +139,11 @@ def _dump_readable_computed(
 
 
 def _schemas_in(schema: object) -> Iterator[_Schema]:
-    """Yield every dict in a core schema: the schemas of types and fields, and configs."""
+    """Yield the schemas of all types and fields in a core schema."""
     if isinstance(schema, dict):
-        yield schema
-        schema = list(schema.values())
+        if is_schema := isinstance(schema.get("type"), str):  # Otherwise, it has fields by name.
+            yield schema
+        schema = [each for name, each in schema.items() if not (is_schema and name in NOT_SCHEMAS)]
     if isinstance(schema, list | tuple):
         for each in schema:
             yield from _schemas_in(each)

@@ -83,9 +83,7 @@ class TypeShape:
     def is_open(self) -> bool:
         """Whether a value may have fields that the type does not declare."""
         if self.kind is None or self.fields:
-            config = getattr(self.kind, "model_config", {})
-            extra = getattr(getattr(self.kind, "__config__", None), "extra", config.get("extra"))
-            return bool(extra == "allow")
+            return _extra_setting(self.kind) == "allow"
         return self.is_a(Mapping) or (self.kind in (object, list, tuple) and not self.metadata)
 
     @property
@@ -180,7 +178,11 @@ def _variables(annotation: Any) -> dict[object, Any]:
 def _bound(annotation: Any, variables: dict[object, Any]) -> Any:
     if isinstance(annotation, TypeVar):
         return variables.get(annotation, annotation.__bound__ or Any)
-    if variables and get_origin(annotation) and (names := annotation.__parameters__):
+    if (
+        variables
+        and get_origin(annotation)
+        and (names := getattr(annotation, "__parameters__", ()))
+    ):
         with suppress(TypeError):
             return annotation[tuple(variables.get(name, Any) for name in names)]
     return annotation
@@ -303,12 +305,20 @@ def pydantic_decorators(kind: Any) -> dict[str, Any]:
     return found
 
 
+def _extra_setting(kind: Any) -> object:
+    """Return pydantic's setting for the extra fields of a class, if the class has one."""
+    if is_pydantic_1(kind):
+        return kind.__config__.extra
+    is_model = hasattr(kind, "__pydantic_generic_metadata__")
+    config = kind.model_config if is_model else getattr(kind, "__pydantic_config__", None)
+    return config and config.get("extra")
+
+
 def _computed_fields(kind: Any) -> Iterator[Field]:
-    config = getattr(kind, "__pydantic_config__", None) or getattr(kind, "model_config", {})
     for name, each in pydantic_decorators(kind).items():
         if hasattr(each, "wrapped_property"):
             # Such a class would reject the stored field, or read it as an extra field.
-            is_stored = config.get("extra") not in ("forbid", "allow")
+            is_stored = _extra_setting(kind) not in ("forbid", "allow")
             stored = (each.alias or name) if is_stored else ""
             yield Field(name, stored, _result_type(each), is_computed=True)
 

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import json
+import typing
 from collections.abc import Sequence
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Any, NotRequired
+from typing import Annotated, Any, Generic, NotRequired, TypeVar
 from uuid import UUID
 
 import msgspec
 import pytest
 
 from dynamo_py import InvalidRequest
-from dynamo_py.client.values.field_types import declared_types
+from dynamo_py.client.values.field_types import declared_types, why_not_stored
 from dynamo_py.client.values.models import model_codec
 from dynamo_py.sync import open_node
 
@@ -329,3 +330,21 @@ def test_an_index_on_a_name_that_release_0_4_stored_still_finds_new_values(extra
 
     assert json.loads(model_codec(Model).encode(Model(unitPrice=2)))["unit_price"] == "2"
     assert declared_types(Model, "unit_price") == (Decimal,)
+
+
+def test_defaults_and_examples_are_not_taken_for_pydantics_schemas():
+    class Job(BaseModel):
+        default: dict = Field({"type": "s3", "config": ""}, examples=[{"type": "", "config": 1}])
+
+    assert read_as(Job, Job()) == Job()
+
+
+def test_a_field_may_have_the_name_of_pydantics_settings():
+    assert why_not_stored(make_dataclass("Run", [("n", int), ("model_config", str, "")]), "n") == ""
+
+
+def test_a_generic_class_may_have_a_container_without_arguments():
+    item = TypeVar("item")
+    fields = [("first", item), ("rest", typing.List)]  # noqa: UP006
+    page = make_dataclass("Page", fields, bases=(Generic[item],))
+    assert read_as(page[int], page(1, []), page[int]) == page(1, [])
