@@ -362,6 +362,7 @@ def test_windows_paths_keep_their_backslashes(read):
         ("1,Ann\n2,Bob\n", {"key": "column_1"}, "line 1 looks like data.*--columns"),
         ("1,Ann\n2,key\n3,Eve\n", {"key": "key"}, "lines above it look like rows"),
         ("ann,7\nbob,7\ncy,1\neve,\nid,age\njoe,3\n", {}, "lines above it look like rows"),
+        ("A1,Rome\nA2,Oslo\nid,city\nk3,Bonn\n", {}, "lines above it look like rows"),
         ("7\nid\n8\n", {}, "lines above it look like rows"),
         ("ann\nbob\neve\nid\njoe\n", {}, "lines above it look like rows"),
         ("7,Eve,\nid,name,age\n1,Ann,3\n", {}, "lines above it look like rows"),
@@ -380,16 +381,16 @@ def test_a_doubtful_header_is_refused_with_the_option(read, data, wishes, why):
     "data",
     [
         "id,mail\nAnn,a@x.com\nid,mail,phone\nEd,e@x.com,555\n",
-        "Sorted by,id,\nid,city,team\nAnn,Rome,red\nBob,Oslo,blue\n",
-        "Sorted by,id,\nRegion,EU,\nid,city,age\nAnn,Rome,3\n",
         "# fields: name,id,city\nname,id,city\nAnn,a,Rome\n",
         "id,score\nAnn Lee,1\nBob Ray,2\nCy Young,3\n\nid,score,team\nEd Po,5,red\n",
         ",id,,Figures\nid,name,year,total\nA,Ann,2024,3\n",
-        "Sorted by,id,\nid,2023,2024\nPE,1,2\nDE,1,3\n",
-        "Sorted by,id\n\nid,total\nAnn,1\nBob,2\n",
+        "Sortiert nach,id\n\nid,total\nAnn,1\nBob,2\n",
         "id,score\nAnn,1\nBob,2\n\nid,score,team\nEd,5,red\n",
         "id,name\n1,Ann\n\nid,city\n1,Rome\n",
         "id,age,size\nAnn,3,4\n\nid,zip,floor\nEd,5,6\n",
+        "Sortiert nach,id\nid,total\nAnn,1\n",
+        "id,4711\nOwner,Ann\nid,day\nA,2024-01-15\n",
+        "n,id\n1,a\n2,b\n3,c\n\nid,a,b,c,d\n" + "x,1,2,3,4\n" * 5,
         "Key:,id\n\nid,city\nAnn,Rome\n",
     ],
 )
@@ -440,6 +441,10 @@ def test_a_footer_that_names_the_key_is_only_a_rejected_row(read):
         ("Rows,3\nPages,1\nYear,2024\nMonth,5\n\nid,name\n1,Ann\n", "id", [1]),
         ("Exported,2024-01-01\nid,city\nann,Rome\n", "id", ["ann"]),
         ("Exported,2024-01-01\nid,age\nann,3\n", "id", ["ann"]),
+        ("Report:,Sales\nBy:,Ann\nRegion:,EU\nid,city\nann,Rome\n", "id", ["ann"]),
+        ("Report,Sales,\nBy,Ann,\nRegion,EU,\nid,city,age\nann,Rome,3\n", "id", ["ann"]),
+        ("Report;Sales\nBy;Ann\nRegion;EU\nid\nann\nbob\ncy\n", "id", ["ann", "bob", "cy"]),
+        ("Acme,Sales,2024\nid,,\nann,,\n", "id", ["ann"]),
         ("Total,4,6\nid,a,b\nx,1,2\ny,3,4\n", "id", ["x", "y"]),
         ("Station,52.5,13.4\nid,lat,lon\nS1,1.5,2.5\n", "id", ["S1"]),
         ('id\tnote\n100\t"Steps:\n1\ta\n2\tb"\n101\tc\n', "id", [100, 101]),
@@ -518,9 +523,9 @@ def test_a_row_that_contains_the_name_of_the_key_is_not_the_header(read, data):
 @pytest.mark.parametrize(
     ("data", "line"),
     [
-        ("Sorted by,id\nid,total\nAnn,1\n", 2),
-        ("Sorted by,id\n\nID,Name\nAnn,a\n", 3),
-        ("Sorted by,id\n\nid\tLast, First\n1\tLee, Ann\n2\tRay, Bob\n", 3),
+        ("Sortiert nach,id\nid,city\nAnn,Rome\n", 2),
+        ("Sortiert nach,id\n\nID,Name\nAnn,a\n", 3),
+        ("Sortiert nach,id\n\nid\tLast, First\n1\tLee, Ann\n2\tRay, Bob\n", 3),
         ("id,language\n\nid,Indonesian\n\nit,Italian\n", 3),
         ("id,count\nto,9\n\nid,7\nof,3\n", 4),
     ],
@@ -553,9 +558,12 @@ def test_titles_that_look_like_rows_are_skipped_and_listed(tmp_path, read, above
 @pytest.mark.parametrize(
     ("data", "key"),
     [
-        ("Sorted by,id\nid,a,b,c\nann,x,y,z\n", "id"),
-        (",Sorted by,id,\n,,,\n,id,city,total\n,ann,Rome,3\n", "id"),
-        ("Sorted by;id\nAccount;123\nid\nann\n", "id"),
+        ("Sortiert nach,id\nid,a,b,c\nann,x,y,z\n", "id"),
+        ("Sortiert nach,id,\nid,city,team\nann,Rome,red\n", "id"),
+        ("Sortiert nach,id,\nRegion,EU,\nid,city,age\nann,Rome,3\n", "id"),
+        ("Sortiert nach,id,\nid,2023,2024\nann,1,2\n", "id"),
+        (",Sortiert nach,id,\n,,,\n,id,city,total\n,ann,Rome,3\n", "id"),
+        ("Sortiert nach;id\nAccount;123\nid\nann\n", "id"),
         ("Account,123,,\n,a,b,c\nann,1,2,3\n", "column_1"),
     ],
 )
@@ -571,3 +579,19 @@ def test_the_unnamed_index_of_a_pivot_table_can_be_the_key(read):
 
 def test_years_may_be_the_names_of_columns(read):
     assert read("id,2023,2024\nPE,1,2\n").rows == [{"id": "PE", "2023": 1, "2024": 2}]
+
+
+@pytest.mark.parametrize("title", ["Sorted by,id\n", "Grouped by:,id,ascending\nRegion,EU\n\n"])
+@pytest.mark.parametrize("table", ["id\nann\n", "id,city\nann,Rome\n", "a;id;b\nx;ann;y\n"])
+def test_a_title_that_names_the_sort_column_is_not_the_header(read, title, table):
+    assert read(title + table)[:2] == read(table)[:2]
+
+
+@pytest.mark.parametrize("table", ["id,age\nann,1\nbob,2\n", "age,id\n1,ann\n2,bob\n"])
+def test_a_list_below_a_table_does_not_turn_the_table_into_titles(read, table):
+    found = read(f"{table}\nid\nzed\n")
+    assert (found.column("id"), list(found.rejected)) == (["ann", "bob"], [5, 6])
+
+
+def test_a_label_is_skipped_although_the_first_row_ends_in_an_empty_cell(read):
+    assert read("Key,id\n\nname,id,note\nAnn,a,\nBob,b,new\n").column("id") == ["a", "b"]

@@ -41,8 +41,12 @@ _COMMENT = re.compile(rb"#(?!\d)")
 _TITLE_BYTES_MAX = 100
 """Maximum number of bytes of a skipped title line that are shown to the user."""
 _NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
+_ID = re.compile(rb"[A-Za-z]+[-_]?\d+|\S+@\S+")
+"""Matches keys that are unlikely in a title, such as ``A17`` or an email address."""
 _TOTAL = re.compile(rb"(?:grand |sub)?totals?|sum|summe|gesamt|average|mean", re.I)
 """Matches the label of a row of totals, which spreadsheets often have above the header."""
+_SORT_LABEL = re.compile(rb"\W*(?:sorted|grouped) by\W", re.I)
+"""Matches the start of a title that mentions columns, such as ``Sorted by,id``."""
 _TITLE_ROWS_MAX = 2
 """Maximum number of lines that are taken for titles although they resemble the table's rows."""
 _ALIKE_SHARE_MIN = 0.75
@@ -265,14 +269,8 @@ def _named_header(rows: list[CsvRecord], key: str) -> CsvRecord | None:
     if not naming:
         return None
     first = naming[0]
-    # A label such as "Sorted by,id" is too narrow for the table, or too wide for a single column.
-    full = _first_full_row(rows)
-    if full and full in naming and _is_wider_table(rows[rows.index(full) :], first):
-        return full
-    last_wide = max((row.line for row in rows if len(row.cells) > 1), default=0)
-    alone = next((row for row in naming if last_wide < row.line < rows[-1].line), None)
-    if alone and len(first.cells) > 1:
-        return alone
+    if naming[1:] and _may_be_label(first, key) and _has_other_width(rows, first, naming[1]):
+        return naming[1]
     width, _ = _usual_width(rows)
     headers = _possible_headers([row for row in rows if len(row.cells) >= min(width, 2)], key)
     if len(headers) > 1:
@@ -287,24 +285,29 @@ def _named_header(rows: list[CsvRecord], key: str) -> CsvRecord | None:
 
 def _unnamed_header(rows: list[CsvRecord], key: str) -> CsvRecord:
     """Return the header if the key is an unnamed column, such as the index of a pivot table."""
-    full = _first_full_row(rows)
+    width, _ = _usual_width(rows)
+    tabular = (row for row in rows if len(row.cells) > 1)
+    full = next((row for row in tabular if 2 * len(_filled_columns(row)) > width > 1), None)
     if full and _has_column(full, key):
         return full
-    width, _ = _usual_width(rows)
     return next((row for row in rows if not _is_title(row, width)), rows[0])
 
 
-def _first_full_row(rows: list[CsvRecord]) -> CsvRecord | None:
-    """Return the first row that fills more than half of the columns of a table with several."""
-    width, _ = _usual_width(rows)
-    tabular = (row for row in rows if len(row.cells) > 1)
-    return next((row for row in tabular if 2 * len(_filled_columns(row)) > width > 1), None)
+def _may_be_label(row: CsvRecord, key: str) -> bool:
+    """Return whether the name ``key`` follows another cell, or is beside data such as a number."""
+    return _column_of(row, key) > _filled_columns(row)[0] or _has_data(row)
 
 
-def _is_wider_table(table: list[CsvRecord], label: CsvRecord) -> bool:
-    """Return whether a header and its first row have cells beyond the last cell of ``label``."""
-    width = _filled_columns(label)[-1] + 1
-    return all(any(map(bytes.strip, row.cells[width:])) for row in table[:2])
+def _has_other_width(rows: list[CsvRecord], label: CsvRecord, header: CsvRecord) -> bool:
+    """Return whether ``label`` is too narrow for the table below it, or too wide for one column.
+
+    If several rows are between the two, they may be a table, which must not be skipped.
+    """
+    at, width = rows.index(header), _filled_columns(label)[-1] + 1
+    if at - rows.index(label) > _TITLE_ROWS_MAX or header is rows[-1]:
+        return False
+    is_wider = all(any(map(bytes.strip, row.cells[width:])) for row in rows[at : at + 2])
+    return is_wider or all(len(row.cells) == 1 for row in rows[at:])
 
 
 def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
@@ -324,14 +327,24 @@ def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
         return (
             len(row.cells) == width
             and not (_COMMENT.match(row.text) or _TOTAL.fullmatch(row.cells[0].strip(b" :")))
+            and not row.cells[0].rstrip().endswith(b":")
             and 2 * len(filled := _filled_columns(row)) > sum(map(bool, kinds))
-            and _shape_of(row.cells[key_column]) in keys
+            and all(kinds[each] or rows[at].cells[each].strip() for each in filled)
             and all(_kind_of(row.cells[each]) in kinds[each] for each in filled if kinds[each])
+            and _shape_of(row.cells[key_column]) in keys
         )
 
+    alike = list(filter(is_row, above))
     labels = (cell for row in above for cell in (row.cells[:1] if width == 2 else row.cells))
-    is_short_title = at <= _TITLE_ROWS_MAX and not any(map(_DATA.fullmatch, labels))
-    return not is_short_title and sum(map(is_row, above)) >= _ALIKE_SHARE_MIN * at
+    has_ids = any(_ID.fullmatch(row.cells[key_column]) for row in alike)
+    is_short_title = at <= _TITLE_ROWS_MAX and not (has_ids or any(map(_DATA.fullmatch, labels)))
+    # A spreadsheet pads labels and their values to the width of the table.
+    are_padded_labels = (
+        at <= _LABELS_MAX
+        and all(_filled_columns(row) == [0, 1] and not _DATA.match(row.text) for row in alike)
+        and all(any(row.cells[2:]) for row in below)
+    )
+    return not (is_short_title or are_padded_labels) and len(alike) >= _ALIKE_SHARE_MIN * at
 
 
 def _kind_of(cell: bytes) -> Literal["empty", "number", "data", "text"]:
@@ -341,7 +354,7 @@ def _kind_of(cell: bytes) -> Literal["empty", "number", "data", "text"]:
 
 
 def _shape_of(key: bytes) -> tuple[str, bool, bool]:
-    return _kind_of(key), bool(re.search(rb"\d", key)), b" " in key.strip()
+    return _kind_of(key), bool(re.search(rb"\d", key)), bool(re.search(rb"[\s,;|]", key.strip()))
 
 
 def _has_column(header: CsvRecord, key: str) -> bool:
@@ -407,7 +420,19 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
         else:
             starts_table = not rows_between and any(map(_has_data, rows[at + 1 : at + 2]))
         return [row] if starts_table else [first, row]
+    if naming[1:] and _may_be_label(first, key) and not _COMMENT.match(first.text):
+        between, second = rows[naming[0] + 1 : naming[1]], rows[naming[1]]
+        if second.cells != first.cells and _starts_data(between, second, rows[naming[1] + 1 :]):
+            return [first, second]
     return [first]
+
+
+def _starts_data(above: list[CsvRecord], row: CsvRecord, below: list[CsvRecord]) -> bool:
+    """Return whether ``row`` has only text, and a column of numbers or dates starts below it."""
+    return not _has_data(row) and any(
+        _is_data_column(below, at) and not any(_is_data_column([each], at) for each in above)
+        for at in _filled_columns(row)
+    )
 
 
 def _contradicts_header(rows: list[CsvRecord], at: int, key: str, *, is_label: bool) -> bool:
@@ -421,7 +446,7 @@ def _contradicts_header(rows: list[CsvRecord], at: int, key: str, *, is_label: b
     def fits(each: CsvRecord) -> bool:
         return bool(each.fault) or _filled_columns(each)[-1] < width <= len(each.cells)
 
-    if not all(map(fits, between)) or (below and not (fits(row) or fits(below[0]))):
+    if not all(map(fits, between)) or (below and not (fits(row) or all(map(fits, below)))):
         return True
     label, own, other = first.cells[0], _column_of(first, key), _column_of(row, key)
     if own and own != other and (is_label or b":" in label) and not _has_data(row):
@@ -498,8 +523,8 @@ def _name(cell: bytes) -> str:
 
 def _has_name(row: CsvRecord, name: str) -> bool:
     """Return whether ``row`` contains the name of the key column or, for a key that combines
-    several columns, the name of any of them."""
-    return any(_is_name(cell, name) for cell in row.cells)
+    several columns, the name of any of them. A title such as ``Sorted by,id`` does not count."""
+    return any(_is_name(cell, name) for cell in row.cells) and not _SORT_LABEL.match(row.text)
 
 
 def _is_name(cell: bytes, name: str) -> bool:
