@@ -122,8 +122,8 @@ class Converters:
                 )
 
 
-def _pydantic_converter(model: Any, form: Form) -> Converter:
-    dump, load = dump_and_load(model, form)
+def _pydantic_converter(model: Any, form: Form, *, writes_aliases: bool = True) -> Converter:
+    dump, load = dump_and_load(model, form, writes_aliases=writes_aliases)
     return Converter(dump, with_constraints(load, shape_of(model), MSGSPEC))
 
 
@@ -147,8 +147,15 @@ def _with_pydantic_rules(plain: Converter, model: Any) -> Converter:
     import pydantic
 
     try:
-        checked = _pydantic_converter(model, Form.MSGSPEC)
-    except pydantic.PydanticUserError:
+        checked = _pydantic_converter(model, Form.MSGSPEC, writes_aliases=False)
+    except pydantic.PydanticUserError as error:
+        # Release 0.4 accepted such a model, so it is not rejected.
+        log.warning(
+            "pydantic's validators and Field defaults are ignored, because pydantic does not"
+            " support a type in the model",
+            model=repr(model),
+            reason=error.message.partition(". ")[0],
+        )
         return plain
     shapes = shape_of(model).all_shapes()
     is_computing = any(field.is_computed for shape in shapes for field, _ in shape.fields)

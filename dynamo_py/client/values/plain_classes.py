@@ -1,6 +1,7 @@
-"""Makes pydantic read and write plain dataclasses and TypedDicts in msgspec's form.
+"""Makes pydantic read the plain dataclasses and TypedDicts that msgspec has written.
 
-See `stored_forms` for the differences between the forms.
+pydantic ignores the stored value of a field with ``init=False``, and has its own form for bytes and
+durations (see `stored_forms`).
 """
 
 from __future__ import annotations
@@ -12,15 +13,14 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.values.shapes import is_from_pydantic
+from dynamo_py.client.values.stored_forms import Form
 
 NOT_SCHEMAS = ("metadata", "default", "config", "expected", "members")
 """The entries of a core schema that hold a user's data."""
-_ALIASES = ("validation_alias", "serialization_alias")
-"""The entries of a field's schema that msgspec's form does not have."""
 
 
-def schema_in_msgspec_form(original: Any) -> Any:
-    """Return a copy of a core schema in which only pydantic's own classes have pydantic's form."""
+def adapted_schema(original: Any, form: Form, *, writes_aliases: bool) -> Any:
+    """Return a copy of a core schema for ``form``. pydantic's own classes stay unchanged."""
     shared = original["definitions"] if original["type"] == "definitions" else []
     originals = {each["ref"]: each for each in shared}
     copies: dict[str, Any] = {}
@@ -37,10 +37,17 @@ def schema_in_msgspec_form(original: Any) -> Any:
             return part
         if kind == "definition-ref":
             return part | {"schema_ref": copy_shared(part["schema_ref"])}
-        if kind in ("bytes", "timedelta"):
+        if form is Form.MSGSPEC and kind in ("bytes", "timedelta"):
             return _in_msgspec_form(part)
-        kept = ((name, each) for name, each in part.items() if name not in _ALIASES)
-        return {name: each if name in NOT_SCHEMAS else copy(each) for name, each in kept}
+        copied = {name: each if name in NOT_SCHEMAS else copy(each) for name, each in part.items()}
+        if kind == "dataclass-field" and part["schema"]["type"] == "default":
+            copied["init"] = True
+        if not writes_aliases:
+            copied.pop("serialization_alias", None)
+        if kind == "dataclass-field" and (alias := part.get("validation_alias")):
+            # Before version 2.11, pydantic has no option to read the name that msgspec stores.
+            copied["validation_alias"] = [*_paths_of(alias), [part["name"]]]
+        return copied
 
     def copy_shared(name: str) -> str:
         """Copy a shared schema under a new name, because a pydantic model may use it too."""
@@ -52,6 +59,13 @@ def schema_in_msgspec_form(original: Any) -> Any:
 
     top = copy(original["schema"] if shared else original)
     return {"type": "definitions", "schema": top, "definitions": [*shared, *copies.values()]}
+
+
+def _paths_of(alias: Any) -> list[Any]:
+    """Convert a validation alias, which is a name, a path or a list of paths, to the last form."""
+    if isinstance(alias, str):
+        return [[alias]]
+    return list(alias) if isinstance(alias[0], list) else [alias]
 
 
 def _in_msgspec_form(schema: Any) -> Any:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.values.exact_numbers import load_exact_decimals, parse_exactly
-from dynamo_py.client.values.plain_classes import NOT_SCHEMAS, schema_in_msgspec_form
+from dynamo_py.client.values.plain_classes import NOT_SCHEMAS, adapted_schema
 from dynamo_py.client.values.shapes import is_readable_alias
 from dynamo_py.client.values.stored_forms import Form
 
@@ -23,7 +23,9 @@ _OBJECTS = ("model-fields", "dataclass-args", "typed-dict")
 """The types of the core schemas that list the fields of a class."""
 
 
-def dump_and_load(model: Any, form: Form) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+def dump_and_load(
+    model: Any, form: Form, *, writes_aliases: bool
+) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
     """Return the functions that convert ``model`` to JSON in ``form``, and back."""
     import pydantic
     from pydantic_core import SchemaSerializer, SchemaValidator
@@ -31,10 +33,10 @@ def dump_and_load(model: Any, form: Form) -> tuple[Callable[[Any], bytes], Calla
     adapter = pydantic.TypeAdapter(model)
     # This comes first, because it completes a model that has forward references.
     validate, serializer = adapter.validator.validate_json, adapter.serializer
-    if form is Form.MSGSPEC:
-        copied = schema_in_msgspec_form(adapter.core_schema)
-        validate, serializer = SchemaValidator(copied).validate_json, SchemaSerializer(copied)
     schemas = list(_schemas_in(adapter.core_schema))
+    if form is Form.MSGSPEC or any(each.get("init") is False for each in schemas):
+        copied = adapted_schema(adapter.core_schema, form, writes_aliases=writes_aliases)
+        validate, serializer = SchemaValidator(copied).validate_json, SchemaSerializer(copied)
     tables = (each.get("cls") for each in schemas if each.get("type") == "model")
     if any(each is not model and _is_sql_table(each) for each in tables):
         raise TypeError(

@@ -348,3 +348,34 @@ def test_a_generic_class_may_have_a_container_without_arguments():
     fields = [("first", item), ("rest", typing.List)]  # noqa: UP006
     page = make_dataclass("Page", fields, bases=(Generic[item],))
     assert read_as(page[int], page(1, []), page[int]) == page(1, [])
+
+
+def with_site(model: type) -> type:
+    return make_dataclass("Model", [("site", Site, None)], bases=(model,))
+
+
+def test_an_aliased_field_is_read_and_updated_whether_or_not_the_class_has_a_pydantic_type():
+    new, codec = with_site(WithOptions), model_codec(WithOptions)
+    stored = model_codec(new).encode(new(5))
+    assert codec.decode(stored) == WithOptions(5)
+    updated = codec.keep_unknown(codec.encode(WithOptions(6)), [stored])
+    assert model_codec(new).decode(updated) == new(6)
+
+
+def test_an_update_in_the_form_of_msgspec_stores_the_alias_that_indexes_use():
+    model = make_dataclass("Model", [("salt", bytes), ("n", Annotated[int, Field(alias="N")], 0)])
+    codec = model_codec(model)
+    updated = codec.keep_unknown(codec.encode(model(b"", 5)), [b'{"salt":"","other":1 \t}'])
+    assert json.loads(updated) == {"salt": "", "N": 5, "other": 1}
+
+
+@pytest.mark.parametrize("default", [{"default": 0}, {"default_factory": int}])
+def test_a_field_without_an_init_argument_keeps_its_value_beside_a_pydantic_type(default):
+    old = make_dataclass("Model", [("late", int, field(init=False, **default))])
+    codec = model_codec(with_site(old))
+    assert codec.encode(codec.decode(b'{"late":5}')) == b'{"late":5,"site":null}'
+
+
+def test_rules_that_pydantic_cannot_apply_cause_a_warning(caplog):
+    model_codec(make_dataclass("Model", [], bases=(WithStruct,)))
+    assert "validators and Field defaults are ignored" in caplog.text
