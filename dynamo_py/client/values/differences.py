@@ -16,6 +16,8 @@ from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
+import msgspec
+
 from dynamo_py.client.values.shapes import CLASSES_CACHED_MAX, fields_of_class, is_pydantic_1
 
 _ABSENT = object()
@@ -156,6 +158,15 @@ def opaque_states(value: Any) -> Iterator[object]:
             yield from opaque_states(each)
     elif value is not None and _is_opaque(value):
         yield value.__getstate__() or id(value)
+
+
+def unordered(document: Any) -> Any:
+    """Return ``document`` with its lists and fields in an order that depends only on their data."""
+    if isinstance(document, dict):
+        return {name: unordered(document[name]) for name in sorted(document)}
+    if isinstance(document, list):
+        return sorted(map(unordered, document), key=msgspec.json.encode)
+    return document
 
 
 def _reason(written: Any, read: Any) -> str:

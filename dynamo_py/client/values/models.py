@@ -14,8 +14,14 @@ from typing import Any
 
 from dynamo_py.client.values.codecs import Codec, refuse_coroutine
 from dynamo_py.client.values.converters import Converter, Converters, explain
-from dynamo_py.client.values.differences import are_alike, first_difference, opaque_states
+from dynamo_py.client.values.differences import (
+    are_alike,
+    first_difference,
+    opaque_states,
+    unordered,
+)
 from dynamo_py.client.values.pickling import model_recipe, prepare_classes
+from dynamo_py.client.values.shapes import shape_of
 from dynamo_py.client.values.stored_forms import Form, merged_form, with_mark
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
@@ -64,6 +70,7 @@ class _Model:
             raise InvalidRequest(f"model: cannot use {self._name}: {reason}") from error
         self._dump, self._load = self._converters.own.dump, self._converters.loader()
         self.mark = self._converters.mark
+        self._aliases = shape_of(model).aliases()
 
     def decode(self, data: bytes) -> Any:
         try:
@@ -137,7 +144,7 @@ class _Model:
         def round_trip(stored: bytes) -> bytes:
             return with_mark(dump(self._load(stored)), form)
 
-        kept = with_unknown_fields(data, replaced, round_trip, are_read_alike)
+        kept = with_unknown_fields(data, replaced, round_trip, are_read_alike, self._aliases)
         return data if kept is data else with_mark(kept, form)
 
     def are_same(self, first: Any, second: Any) -> bool:
@@ -147,16 +154,9 @@ class _Model:
         # Equal sets can have different JSON, and then the attributes of such a field decide.
         if json.loads(self._dump(first)) == json.loads(self._dump(second)):
             return True
-        documents = [_unordered(json.loads(self._dump(each))) for each in (first, second)]
+        documents = [unordered(json.loads(self._dump(each))) for each in (first, second)]
         states = [list(opaque_states(each)) for each in (first, second)]
         return bool(documents[0] == documents[1]) and are_alike(*states)
-
-
-def _unordered(document: Any) -> Any:
-    """Return ``document`` with its lists and fields in an order that depends only on their data."""
-    if isinstance(document, dict):
-        return {name: _unordered(document[name]) for name in sorted(document)}
-    return sorted(map(_unordered, document), key=repr) if isinstance(document, list) else document
 
 
 def _about(field: str, reason: str) -> str:

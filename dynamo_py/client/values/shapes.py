@@ -65,6 +65,11 @@ class TypeShape:
         """Return this type and all types inside it."""
         return self._reachable(is_deep=True)
 
+    def aliases(self) -> dict[str, str]:
+        """Return the Python name of each renamed field at any depth, by its name in JSON."""
+        fields = (field for shape in self.all_shapes() for field, _ in shape.fields)
+        return {f.stored: f.attribute for f in fields if f.stored not in ("", f.attribute)}
+
     def _reachable(self, *, is_deep: bool) -> list[TypeShape]:
         found, seen = [self], {self}
         for shape in found:

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import operator
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import msgspec
 
+from dynamo_py.client.values.differences import unordered
 from dynamo_py.client.values.exact_numbers import parse_exactly
 from dynamo_py.observability.log import get_logger
 
@@ -65,12 +66,24 @@ class _Order:
         return {name for _, name in self._generated}
 
     def group_of(self, element: Any) -> bytes:
-        """Return a key that is equal for elements that differ only in generated fields."""
-        return _format(_without(self._generated_names, element))
+        """Return a key that ignores an element's generated fields and the order of its lists."""
+        return _format(unordered(_without(self._generated_names, element)))
 
-    def index_of(self, known: Any, elements: list[Any]) -> int | None:
-        """Return the index of an element that differs from ``known`` only in generated fields."""
-        return next((i for i, each in enumerate(elements) if self._matches(known, each)), None)
+    def index_of(self, known: Any, group: list[Any]) -> int | None:
+        """Return the index of the element in the group of ``known`` that has the same data."""
+        tests = (self._matches, self._can_replace)
+        return next((i for test in tests for i, new in enumerate(group) if test(known, new)), None)
+
+    def _can_replace(self, known: dict[str, Any], new: dict[str, Any]) -> bool:
+        """Ask the model whether two objects are equal, because only it knows its sets."""
+        if not self._checks_left or known.keys() != new.keys():
+            return False
+        self._checks_left -= 1
+        original = known.copy()
+        known.update(new)
+        mixed = _format(self.document)
+        known.update(original)
+        return self._is_read_alike(mixed)
 
     def _matches(self, known: Any, new: Any) -> bool:
         if isinstance(known, dict) and isinstance(new, dict) and known.keys() == new.keys():
@@ -131,12 +144,13 @@ def with_unknown_fields(
     replaced: Sequence[bytes],
     round_trip: Callable[[bytes], bytes],
     are_read_alike: Callable[[bytes, bytes], bool],
+    aliases: Mapping[str, str],
 ) -> bytes:
     """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
 
     ``replaced`` is ordered oldest first, and the newest value of a field wins. ``round_trip``
     converts JSON to the model and back. ``are_read_alike`` tests whether the model reads the same
-    instance from two documents.
+    instance from two documents. ``aliases`` has the Python name for each alias in the model.
     """
     rewrite = partial(_rewritten, round_trip)
     pairs = [(old, known) for old in reversed(replaced) if (known := rewrite(old)) != old]
@@ -147,7 +161,7 @@ def with_unknown_fields(
         unknown: list[_Unknown] = []
         lost: set[str] = set()
         for old, known in pairs:
-            matching = _Matching(_Order(known, partial(rewrite, old), are_read_alike))
+            matching = _Matching(_Order(known, partial(rewrite, old), are_read_alike), aliases)
             matching.match(parse_exactly(old), new)
             unknown += matching.unknown
             lost |= matching.lost
@@ -217,7 +231,8 @@ class _Matching:
     conversion to the model and back.
     """
 
-    def __init__(self, order: _Order) -> None:
+    def __init__(self, order: _Order, aliases: Mapping[str, str]) -> None:
+        self._aliases = aliases
         self._order = order
         self.unknown: list[_Unknown] = []
         self.lost: set[str] = set()
@@ -238,6 +253,9 @@ class _Matching:
 
     def _pair(self, old: Any, known: Any, new: Any, *, has_moved: bool) -> None:
         if type(old) is type(known) is type(new) is dict:
+            # The model also reads a field that was stored by name, but writes it under its alias.
+            names = {alias: self._aliases.get(alias) for alias in known if alias not in old}
+            old = old | {alias: old[name] for alias, name in names.items() if name in old}
             if known != new:
                 self._changed.append((old, known, new))
             for name, value in old.items():
@@ -309,6 +327,7 @@ class _Matching:
         """Report the objects that seem to have replaced another object under its name.
 
         Two objects may have been swapped, or each may have been changed to equal the other.
+        Likewise, a new object may be the replaced object, or may only equal it.
         """
         sources = [(old, known) for old, known, _ in self._changed]
         sources += [pair for pair in self._departed if type(pair[0]) is type(pair[1]) is dict]
@@ -316,6 +335,10 @@ class _Matching:
             results = {_format(new) for _, _, new in self._changed}
             for old, known in sources:
                 if _format(known) in results:
+                    self.lost |= old.keys() - known.keys()
+            arrived = set(map(_format, _objects_in(self._arrived)))
+            for old, known, _ in self._changed:
+                if _format(known) in arrived:
                     self.lost |= old.keys() - known.keys()
 
 

@@ -379,3 +379,40 @@ def test_a_field_without_an_init_argument_keeps_its_value_beside_a_pydantic_type
 def test_rules_that_pydantic_cannot_apply_cause_a_warning(caplog):
     model_codec(make_dataclass("Model", [], bases=(WithStruct,)))
     assert "validators and Field defaults are ignored" in caplog.text
+
+
+class Stop(BaseModel):
+    tags: set[int] = Field(set())
+    route: list[int] = Field([])
+
+
+class Trip(BaseModel):
+    next_stop: Stop = Field(Stop(), alias="nextStop")
+    stops: list[Stop] = Field([])
+
+
+class TripWithBothNames(Trip):
+    other: int = Field(0, serialization_alias="Other")
+
+
+def after_update(stored: dict[str, Any], value: Trip) -> Any:
+    codec = model_codec(type(value))
+    return json.loads(codec.keep_unknown(codec.encode(value), [json.dumps(stored).encode()]))
+
+
+@pytest.mark.parametrize("model", [Trip, TripWithBothNames])
+def test_an_object_that_was_stored_by_name_keeps_its_unknown_fields_under_its_alias(model):
+    updated = after_update({"next_stop": {"new": 1}}, model(nextStop=Stop(route=[1])))
+    assert updated["nextStop"] == {"tags": [], "route": [1], "new": 1}
+
+
+@pytest.mark.parametrize("name", ["tags", "route"])
+def test_another_order_changes_an_element_with_a_list_but_not_one_with_a_set(name):
+    stored = {"stops": [{name: [0, 8], "new": 1}]}  # The two numbers collide in a set.
+    updated = after_update(stored, Trip(stops=[{name: [8, 0]}]))
+    assert ("new" in updated["stops"][0]) == (name == "tags")
+
+
+def test_moving_an_object_and_filling_its_place_causes_a_warning(caplog):
+    after_update({"nextStop": {"route": [1], "new": 1}}, Trip(stops=[Stop(route=[1])]))
+    assert "an update drops fields" in caplog.text
