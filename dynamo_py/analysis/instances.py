@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -17,7 +17,7 @@ import msgspec
 from dynamo_py.client.parts.columns import ComputedName, plain_column
 from dynamo_py.client.parts.tables import column_names
 from dynamo_py.client.values.codecs import Codec
-from dynamo_py.client.values.shapes import root_field, shape_of
+from dynamo_py.client.values.shapes import TypeShape, root_field, shape_of
 from dynamo_py.client.values.stored_forms import with_mark
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
 
@@ -75,11 +75,33 @@ def instance_of(typed: Codec, key: str | bytes, row: Any) -> Any:
                     instance = typed.decode(with_mark(document, typed.mark))
                     if _has_cells(plain_column([instance])[0], row):
                         return instance
-        # The model may also convert other cells of a row with bytes, such as a string to a date.
-        for document in list(_documents(row))[1:]:
-            with suppress(InvalidRequest):
-                return _validated(typed, key, row, document)
+        # The model may also convert other cells of such a row, such as a string to a date.
+        for form in (row, _with_stored_names([shape_of(typed.model)], row)):
+            for document in _documents(form):
+                with suppress(InvalidRequest):
+                    return _validated(typed, key, form, document)
         raise
+
+
+def _with_stored_names(shapes: list[TypeShape], cell: Any) -> Any:
+    """Give the fields in ``cell`` their names in JSON, and drop the computed fields."""
+    if not isinstance(cell, dict | list):
+        return cell
+    members = [member for shape in shapes for member in shape.members()]
+    if isinstance(cell, list):
+        items = [item for member in members for item in member.items]
+        return [_with_stored_names(items, each) for each in cell]
+    entries = [item for member in members if member.is_a(Mapping) for item in member.items[1:]]
+    fields = [pair for member in members for pair in member.fields]
+    renamed = {}
+    for name, each in cell.items():
+        named = [(f, shape) for f, shape in fields if name in (f.attribute, f.stored)]
+        if named and all(field.is_computed for field, _ in named):
+            continue
+        aliases = {field.stored or name for field, _ in named}
+        stored = aliases.pop() if len(aliases) == 1 and aliases.isdisjoint(cell) else name
+        renamed[stored] = _with_stored_names([shape for _, shape in named] or entries, each)
+    return renamed
 
 
 def _has_cells(read: Any, row: Any) -> bool:

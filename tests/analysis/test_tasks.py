@@ -235,3 +235,27 @@ def test_a_row_with_bytes_may_omit_columns_that_have_defaults(store, cells):
 def test_a_row_with_bytes_is_rejected_if_a_cell_would_change(store, cells):
     with pytest.raises(InvalidRequest):
         write_file(store.bucket("dated", model=DatedFile), cells)
+
+
+@pytest.mark.parametrize("extra", ["ignore", "forbid"])
+def test_columns_of_aliased_and_computed_fields_allow_the_conversion_of_other_cells(store, extra):
+    class Line(pydantic.BaseModel, extra=extra):
+        due_day: date = pydantic.Field(alias="dueDay")
+
+        @pydantic.computed_field(alias="dueYear")
+        def due_year(self) -> int:
+            return self.due_day.year
+
+    class Order(Line):
+        lines: list[Line]
+
+    bucket, line = (
+        store.bucket(f"due-{extra}", model=Order),
+        {"due_day": "2026-01-02", "due_year": 1},
+    )
+    writer, row = TableWriter(bucket, "id", None, None), {"id": "a", "lines": [line], **line}
+    writer.write(pa.Table.from_pylist([row]))
+    assert bucket.get("a").one() == Order(dueDay="2026-01-02", lines=[Line(dueDay="2026-01-02")])
+    for other in ("dueDay", "unknown"):
+        with pytest.raises(InvalidRequest):
+            writer.write(pa.Table.from_pylist([row | {other: "2027-01-01"}]))

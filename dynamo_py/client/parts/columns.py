@@ -214,7 +214,8 @@ def _check(values: list[Any], field: Any) -> None:
     elif kinds == {list} and hasattr(wanted, "value_field") and not types.is_map(wanted):
         _check(list(chain.from_iterable(values)), wanted.value_field)
     elif bool in kinds or types.is_nested(wanted) or not _survive(values, wanted):
-        raise ValueError(f"{wanted} cannot hold this {type(values[0]).__name__} exactly")
+        found = " and ".join(sorted(kind.__name__ for kind in kinds))
+        raise ValueError(f"{wanted} cannot hold this {found} exactly")
 
 
 def _survive(values: list[Any], wanted: Any) -> bool:
