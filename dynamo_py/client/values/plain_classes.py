@@ -40,8 +40,8 @@ def adapted_schema(original: Any, form: Form, *, writes_aliases: bool) -> Any:
         if form is Form.MSGSPEC and kind in ("bytes", "timedelta"):
             return _in_msgspec_form(part)
         copied = {name: each if name in NOT_SCHEMAS else copy(each) for name, each in part.items()}
-        if kind == "dataclass-field" and part["schema"]["type"] == "default":
-            copied["init"] = True
+        if kind == "dataclass" and not part.get("post_init"):  # It may build on the defaults.
+            _read_late_fields(copied)
         if not writes_aliases:
             copied.pop("serialization_alias", None)
         if kind == "dataclass-field" and (alias := part.get("validation_alias")):
@@ -59,6 +59,16 @@ def adapted_schema(original: Any, form: Form, *, writes_aliases: bool) -> Any:
 
     top = copy(original["schema"] if shared else original)
     return {"type": "definitions", "schema": top, "definitions": [*shared, *copies.values()]}
+
+
+def _read_late_fields(schema: Any) -> None:
+    """Make the schema of a dataclass read its fields that have ``init=False`` and a default."""
+    while "schema" in schema:  # Validators wrap the list of fields.
+        schema = schema["schema"]
+    for field in schema.get("fields", ()):
+        if field.get("init") is False and field["schema"]["type"] == "default":
+            # Release 0.4 stored the default even if it did not fit the field's type.
+            field.update(init=True, schema=field["schema"] | {"on_error": "default"})
 
 
 def _paths_of(alias: Any) -> list[Any]:

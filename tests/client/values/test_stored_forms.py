@@ -376,6 +376,19 @@ def test_a_field_without_an_init_argument_keeps_its_value_beside_a_pydantic_type
     assert codec.encode(codec.decode(b'{"late":5}')) == b'{"late":5,"site":null}'
 
 
+def test_the_fields_without_init_arguments_that_release_0_4_stored_are_read_as_before():
+    @dataclass
+    class Built:
+        steps: list[int] = field(init=False, default_factory=list)
+
+        def __post_init__(self):
+            self.steps.append(1)
+
+    unset = make_dataclass("Model", [("late", int, field(init=False, default=None))])
+    assert model_codec(with_site(Built)).decode(b'{"steps":[1]}').steps == [1]
+    assert model_codec(with_site(unset)).decode(b'{"late":null}').late is None
+
+
 def test_rules_that_pydantic_cannot_apply_cause_a_warning(caplog):
     model_codec(make_dataclass("Model", [], bases=(WithStruct,)))
     assert "validators and Field defaults are ignored" in caplog.text
