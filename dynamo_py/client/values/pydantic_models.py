@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.values.exact_numbers import load_exact_decimals, parse_exactly
-from dynamo_py.client.values.plain_classes import schema_in_msgspec_form
+from dynamo_py.client.values.plain_classes import NOT_SCHEMAS, adapted_schema
 from dynamo_py.client.values.shapes import is_readable_alias
 from dynamo_py.client.values.stored_forms import Form
 
@@ -23,7 +23,9 @@ _OBJECTS = ("model-fields", "dataclass-args", "typed-dict")
 """The types of the core schemas that list the fields of a class."""
 
 
-def dump_and_load(model: Any, form: Form) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+def dump_and_load(
+    model: Any, form: Form, *, writes_aliases: bool
+) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
     """Return the functions that convert ``model`` to JSON in ``form``, and back."""
     import pydantic
     from pydantic_core import SchemaSerializer, SchemaValidator
@@ -31,10 +33,10 @@ def dump_and_load(model: Any, form: Form) -> tuple[Callable[[Any], bytes], Calla
     adapter = pydantic.TypeAdapter(model)
     # This comes first, because it completes a model that has forward references.
     validate, serializer = adapter.validator.validate_json, adapter.serializer
-    if form is Form.MSGSPEC:
-        copied = schema_in_msgspec_form(adapter.core_schema)
-        validate, serializer = SchemaValidator(copied).validate_json, SchemaSerializer(copied)
     schemas = list(_schemas_in(adapter.core_schema))
+    if form is Form.MSGSPEC or any(each.get("init") is False for each in schemas):
+        copied = adapted_schema(adapter.core_schema, form, writes_aliases=writes_aliases)
+        validate, serializer = SchemaValidator(copied).validate_json, SchemaSerializer(copied)
     tables = (each.get("cls") for each in schemas if each.get("type") == "model")
     if any(each is not model and _is_sql_table(each) for each in tables):
         raise TypeError(
@@ -67,8 +69,7 @@ def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[
     closed = [
         next((inner for inner in _schemas_in(each) if inner.get("type") in _OBJECTS), {})
         for each in schemas
-        if isinstance(each.get("type"), str)
-        and each.get("config", {}).get("extra_fields_behavior") in ("forbid", "allow")
+        if each.get("config", {}).get("extra_fields_behavior") in ("forbid", "allow")
     ]
     unreadable = {(name, alias) for name, alias, is_read in _aliases_in(schemas) if not is_read}
     if unreadable and any(is_read for _, _, is_read in _aliases_in(closed)):
@@ -140,10 +141,11 @@ def _dump_readable_computed(
 
 
 def _schemas_in(schema: object) -> Iterator[_Schema]:
-    """Yield every dict in a core schema: the schemas of types and fields, and configs."""
+    """Yield the schemas of all types and fields in a core schema."""
     if isinstance(schema, dict):
-        yield schema
-        schema = list(schema.values())
+        if is_schema := isinstance(schema.get("type"), str):  # Otherwise, it has fields by name.
+            yield schema
+        schema = [each for name, each in schema.items() if not (is_schema and name in NOT_SCHEMAS)]
     if isinstance(schema, list | tuple):
         for each in schema:
             yield from _schemas_in(each)

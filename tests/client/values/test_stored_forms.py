@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import json
+import typing
 from collections.abc import Sequence
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Any, NotRequired
+from typing import Annotated, Any, Generic, NotRequired, TypeVar
 from uuid import UUID
 
 import msgspec
 import pytest
 
 from dynamo_py import InvalidRequest
-from dynamo_py.client.values.field_types import declared_types
+from dynamo_py.client.values.field_types import declared_types, why_not_stored
 from dynamo_py.client.values.models import model_codec
 from dynamo_py.sync import open_node
 
@@ -329,3 +330,102 @@ def test_an_index_on_a_name_that_release_0_4_stored_still_finds_new_values(extra
 
     assert json.loads(model_codec(Model).encode(Model(unitPrice=2)))["unit_price"] == "2"
     assert declared_types(Model, "unit_price") == (Decimal,)
+
+
+def test_defaults_and_examples_are_not_taken_for_pydantics_schemas():
+    class Job(BaseModel):
+        default: dict = Field({"type": "s3", "config": ""}, examples=[{"type": "", "config": 1}])
+
+    assert read_as(Job, Job()) == Job()
+
+
+def test_a_field_may_have_the_name_of_pydantics_settings():
+    assert why_not_stored(make_dataclass("Run", [("n", int), ("model_config", str, "")]), "n") == ""
+
+
+def test_a_generic_class_may_have_a_container_without_arguments():
+    item = TypeVar("item")
+    fields = [("first", item), ("rest", typing.List)]  # noqa: UP006
+    page = make_dataclass("Page", fields, bases=(Generic[item],))
+    assert read_as(page[int], page(1, []), page[int]) == page(1, [])
+
+
+def with_site(model: type) -> type:
+    return make_dataclass("Model", [("site", Site, None)], bases=(model,))
+
+
+def test_an_aliased_field_is_read_and_updated_whether_or_not_the_class_has_a_pydantic_type():
+    new, codec = with_site(WithOptions), model_codec(WithOptions)
+    stored = model_codec(new).encode(new(5))
+    assert codec.decode(stored) == WithOptions(5)
+    updated = codec.keep_unknown(codec.encode(WithOptions(6)), [stored])
+    assert model_codec(new).decode(updated) == new(6)
+
+
+def test_an_update_in_the_form_of_msgspec_stores_the_alias_that_indexes_use():
+    model = make_dataclass("Model", [("salt", bytes), ("n", Annotated[int, Field(alias="N")], 0)])
+    codec = model_codec(model)
+    updated = codec.keep_unknown(codec.encode(model(b"", 5)), [b'{"salt":"","other":1 \t}'])
+    assert json.loads(updated) == {"salt": "", "N": 5, "other": 1}
+
+
+@pytest.mark.parametrize("default", [{"default": 0}, {"default_factory": int}])
+def test_a_field_without_an_init_argument_keeps_its_value_beside_a_pydantic_type(default):
+    old = make_dataclass("Model", [("late", int, field(init=False, **default))])
+    codec = model_codec(with_site(old))
+    assert codec.encode(codec.decode(b'{"late":5}')) == b'{"late":5,"site":null}'
+
+
+def test_the_fields_without_init_arguments_that_release_0_4_stored_are_read_as_before():
+    @dataclass
+    class Built:
+        steps: list[int] = field(init=False, default_factory=list)
+
+        def __post_init__(self):
+            self.steps.append(1)
+
+    unset = make_dataclass("Model", [("late", int, field(init=False, default=None))])
+    assert model_codec(with_site(Built)).decode(b'{"steps":[1]}').steps == [1]
+    assert model_codec(with_site(unset)).decode(b'{"late":null}').late is None
+
+
+def test_rules_that_pydantic_cannot_apply_cause_a_warning(caplog):
+    model_codec(make_dataclass("Model", [], bases=(WithStruct,)))
+    assert "validators and Field defaults are ignored" in caplog.text
+
+
+class Stop(BaseModel):
+    tags: set[int] = Field(set())
+    route: list[int] = Field([])
+
+
+class Trip(BaseModel):
+    next_stop: Stop = Field(Stop(), alias="nextStop")
+    stops: list[Stop] = Field([])
+
+
+class TripWithBothNames(Trip):
+    other: int = Field(0, serialization_alias="Other")
+
+
+def after_update(stored: dict[str, Any], value: Trip) -> Any:
+    codec = model_codec(type(value))
+    return json.loads(codec.keep_unknown(codec.encode(value), [json.dumps(stored).encode()]))
+
+
+@pytest.mark.parametrize("model", [Trip, TripWithBothNames])
+def test_an_object_that_was_stored_by_name_keeps_its_unknown_fields_under_its_alias(model):
+    updated = after_update({"next_stop": {"new": 1}}, model(nextStop=Stop(route=[1])))
+    assert updated["nextStop"] == {"tags": [], "route": [1], "new": 1}
+
+
+@pytest.mark.parametrize("name", ["tags", "route"])
+def test_another_order_changes_an_element_with_a_list_but_not_one_with_a_set(name):
+    stored = {"stops": [{name: [0, 8], "new": 1}]}  # The two numbers collide in a set.
+    updated = after_update(stored, Trip(stops=[{name: [8, 0]}]))
+    assert ("new" in updated["stops"][0]) == (name == "tags")
+
+
+def test_moving_an_object_and_filling_its_place_causes_a_warning(caplog):
+    after_update({"nextStop": {"route": [1], "new": 1}}, Trip(stops=[Stop(route=[1])]))
+    assert "an update drops fields" in caplog.text
