@@ -537,7 +537,10 @@ class _PageReader:
         """Keep the evidence of a rollback until enough nodes have answered to judge it."""
         doubtful = {node for partition, node in self._states if partition in self._deferred}
         for node in self._rounds.silent | doubtful:
-            self._sweep.keep_promise(node, promised_by(node, self._asked.position))
+            # A node that has failed only after its listing has taken part in this sweep.
+            is_judged = node in self._lists and node not in doubtful
+            position = self._sweep.position if is_judged else self._asked.position
+            self._sweep.keep_promise(node, promised_by(node, position))
 
     def _exists(self, key: bytes, encoded: bytes | None, now_ms: int) -> bool:
         if encoded is None:

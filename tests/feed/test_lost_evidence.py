@@ -9,6 +9,7 @@ import trio
 
 from dynamo_py import CursorExpired
 from dynamo_py.client.changes.reader import FeedReader, ReaderLimits
+from dynamo_py.feed.states import read_states
 from dynamo_py.feed.sweep import Sweep, started
 from dynamo_py.wire.client.changes import Backlog, ExpireCursors, FeedPosition
 from feeds import cursor_now, is_expired, read_all
@@ -322,6 +323,46 @@ async def test_a_node_that_fails_during_a_sweep_still_explains_a_downtime(
     await rolling_restart(sim, 2, wipe=True)
     await join_in_place_of(sim, 3)
     assert not await is_expired(bucket, cursor)
+
+
+async def cursor_after_n1_hangs(sim, cursor):
+    """Let n1 hang just after it has listed its changes, and answer alone in a later sweep."""
+
+    async def hang_and_read(*args):
+        sim.pause(1)
+        return await read_states(*args)
+
+    sim.network.block([("reader", "n1")])
+    await trio.sleep(10)
+    async with sim.client("reader") as reader:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("dynamo_py.feed.coordinator.read_states", hang_and_read)
+            feed = reader.bucket("b").changes(cursor)
+            await feed.poll(20)
+    sim.resume(1)
+    for k in sim.nodes.keys() - {1}:
+        sim.crash(k)
+    await trio.sleep(10)
+    return await polled(sim.store.bucket("b"), feed.cursor)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("was_needed", [False, True])
+@simulated()
+async def test_a_node_that_fails_after_its_listing_is_a_witness_if_the_read_needed_it(
+    sim, bucket, was_needed
+):
+    cursor = await cursor_now(bucket)
+    await bucket.put("key", 1, w=3)
+    if was_needed:
+        sim.crash(3)
+    cursor = await cursor_after_n1_hangs(sim, cursor)
+    for k in (2, 3):
+        sim.host(k).disk.wipe()
+        sim.restart(k)
+    await sim.wait_converged()
+    with nullcontext() if was_needed else pytest.raises(CursorExpired):
+        assert (await read_all(bucket, cursor))[0] == [("key", 1)]
 
 
 @pytest.mark.slow
