@@ -118,6 +118,7 @@ class Background:
             membership,
             peers,
             restart_bootstrap=self._on_rollback,
+            follow_clocks=self._logs.follow_all_clocks,
             discard=partial(discard_all, copies, proposals, membership.state.partitions),
         )
 

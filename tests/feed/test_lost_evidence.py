@@ -421,3 +421,18 @@ async def test_a_new_log_does_not_cover_a_cursor_from_a_fast_clock(sim, bucket, 
         sim.restart(2)
     await trio.sleep(30)
     assert await is_expired(bucket, cursor)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["slow clock", "earlier loss"])
+@simulated(3, replicas=1)
+async def test_a_new_log_follows_the_clocks_of_nodes_that_are_not_its_sources(sim, bucket, cause):
+    await fill(bucket, KEYS)
+    sim.host(1).clock.jump(14)
+    sim.host(2).clock.jump(-14 if cause == "slow clock" else 0)
+    await trio.sleep(20)
+    if cause == "earlier loss":
+        await rolling_restart(sim, 1, wipe=True)
+    cursor = await cursor_now(bucket)
+    await rolling_restart(sim, 2, wipe=True)
+    assert await is_expired(bucket, cursor)

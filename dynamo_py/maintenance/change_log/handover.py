@@ -23,12 +23,15 @@ import trio
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import NodeUnavailable, ProtocolError
+from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
 from dynamo_py.maintenance.change_log.trimming import STEP_ROWS, flush
-from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.maintenance.peer_calls import ask, send, wait_reply
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.change_log.rows import OPEN, Coverage, Entry, Period, as_gaps, overlaps
-from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime
+from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime, LogTime
+
+CLOCKS_S = 1.0
+"""Timeout for the clocks of the other nodes."""
 
 Permit = Callable[[], Awaitable[object]]
 
@@ -98,6 +101,18 @@ class LogHandover:
         cover one of them.
         """
         await inherit_clock_and_restores(self._log, self._peers, self._view(), source)
+
+    async def follow_all_clocks(self) -> None:
+        """Advance the log's clock to the clocks of all nodes in this region that answer.
+
+        Any of them can have set the time of a cursor, and a lost replica may have no intact source.
+        """
+        view = self._view()
+        others = sorted(set(view.local_up) - {view.me})
+        replies = [send(self._peers, view, node, GetLogTime(), wait_s=CLOCKS_S) for node in others]
+        for reply in replies:
+            with suppress(DynamoError):
+                self._log.clock.observe((await wait_reply(reply, LogTime)).now)
 
     async def copy(self, partition: int, giver: bytes) -> None:
         """Fetch the entries that ``giver`` has so far. Raises `DynamoError`."""

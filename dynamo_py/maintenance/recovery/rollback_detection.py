@@ -80,6 +80,7 @@ class RollbackDetection:
         peers: Peers,
         *,
         restart_bootstrap: Callable[[], None],
+        follow_clocks: Callable[[], Awaitable[None]],
         discard: Callable[[Collection[int]], Awaitable[int]],
     ) -> None:
         """Treat no replica as in sync until the check has finished, unless this is the only member.
@@ -87,13 +88,14 @@ class RollbackDetection:
         ``restart_bootstrap`` makes every replica bootstrap again. The changes that it submits must
         reach the disk no later than the next submitted change. ``discard`` deletes all hints, and
         the records of all partitions except the given partitions, and returns the number deleted.
-        Raises `DynamoError`.
+        Raises `DynamoError`. ``follow_clocks`` advances the clock of the change log.
         """
         self._progress = progress
         self._in_sync_replicas = in_sync_replicas
         self._membership = membership
         self._peers = peers
         self._restart_bootstrap = restart_bootstrap
+        self._follow_clocks = follow_clocks
         self._discard = discard
         self.confirmed = trio.Event()
         """Set when the check has finished and this node may serve requests."""
@@ -290,6 +292,8 @@ class RollbackDetection:
                 "rolled back past a tombstone collection: records and hints discarded",
                 records=discarded,
             )
+        if recorded > found:
+            await self._follow_clocks()
         await self.remote_check.prepare(node for node, _ in self._answers)
         commits = Commits()
         # This is submitted after the replicas' new states, so they reach the disk no later.

@@ -133,6 +133,7 @@ def start(make_home, nursery, autojump_clock):
             cast(Any, members),
             cast(Any, members),
             restart_bootstrap=restart_bootstrap,
+            follow_clocks=trio.lowlevel.checkpoint,
             discard=discard,
         )
         in_sync_replicas.hold(0, ())
@@ -170,6 +171,7 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
         before.members,
         before.members,
         restart_bootstrap=lambda: None,
+        follow_clocks=trio.lowlevel.checkpoint,
         discard=before.rollback_detection._discard,
     )
     assert progress.is_unconfirmed
@@ -344,6 +346,7 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
         cast(Any, found.members),
         cast(Any, found.members),
         restart_bootstrap=lambda: found.begun.append(True),
+        follow_clocks=trio.lowlevel.checkpoint,
         discard=found.rollback_detection._discard,
     )
     opened = again._progress.opened
