@@ -41,8 +41,6 @@ _COMMENT = re.compile(rb"#(?!\d)")
 _TITLE_BYTES_MAX = 100
 """Maximum number of bytes of a skipped title line that are shown to the user."""
 _NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
-_ID = re.compile(rb"[A-Za-z]+[-_]?\d+|\S+@\S+")
-"""Matches keys that are unlikely in a title, such as ``A17`` or an email address."""
 _TOTAL = re.compile(rb"(?:grand |sub)?totals?|sum|summe|gesamt|average|mean", re.I)
 """Matches the label of a row of totals, which spreadsheets often have above the header."""
 _SORT_LABEL = re.compile(rb"\W*(?:sorted|grouped) by\W", re.I)
@@ -336,8 +334,7 @@ def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
 
     alike = list(filter(is_row, above))
     labels = (cell for row in above for cell in (row.cells[:1] if width == 2 else row.cells))
-    has_ids = any(_ID.fullmatch(row.cells[key_column]) for row in alike)
-    is_short_title = at <= _TITLE_ROWS_MAX and not (has_ids or any(map(_DATA.fullmatch, labels)))
+    is_short_title = at <= _TITLE_ROWS_MAX and not any(map(_DATA.fullmatch, labels))
     # A spreadsheet pads labels and their values to the width of the table.
     are_padded_labels = (
         at <= _LABELS_MAX
@@ -420,7 +417,8 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
         else:
             starts_table = not rows_between and any(map(_has_data, rows[at + 1 : at + 2]))
         return [row] if starts_table else [first, row]
-    if naming[1:] and _may_be_label(first, key) and not _COMMENT.match(first.text):
+    is_pair = len(filled) == 2 and not _COMMENT.match(first.text)
+    if naming[1:] and is_pair and _may_be_label(first, key):
         between, second = rows[naming[0] + 1 : naming[1]], rows[naming[1]]
         if second.cells != first.cells and _starts_data(between, second, rows[naming[1] + 1 :]):
             return [first, second]
