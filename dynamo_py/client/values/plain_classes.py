@@ -1,7 +1,6 @@
-"""Makes pydantic read the plain dataclasses and TypedDicts that msgspec has written.
+"""Makes pydantic read and write plain dataclasses and TypedDicts in msgspec's form.
 
-pydantic ignores the stored value of a field with ``init=False``, and has its own form for bytes and
-durations (see `stored_forms`).
+See `stored_forms` for the differences between the forms.
 """
 
 from __future__ import annotations
@@ -13,14 +12,13 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.values.shapes import is_from_pydantic
-from dynamo_py.client.values.stored_forms import Form
 
 NOT_SCHEMAS = ("metadata", "default", "config", "expected", "members")
 """The entries of a core schema that hold a user's data."""
 
 
-def adapted_schema(original: Any, form: Form, *, writes_aliases: bool) -> Any:
-    """Return a copy of a core schema for ``form``. pydantic's own classes stay unchanged."""
+def schema_in_msgspec_form(original: Any, *, writes_aliases: bool) -> Any:
+    """Return a copy of a core schema in which only pydantic's own classes have pydantic's form."""
     shared = original["definitions"] if original["type"] == "definitions" else []
     originals = {each["ref"]: each for each in shared}
     copies: dict[str, Any] = {}
@@ -37,16 +35,13 @@ def adapted_schema(original: Any, form: Form, *, writes_aliases: bool) -> Any:
             return part
         if kind == "definition-ref":
             return part | {"schema_ref": copy_shared(part["schema_ref"])}
-        if form is Form.MSGSPEC and kind in ("bytes", "timedelta"):
+        if kind in ("bytes", "timedelta"):
             return _in_msgspec_form(part)
         copied = {name: each if name in NOT_SCHEMAS else copy(each) for name, each in part.items()}
-        if kind == "dataclass" and not part.get("post_init"):  # It may build on the defaults.
-            _read_late_fields(copied)
         if not writes_aliases:
             copied.pop("serialization_alias", None)
-        if kind == "dataclass-field" and (alias := part.get("validation_alias")):
-            # Before version 2.11, pydantic has no option to read the name that msgspec stores.
-            copied["validation_alias"] = [*_paths_of(alias), [part["name"]]]
+        if kind == "dataclass-args":
+            _accept_names(copied["fields"])
         return copied
 
     def copy_shared(name: str) -> str:
@@ -61,14 +56,21 @@ def adapted_schema(original: Any, form: Form, *, writes_aliases: bool) -> Any:
     return {"type": "definitions", "schema": top, "definitions": [*shared, *copies.values()]}
 
 
-def _read_late_fields(schema: Any) -> None:
-    """Make the schema of a dataclass read its fields that have ``init=False`` and a default."""
-    while "schema" in schema:  # Validators wrap the list of fields.
-        schema = schema["schema"]
-    for field in schema.get("fields", ()):
-        if field.get("init") is False and field["schema"]["type"] == "default":
-            # Release 0.4 stored the default even if it did not fit the field's type.
-            field.update(init=True, schema=field["schema"] | {"on_error": "default"})
+def _accept_names(fields: list[Any]) -> None:
+    """Make the fields of a dataclass read the names that msgspec stores, besides their aliases.
+
+    If an alias is the name of another field, it would read that field's value. Such a class uses
+    only its names.
+    """
+    paths = {f["name"]: _paths_of(f.get("validation_alias") or f["name"]) for f in fields}
+    aliases = {path[0] for name in paths for path in paths[name] if path[0] != name}
+    for field in fields:
+        if not aliases.isdisjoint(paths):
+            field.pop("validation_alias", None)
+            field.pop("serialization_alias", None)
+        elif field.get("validation_alias"):
+            # Before version 2.11, pydantic has no option to read a field by name.
+            field["validation_alias"] = [*paths[field["name"]], [field["name"]]]
 
 
 def _paths_of(alias: Any) -> list[Any]:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.values.exact_numbers import load_exact_decimals, parse_exactly
-from dynamo_py.client.values.plain_classes import NOT_SCHEMAS, adapted_schema
+from dynamo_py.client.values.plain_classes import NOT_SCHEMAS, schema_in_msgspec_form
 from dynamo_py.client.values.shapes import is_readable_alias
 from dynamo_py.client.values.stored_forms import Form
 
@@ -34,8 +34,8 @@ def dump_and_load(
     # This comes first, because it completes a model that has forward references.
     validate, serializer = adapter.validator.validate_json, adapter.serializer
     schemas = list(_schemas_in(adapter.core_schema))
-    if form is Form.MSGSPEC or any(each.get("init") is False for each in schemas):
-        copied = adapted_schema(adapter.core_schema, form, writes_aliases=writes_aliases)
+    if form is Form.MSGSPEC:
+        copied = schema_in_msgspec_form(adapter.core_schema, writes_aliases=writes_aliases)
         validate, serializer = SchemaValidator(copied).validate_json, SchemaSerializer(copied)
     tables = (each.get("cls") for each in schemas if each.get("type") == "model")
     if any(each is not model and _is_sql_table(each) for each in tables):

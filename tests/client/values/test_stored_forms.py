@@ -369,24 +369,30 @@ def test_an_update_in_the_form_of_msgspec_stores_the_alias_that_indexes_use():
     assert json.loads(updated) == {"salt": "", "N": 5, "other": 1}
 
 
-@pytest.mark.parametrize("default", [{"default": 0}, {"default_factory": int}])
-def test_a_field_without_an_init_argument_keeps_its_value_beside_a_pydantic_type(default):
-    old = make_dataclass("Model", [("late", int, field(init=False, **default))])
-    codec = model_codec(with_site(old))
-    assert codec.encode(codec.decode(b'{"late":5}')) == b'{"late":5,"site":null}'
+@pytest.mark.parametrize("alias", ["name", pydantic.AliasChoices("displayName", "name")])
+def test_an_alias_does_not_read_another_field_that_msgspec_has_stored(alias):
+    model = make_dataclass("Model", [("name", str), ("shown", str, Field(validation_alias=alias))])
+    assert read_as(model, model("ann", "Ann Lee")) == model("ann", "Ann Lee")
 
 
-def test_the_fields_without_init_arguments_that_release_0_4_stored_are_read_as_before():
+def test_a_value_that_a_client_of_release_0_4_would_reset_is_rejected():
+    value = with_site(make_dataclass("Model", [("late", int, field(init=False, default=0))]))()
+    value.late = 5
+    with pytest.raises(InvalidRequest, match="field 'late'"):
+        model_codec(type(value)).encode(value)
+
+
+def test_a_validator_may_build_on_the_default_of_a_field_without_an_init_argument():
     @dataclass
     class Built:
         steps: list[int] = field(init=False, default_factory=list)
 
-        def __post_init__(self):
+        @pydantic.model_validator(mode="after")
+        def add_step(self):
             self.steps.append(1)
+            return self
 
-    unset = make_dataclass("Model", [("late", int, field(init=False, default=None))])
     assert model_codec(with_site(Built)).decode(b'{"steps":[1]}').steps == [1]
-    assert model_codec(with_site(unset)).decode(b'{"late":null}').late is None
 
 
 def test_rules_that_pydantic_cannot_apply_cause_a_warning(caplog):
