@@ -25,7 +25,7 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.loop.event_loop import run_alone
 
 BUCKET = "people"
-GET_PAUSE_S = 0.005
+GET_PAUSE_S = 0.01
 
 
 async def count_repeatedly(addresses: Sequence[str], concurrency: int, seconds: float) -> str:
@@ -54,12 +54,16 @@ async def measure(
     alone = pool.submit(trio.run, count_repeatedly, addresses, concurrency, seconds)
     click.echo(f"{concurrency} concurrent, alone: {await trio.to_thread.run_sync(alone.result)}")
     generator, took_ms = random.Random(1), []
-    async with connect(*addresses) as store:
-        counts = pool.submit(trio.run, count_repeatedly, addresses, concurrency, seconds)
-        while not counts.done():
+    async with connect(*addresses) as store, trio.open_nursery() as nursery:
+
+        async def get() -> None:
             started_s = time.monotonic()
             await store.bucket(BUCKET).get(f"{generator.randrange(records):09}", timeout=60)
             took_ms.append((time.monotonic() - started_s) * 1000)
+
+        counts = pool.submit(trio.run, count_repeatedly, addresses, concurrency, seconds)
+        while not counts.done():  # A slow get must not delay the next, or stalls would be hidden.
+            nursery.start_soon(get)
             await trio.sleep(GET_PAUSE_S)
     p99_ms = quantiles(took_ms, n=100, method="inclusive")[-1]
     click.echo(

@@ -28,6 +28,11 @@ AHEAD_KEYS_MAX = 1000
 AHEAD_BYTES_MAX = 8 * 1024 * 1024
 """Prefetching stops while this many keys, or bytes of records, are buffered. A page of records
 holds up to 4 MiB plus one value, so fewer partitions are read concurrently after a large page."""
+QUEUED_S = 0.25
+"""A page that takes this much longer than the scan's fastest page has probably waited behind other
+scans. The scan then halves its concurrency, so that many scans together do not time out."""
+FASTEST_S_MAX = 0.25
+"""Upper bound of that fastest time, in case all pages of a scan have waited."""
 
 
 class _Page(NamedTuple):
@@ -75,6 +80,9 @@ class BucketScan(Scanned):
         self._largest_bytes = 0
         """The size of the largest page so far."""
         self._concurrency = 1
+        self._concurrency_max = CONCURRENT_PARTITIONS_MAX
+        """Halved after a round in which a page has queued, and raised by one after other rounds."""
+        self._fastest_s = FASTEST_S_MAX
 
     @property
     def _is_exhausted(self) -> bool:
@@ -103,16 +111,22 @@ class BucketScan(Scanned):
         count = 1 if self._has_enough else self._concurrency
         keeps_prefetching = count == CONCURRENT_PARTITIONS_MAX > 1
         waiting = (each for each in range(turn, self._partitions_end) if each not in self._ahead)
+        has_queued = False
 
         async def read_in_turn() -> None:
+            nonlocal has_queued
             for partition in waiting:
                 start = self._start if partition == turn else b""
+                started_s = self._requests.monotonic()
                 page = await self._page(partition, start, left())
+                took_s = self._requests.monotonic() - started_s
+                self._fastest_s = min(self._fastest_s, took_s)
+                has_queued |= took_s > self._fastest_s + QUEUED_S
                 self._ahead[partition] = page
                 self._ahead_keys += len(page.found)
                 self._ahead_bytes += page.size_bytes
                 self._largest_bytes = max(self._largest_bytes, page.size_bytes)
-                if not keeps_prefetching or self._has_enough:
+                if not keeps_prefetching or has_queued or self._has_enough:
                     break
 
         try:
@@ -122,7 +136,9 @@ class BucketScan(Scanned):
                 self._left_s = left()
         self._page_keys = min(PAGE_KEYS, self._page_keys * 2)
         fitting = max(1, AHEAD_BYTES_MAX // max(1, self._largest_bytes))
-        self._concurrency = min(CONCURRENT_PARTITIONS_MAX, 4 * self._concurrency, fitting)
+        allowed = max(1, self._concurrency // 2) if has_queued else self._concurrency_max + 1
+        self._concurrency_max = min(CONCURRENT_PARTITIONS_MAX, allowed)
+        self._concurrency = min(self._concurrency_max, 4 * self._concurrency, fitting)
 
     @property
     def _has_enough(self) -> bool:

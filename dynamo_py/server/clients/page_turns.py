@@ -8,14 +8,14 @@ If more pages arrive, these rules apply:
    all pages that are being read. Distant replicas add turns, because waiting for them is free.
 3. Rule 2 is suspended while a page has waited for half of its timeout, so that yielding to gets
    does not make scans fail.
-4. A turn ends after `TURN_S` even if its page is unfinished. Such a page usually waits for a slow
-   replica, and must not block the pages of other partitions.
+4. Turns expire if none of their pages has finished for `STALL_S`. These pages probably wait for a
+   slow replica, and must not block the pages of other partitions.
 """
 
 from __future__ import annotations
 
 import math
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 
 import trio
@@ -29,18 +29,19 @@ TURNS_MAX = CONCURRENT_PARTITIONS_MAX
 TURNS_MIN = 2
 """The number of turns while more than `TURNS_MAX` pages compete with gets and puts."""
 DELAY_PER_TURN_S = 0.003
-TIMED_PAGES = 256
-"""The shortest read among the last `TIMED_PAGES` estimates the network's delay. Each
+DELAY_KEPT_S = 60.0
+"""The shortest read of the last `DELAY_KEPT_S` estimates the network's delay. Each
 `DELAY_PER_TURN_S` of it adds one turn to `TURNS_MIN`."""
 YIELD_S = 0.5
 """How long after a get or put the pages still yield."""
-TURN_S = 0.025
-"""Maximum duration of a turn."""
+STALL_S = 0.05
+TURN_S_MAX = 0.25
+"""Maximum duration of a turn while other pages keep finishing."""
 URGENT_SHARE = 0.5
 """The share of its timeout after which a waiting page is urgent."""
-WAIT_SHARE_MAX = 0.9
-"""The share of its timeout after which a waiting page is rejected, so that its client learns the
-reason and does not take this node for dead."""
+WAIT_SHARE_MAX = 0.75
+"""The share of its timeout after which a waiting page is rejected, because its reply might come
+too late, and the client would take this node for dead."""
 QUEUE_SHARE = 0.5
 """The share of a node's requests in flight that waiting pages may take. Beyond it, only clients
 without a waiting page may add one."""
@@ -109,18 +110,20 @@ class PageTurns:
         """The number of pages that wait for a turn."""
         self.urgent = 0
         """The number of these pages that have waited for `URGENT_SHARE` of their timeout."""
-        self._ends_s: dict[Turn, float] = {}
-        """The time at which each current turn expires, earliest first."""
+        self._started_s: dict[Turn, float] = {}
+        """The time at which each current turn has started."""
+        self._progress_s = -math.inf
+        """The last time at which a page finished within its turn."""
         self._has_timer = False
-        self._reads_s: deque[float] = deque(maxlen=TIMED_PAGES)
+        self._delay_s, self._delay_until_s = 0.0, -math.inf
         self._last_answered = 0
         self._checked_s = self._yields_until_s = -math.inf
 
     async def take(self, user: str, host: str, connection: Hashable, deadline: float) -> Turn:
         """Wait for a turn, which the caller must `end`. Raises `Overloaded` if there is none."""
         turn = Turn()
-        if not self.waiting and len(self._ends_s) < TURNS_MAX:
-            self._ends_s[turn] = self._monotonic() + TURN_S
+        if not self.waiting and len(self._started_s) < TURNS_MAX:
+            self._started_s[turn] = self._monotonic()
             return turn
         if self.waiting >= QUEUE_SHARE * self._requests_max() and self._queue.has((user, host)):
             raise _too_many()
@@ -154,30 +157,33 @@ class PageTurns:
 
     def record_read(self, seconds: float) -> None:
         """Record how long it took to read a page."""
-        self._reads_s.append(seconds)
+        now_s = self._monotonic()
+        if seconds <= self._delay_s or now_s >= self._delay_until_s:
+            self._delay_s, self._delay_until_s = seconds, now_s + DELAY_KEPT_S
 
     def end(self, turn: Turn) -> None:
         """Pass ``turn`` on to the next page, unless it has already expired."""
-        self._ends_s.pop(turn, None)
+        if self._started_s.pop(turn, None) is not None:
+            self._progress_s = self._monotonic()
         if self.waiting:
             self._start_next()
 
     def _start_next(self) -> None:
         now_s = self._monotonic()
-        self._ends_s = {turn: end_s for turn, end_s in self._ends_s.items() if end_s > now_s}
+        oldest_s = now_s - (STALL_S if now_s >= self._progress_s + STALL_S else TURN_S_MAX)
+        self._started_s = {turn: at_s for turn, at_s in self._started_s.items() if at_s > oldest_s}
         turns_max = TURNS_MAX
         if self._must_yield(now_s):
-            for_delay = int(min(self._reads_s, default=0.0) / DELAY_PER_TURN_S)
-            turns_max = min(TURNS_MAX, TURNS_MIN + for_delay)
-        while self.waiting and len(self._ends_s) < turns_max:
+            turns_max = min(TURNS_MAX, TURNS_MIN + int(self._delay_s / DELAY_PER_TURN_S))
+        while self.waiting and len(self._started_s) < turns_max:
             turn = self._queue.pop()
             assert isinstance(turn, Turn)
             self.waiting -= 1
-            self._ends_s[turn] = now_s + TURN_S
+            self._started_s[turn] = now_s
             turn.set()
         if self.waiting and not self._has_timer:
             self._has_timer = True
-            self._timers.set(TURN_S, self._on_timer)
+            self._timers.set(STALL_S, self._on_timer)
 
     def _on_timer(self) -> None:
         self._has_timer = False
@@ -188,11 +194,11 @@ class PageTurns:
         if (answered := self._answered()) != self._last_answered:
             self._last_answered, self._yields_until_s = answered, self._checked_s + YIELD_S
         self._checked_s = now_s
-        is_crowded = self.waiting + len(self._ends_s) > TURNS_MAX
+        is_crowded = self.waiting + len(self._started_s) > TURNS_MAX
         return is_crowded and now_s < self._yields_until_s and not self.urgent
 
     def _check(self) -> None:
-        assert len(self._ends_s) <= TURNS_MAX
+        assert len(self._started_s) <= TURNS_MAX
         assert bool(self.waiting) == bool(self._queue)
         assert self._has_timer or not self.waiting
 

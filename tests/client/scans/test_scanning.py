@@ -399,3 +399,22 @@ async def test_a_page_with_values_is_deleted_by_its_keys(memory):
     page = await collected(carts.scan("a", values=True))
     assert list(await carts.delete_many(page)) == ["ann"]
     assert await collected(carts.scan()) == ["bob"]
+
+
+@pytest.mark.parametrize(("scans", "wait_s_max"), [(1, 0.2), (24, 2.0)])
+async def test_scans_prefetch_less_while_their_pages_queue(
+    new_memory, autojump_clock, scans, wait_s_max
+):
+    memory, node, waits_s = new_memory(), trio.Lock(), []
+    memory.partitions, answer = 32, memory.ask
+
+    async def ask(message, *, timeout_s):
+        started_s = trio.current_time()
+        async with node:
+            await trio.sleep(0.01)
+        waits_s.append(trio.current_time() - started_s)
+        return await answer(message, timeout_s=timeout_s)
+
+    memory.ask = ask
+    await memory.in_parallel(Store(memory).bucket("b").count, scans)
+    assert 0.15 < max(waits_s) < wait_s_max, "16 pages take 0.16 s"

@@ -10,7 +10,7 @@ import trio.testing
 
 from dynamo_py.errors import Overloaded
 from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.server.clients.page_turns import TURN_S, TURNS_MAX, TURNS_MIN, PageTurns
+from dynamo_py.server.clients.page_turns import STALL_S, TURNS_MAX, TURNS_MIN, PageTurns
 
 PAGE_S = 0.002
 ANN = ("ann", "web1", 0)
@@ -98,7 +98,7 @@ async def test_yielding_does_not_make_pages_time_out(pages, autojump_clock):
 
 async def test_stuck_pages_do_not_block_other_pages(pages, autojump_clock):
     await pages.add([ANN] * 100, math.inf)
-    with trio.fail_after(2 * TURN_S):
+    with trio.fail_after(2 * STALL_S):
         await pages.read(("bob", "web1", 0))
 
 
