@@ -19,7 +19,7 @@ from dynamo_py.observability.rankings import drop_lower_half
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import RowPage, Space
-from dynamo_py.wire.client.activity import BucketSize
+from dynamo_py.wire.client.activity import BucketUsage
 from dynamo_py.wire.keys import SEPARATOR
 
 BUCKETS_MAX = 128
@@ -44,7 +44,7 @@ class _Partition:
     sizes: dict[bytes, int] = field(default_factory=dict)
 
 
-class BucketSizes:
+class BucketMeter:
     """Counts the bytes of keys and records by bucket."""
 
     def __init__(self, store: RowStore) -> None:
@@ -129,7 +129,7 @@ class BucketSizes:
     def _cursor(self, partition: int) -> bytes | None:
         return self._partitions[partition].cursor if partition in self._partitions else b""
 
-    def report(self, held: Collection[int], now_s: float, count: int) -> list[BucketSize]:
+    def report(self, held: Collection[int], now_s: float, count: int) -> list[BucketUsage]:
         """Return the ``count`` largest and the ``count`` fastest-growing buckets, largest first."""
         counted = [each for each in held if self._cursor(each) is None]
         sizes, growth = Counter[bytes](), Counter[bytes]()
@@ -140,7 +140,7 @@ class BucketSizes:
         scale = len(held) / max(1, len(counted))
         growth_ms = max(0, int((now_s - self._periods[0][0]) * 1000))
         found = [
-            BucketSize(
+            BucketUsage(
                 bucket.decode(errors="replace"),
                 max(round(sizes[bucket] * scale), growth[bucket]),
                 growth[bucket],

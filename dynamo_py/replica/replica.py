@@ -35,7 +35,7 @@ from dynamo_py.errors import (
     TooManySiblings,
     without_frames,
 )
-from dynamo_py.replica.bucket_sizes import BucketSizes
+from dynamo_py.replica.bucket_sizes import BucketMeter
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.conflicts import Conflicts
 from dynamo_py.replica.hints import Hints
@@ -123,7 +123,7 @@ class Replica:
             store, wall_ms=wall_ms, bytes_max=hint_bytes_max, on_dropped=self.records.record_loss
         )
         self.conflicts = Conflicts()
-        self.bucket_sizes = BucketSizes(store)
+        self.bucket_sizes = BucketMeter(store)
 
     # --- reading -------------------------------------------------------------------------------
 

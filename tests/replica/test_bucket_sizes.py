@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from dynamo_py.replica import bucket_sizes
-from dynamo_py.replica.bucket_sizes import BUCKETS_MAX, PERIOD_S, PERIODS_MAX, BucketSizes
+from dynamo_py.replica.bucket_sizes import BUCKETS_MAX, PERIOD_S, PERIODS_MAX, BucketMeter
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.storage.engine import RowPage
 
@@ -20,7 +20,7 @@ class Rows:
     def __init__(self) -> None:
         self.rows: list[dict[bytes, bytes]] = [{} for _ in HELD]
         self.read = 0
-        self.sizes = BucketSizes(cast(Any, self))
+        self.sizes = BucketMeter(cast(Any, self))
         self.sizes.advance(0)
 
     def scan(self, space, partition, start, limit):

@@ -25,7 +25,7 @@ from dynamo_py.server.access.authorization import check, is_own_password, shown
 from dynamo_py.server.dispatch import OF_CLIENTS
 from dynamo_py.wire.client.activity import (
     Activity,
-    BucketSize,
+    BucketUsage,
     ClientLoad,
     ErrorCount,
     GetActivity,
@@ -358,7 +358,7 @@ def test_the_keys_of_requests_are_those_that_the_user_may_read():
         "hot_clients": clients,
         "sibling_writers": clients,
         "locks": [HeldLock(key, "web1:7", 1, 0, 0) for key, _ in keys],
-        "buckets": [BucketSize(name, 1, 1, 1) for name in ("carts", "carts2")],
+        "buckets": [BucketUsage(name, 1, 1, 1) for name in ("carts", "carts2")],
     }
     node = NodeActivity(**node._asdict() | sources)
     answer, asked = Activity([node], []), GetActivity()

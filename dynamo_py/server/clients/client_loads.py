@@ -25,7 +25,7 @@ Client = tuple[str, str]
 """A user's name and a host, as in `ClientLoad`."""
 
 
-class Load(msgspec.Struct, gc=False):
+class LoadCounters(msgspec.Struct, gc=False):
     """The figures of a `ClientLoad`, in the same order, while they are being counted."""
 
     gets: int = 0
@@ -42,10 +42,10 @@ class ClientLoads:
     """The requests of each client in one window. A full table drops its less busy half."""
 
     def __init__(self) -> None:
-        self.by_bucket: dict[tuple[Client, bytes], Load] = {}
+        self.by_bucket: dict[tuple[Client, bytes], LoadCounters] = {}
         self.by_key: dict[tuple[Client, bytes], int] = {}
 
-    def of(self, client: Client, prefix: bytes) -> Load:
+    def of(self, client: Client, prefix: bytes) -> LoadCounters:
         """Return the client's figures for the bucket of a routing key or of a scan's prefix."""
         bucket, separator, _ = prefix[: BUCKET_BYTES_MAX + 1].partition(SEPARATOR)
         entry = client, bucket if separator else b""
@@ -53,7 +53,7 @@ class ClientLoads:
         if load is None:
             if len(self.by_bucket) >= LOADS_MAX:
                 drop_lower_half(self.by_bucket, lambda each: each.busy_ms)
-            load = self.by_bucket[entry] = Load()
+            load = self.by_bucket[entry] = LoadCounters()
         return load
 
     def count_key(self, client: Client, key: bytes) -> None:

@@ -111,12 +111,7 @@ class ClientRequests:
             node, activity, ring_digest=ring_digest, on_latency=on_latency
         )
         self.latencies = self._replies.latencies
-        self._turns = PageTurns(
-            node.monotonic,
-            timers,
-            answered=lambda: self._replies.answered,
-            requests_max=lambda: self._admission.requests_max,
-        )
+        self._turns = self._page_turns(timers)
         self._tasks = ClientTasks(
             node,
             self._open_jobs,
@@ -131,6 +126,14 @@ class ClientRequests:
         self._batches = ClientBatches(node, self._open_jobs, self._replies, self._tasks)
         self._direct_read_iteration = 0
         """The iteration of the event loop in which the most recent `GetCopy` arrived."""
+
+    def _page_turns(self, timers: Timers) -> PageTurns:
+        return PageTurns(
+            self._monotonic,
+            timers,
+            answered=lambda: self._replies.answered,
+            requests_max=lambda: self._admission.requests_max,
+        )
 
     @property
     def run(self) -> Callable[..., Awaitable[None]]:

@@ -112,7 +112,7 @@ class HeldLock(NamedTuple):
     """The time for which the first of these clients has waited."""
 
 
-class BucketSize(NamedTuple):
+class BucketUsage(NamedTuple):
     """The approximate size of a bucket on one node, and its recent growth."""
 
     bucket: str
@@ -173,7 +173,7 @@ class NodeActivity(NamedTuple):
     locks: list[HeldLock] = []
     """The held locks that this node coordinates, ordered by the longest wait and then by
     age."""
-    buckets: list[BucketSize] = []
+    buckets: list[BucketUsage] = []
     """The largest and the fastest-growing buckets on this node, largest first."""
 
 

@@ -10,7 +10,7 @@ from dyn_cli.main import run
 from dynamo_py.errors import NodeUnavailable, PermissionDenied
 from dynamo_py.wire.client.activity import (
     Activity,
-    BucketSize,
+    BucketUsage,
     ClientLoad,
     HeldLock,
     KeyClient,
@@ -31,7 +31,7 @@ BUSY = NodeActivity(
     clients=[ClientLoad("ann", "web1", "jobs", 8, 0, 40, 2000, 1800, 5000, 0, 0)],
     hot_clients=[KeyClient(b"carts\0alice", "ann", "web1", 8)],
     locks=[HeldLock(b"strong/locks\0job", "web1:7", 9000, 2, 4000)],
-    buckets=[BucketSize("jobs", 900, -120, 60_000)],
+    buckets=[BucketUsage("jobs", 900, -120, 60_000)],
 )
 IDLE = NodeActivity("n2", 0, [], [], 0, [], [], [], [], [])
 
