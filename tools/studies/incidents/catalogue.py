@@ -21,7 +21,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.errors import DynamoError
 from studies.incidents.diagnosis import Truth
 from studies.incidents.machine import Bridges, SmallDisk
-from studies.incidents.scene import SETTLE_S, PacedLoad, Scene
+from studies.incidents.scene import PARTITIONS, SETTLE_S, PacedLoad, Scene
 
 VALUE = b"v" * 200
 BACKGROUND_KEYS = 499
@@ -67,7 +67,6 @@ async def _has_run(load: PacedLoad, steps_min: int) -> tuple[bool, str]:
 async def _status_says(scene: Scene, *patterns: str) -> tuple[bool, str]:
     status = await scene.admin.admin.status()
     lines = [*status.warnings, *status.waiting_for]
-    lines += [f"{each.name} is {each.membership} and {each.state}" for each in status.nodes]
     found = [next((line for line in lines if re.search(each, line)), "") for each in patterns]
     return all(found), "; ".join(found if all(found) else lines)
 
@@ -304,7 +303,14 @@ async def _blocked_join(scene: Scene) -> Effect:
     await _start(scene)
     scene.kill(3)
     await scene.launch(4)
-    return partial(_status_says, scene, "n3.*down", "n4 is joining")
+
+    async def effect() -> tuple[bool, str]:
+        status = await scene.admin.admin.status()
+        tokens = {each.name: each.tokens for each in status.nodes}
+        is_held_up = "n4" in tokens and tokens["n4"] < PARTITIONS // 4
+        return "n3 is down" in status.waiting_for and is_held_up, f"the tokens are {tokens}"
+
+    return effect
 
 
 async def _expiring_certificate(scene: Scene, owner: str, days: float) -> Effect:
