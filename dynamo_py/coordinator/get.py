@@ -286,7 +286,7 @@ class GetGroup(Group):
         if all(self._records.get(node, [])[at : at + 1] == [None] for node in self._primaries):
             return Damaged(
                 "every replica of this key is damaged on disk: replace it with a put that has no"
-                " context",
+                " context, or run `dyn-cli scrub` if that fails",
                 outcome="not_applied",
             )
         primaries = sum(node in self._primaries for node in answered)

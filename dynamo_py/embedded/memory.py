@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
 
@@ -25,6 +25,7 @@ class MemoryStorage:
 
     sync_file = None
     own_directory = None
+    peers = ()
 
     def __init__(self, engine: Engine, node_id: bytes) -> None:
         self.engine = engine
@@ -35,6 +36,13 @@ class MemoryStorage:
     def join_cluster(self, cluster_id: bytes, node_id: bytes) -> None:
         """Remember the ids of the cluster and of the node."""
         self.cluster_id, self.node_id = cluster_id, node_id
+
+    def keep_peers(self, addresses: Iterable[str]) -> None:
+        """Do nothing, because there are no files to replace."""
+
+    def kept_store(self) -> str:
+        """Return "", because there are no files to set aside."""
+        return ""
 
     def allow_fields(self) -> None:
         """Remember that the engine may hold records with named fields."""

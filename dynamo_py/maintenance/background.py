@@ -53,6 +53,7 @@ from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Clock, Environment
+from dynamo_py.storage.engine import Space
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.client.cluster import Transfers
 
@@ -270,13 +271,14 @@ class Background:
         self.receiver.discard_confirmations()
         self.former_logs.notify()
         self.cleanup.recheck_all()
+        self.scrubber.on_commit_failure()
 
     def on_damage(self, partition: int) -> None:
         """Handle the discovery of a damaged record in ``partition``."""
         self.damage_times.add(partition)
         self.receiver.discard_confirmation(partition)
         self.bootstrap.on_damage(partition)
-        self.scrubber.on_damage(partition)
+        self.scrubber.on_damage(Space.RECORDS, partition)
 
     def on_view(self, view: ClusterView) -> None:
         """Tell the background loops that this node's view of the cluster has changed."""

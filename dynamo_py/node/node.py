@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.causality import HybridClock
 from dynamo_py.client.routing.writes import Writes
@@ -37,6 +38,8 @@ from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
 from dynamo_py.http.port import serve_http
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
+from dynamo_py.maintenance.scrub.damage import is_replica_state
+from dynamo_py.maintenance.scrub.replacement import StoreReplacement
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply, one_by_one
 from dynamo_py.node.client_service import ClientService
@@ -61,7 +64,7 @@ from dynamo_py.server.admin.config_requests import RunningConfig
 from dynamo_py.server.admin.metrics import with_legacy_names
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.peers.replica_requests import ReplicaRequests, not_serving_yet
-from dynamo_py.storage.engine import with_prefix
+from dynamo_py.storage.engine import DamagedStore, with_prefix
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.requests import AcceptorRequests
@@ -103,6 +106,7 @@ class Node:
     def __init__(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
         self.config = config = config.checked()
         self._storage = storage
+        self._replaced_store = "" if storage.engine.sequence else storage.kept_store()
         self.unexpected_errors = UnexpectedErrors(self._recover)
         clock, on_unexpected = environment.clock, self.unexpected_errors.note
         self.timers = Timers(clock.monotonic, on_unexpected=on_unexpected)
@@ -150,7 +154,8 @@ class Node:
         """Run the node for the duration of the ``async with`` block.
 
         On exit, finish the requests in flight, and commit any pending writes. Raises `WrongState`
-        if an address is already in use, or if the cluster rejects this node.
+        if an address is already in use, or if the cluster rejects this node. Raises `DamagedStore`
+        if the node cannot continue with its store.
         """
         async with background() as storing:
             storing.start_soon(self.committer.run)
@@ -188,6 +193,23 @@ class Node:
                 with trio.CancelScope(shield=True):
                     await self.ports.aclose()
                     await self.committer.aclose()
+        if self._replacement.reason:
+            raise DamagedStore(self._replacement.reason)
+
+    async def wait_finished(self) -> None:
+        """Wait until this node has left its cluster, or must restart to replace a damaged store.
+
+        The node replaces its store only during this call, so the caller must be able to restart it.
+        """
+
+        async def stop_for_replacement() -> None:
+            await self._replacement.wait_due()
+            nursery.cancel_scope.cancel()
+
+        async with background() as nursery:
+            if self.background.scrubber.has_files:
+                nursery.start_soon(stop_for_replacement)
+            await self.removal.left.wait()
 
     async def _cluster_state(self, nursery: trio.Nursery) -> ClusterState:
         """Return the cluster state from the disk, from a seed, or by founding a cluster."""
@@ -203,8 +225,12 @@ class Node:
             on_wait=partial(self._on_wait, region_wait),
             seeds=self._seeds,
         )
+        config = self.config
+        if config.peer_listen and self._storage.peers:
+            seeds = dict.fromkeys((*config.seeds, *self._storage.peers))
+            config = replace(config, seeds=tuple(seeds))
         state = await initial_cluster_state(
-            self.config, self._storage, self.committer, peers, self.environment.random
+            config, self._storage, self.committer, peers, self.environment.random
         )
         region_wait.end()
         with trio.move_on_after(SEEDS_WAIT_S):
@@ -265,10 +291,19 @@ class Node:
             warnings=warnings,
             is_draining=lambda: self.client_service.administration.draining.is_asked,
         )
-        await self.background.scrubber.start()
+        await self._start_scrubs()
         self._construct_regions()
         self._construct_request_path(peers)
         self._subscribe_and_join()
+
+    async def _start_scrubs(self) -> None:
+        scrubber = self.background.scrubber
+        self._replacement = StoreReplacement(
+            *(self._storage, self.committer, scrubber, self.in_sync_replicas),
+            self.background.anti_entropy,
+            self.proposals.holds_any,
+        )
+        await scrubber.start(self._replaced_store)
 
     def _construct_regions(self) -> None:
         self.regions = RegionService(
@@ -296,7 +331,8 @@ class Node:
         self.background.bootstrap.start_missing()
         self.in_sync_replicas.on_in_sync.subscribe(self.proposals.clear_damage)
         # Loading the Paxos state may have found damage before the bootstrap could subscribe.
-        for partition in self.proposals.damaged_partitions():
+        scrubbed = filter(is_replica_state, self.background.scrubber.damage.parts)
+        for partition in (*self.proposals.damaged_partitions(), *(p.partition for p in scrubbed)):
             self.background.on_damage(partition)
         self.membership.observe(self._on_view)
         self.membership.on_placement.subscribe(self.background.on_placement)

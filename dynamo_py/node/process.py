@@ -24,6 +24,7 @@ from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.real_environment import in_thread, real_environment
 from dynamo_py.observability.log import get_logger, write_repeated_lines
 from dynamo_py.observability.output import finish_output
+from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import NODE_TRIO_DELAY_S, event_loop, run_alone
 from dynamo_py.runtime.loop.garbage import (
@@ -35,7 +36,7 @@ from dynamo_py.runtime.loop.garbage import (
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.memory_limits import MemoryLimits
 from dynamo_py.runtime.process_limits import allow_all_files, explanation
-from dynamo_py.storage.node_storage import open_storage
+from dynamo_py.storage.node_storage import StoreSetAside, open_storage
 
 if TYPE_CHECKING:
     from dynamo_py.node.node import Node
@@ -83,11 +84,7 @@ def run(config: NodeConfig) -> None:
         with suppress(RuntimeError):  # If no thread can be started, the import below does the work.
             loading.start()
         try:
-            with open_storage(config.checked(), environment) as storage:
-                from dynamo_py.node.node import Node
-
-                node = Node(config, environment, storage)
-                run_alone(_run_until_signal, node, signals)
+            _run_with_restarts(config, environment, signals)
         except (MemoryError, RuntimeError) as error:
             if (reason := explanation(error)) is None:
                 raise
@@ -97,6 +94,26 @@ def run(config: NodeConfig) -> None:
             # The import would fail if the process exited in the middle of it.
             if loading.is_alive():
                 loading.join()
+
+
+def _run_with_restarts(config: NodeConfig, environment: Environment, signals: StopSignals) -> None:
+    """Run the node, and start it again after it has set a damaged store aside.
+
+    That happens only once, unless an operator deletes the damaged files in between.
+    """
+    while not signals.is_received:
+        with suppress(StoreSetAside), open_storage(config.checked(), environment) as storage:
+            from dynamo_py.node.node import Node
+
+            node = Node(config, environment, storage)
+            try:
+                run_alone(_run_until_signal, node, signals)
+                return
+            finally:
+                config = node.config  # Keep the settings that were changed at runtime.
+                del node
+        signals.stop = None
+        collect_all()
 
 
 class StopSignals:
@@ -111,7 +128,7 @@ class StopSignals:
         self.stop: Callable[[], None] | None = None
         """Stops the node. A signal handler calls it, so it can run at any time in the main
         thread."""
-        self._is_received = False
+        self.is_received = False
         self._before = ExitStack()
 
     def __enter__(self) -> StopSignals:
@@ -127,9 +144,9 @@ class StopSignals:
         self._before.close()
 
     def _receive(self, number: int, frame: FrameType | None) -> None:
-        if self._is_received:
+        if self.is_received:
             return
-        self._is_received = True
+        self.is_received = True
         name = signal.Signals(number).name
         if self.stop is None:
             try:
@@ -177,7 +194,7 @@ async def _run_until_signal(node: Node, signals: StopSignals) -> None:
                 # when it starts, and it should not have to wait for a core.
                 _use_batch_scheduling()
                 event_loop().delay_idle_trio(NODE_TRIO_DELAY_S)
-                waiting.start_soon(_set_once_left, node, stopped)
+                waiting.start_soon(_set_once_finished, node, stopped)
                 waiting.start_soon(_log_once_ready, node)
                 _sample_lag_periodically(node.timers)
                 await stopped.wait()
@@ -214,8 +231,8 @@ async def _log_once_ready(node: Node) -> None:
     log.info("node ready", node=node.config.name)
 
 
-async def _set_once_left(node: Node, stopped: trio.Event) -> None:
-    await node.removal.left.wait()
+async def _set_once_finished(node: Node, stopped: trio.Event) -> None:
+    await node.wait_finished()
     stopped.set()
 
 

@@ -8,6 +8,7 @@ If any row is lost, the rest of the store must not rely on it:
 - If the cluster state is lost, the store becomes a new cluster of one node, because no node can
   start without that state.
 
+A damaged ``node.json`` is derived from the cluster state.
 ``node.json`` is written last, so no node starts on the result of an interrupted run.
 """
 
@@ -16,33 +17,38 @@ from __future__ import annotations
 import random
 import shutil
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from dynamo_py.causality import decode_record, encode_record
+from dynamo_py.cluster.joining.address_book import stored_addresses
 from dynamo_py.cluster.joining.founding import table_of_founder
-from dynamo_py.cluster.state import KEY, state_row
+from dynamo_py.cluster.maps.members import REMOVED
+from dynamo_py.cluster.state import KEY, decode_row, state_row
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import WrongState
 from dynamo_py.replica.voting import status_row
 from dynamo_py.storage.directory import (
     DATABASE_FILE,
+    FORMAT_WITH_FIELDS,
     LOCK_FILE,
     NODE_FILE,
     OWNER_LOCK_FILE,
+    PEERS_FILE,
     NodeIdentity,
     lock_holder,
     prepare_directory,
     read_identity,
     write_identity,
 )
-from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engine import DamagedStore, Space
 from dynamo_py.storage.engines.sqlite import SqliteTables
 from dynamo_py.storage.process_lock import is_locked
 from dynamo_py.storage.salvage.rows import CopiedRows, copy_rows
+from dynamo_py.wire.peer.membership import Table
 from ring.hashing import partitions_of
 
 PARTITION_COUNTS = [2**power for power in range(13)]
@@ -50,7 +56,11 @@ PARTITION_COUNTS = [2**power for power in range(13)]
 FOUNDER_NAME = "salvaged"
 """The name of the only node, if the cluster state is lost."""
 
-_NOT_COPIED = (DATABASE_FILE, NODE_FILE, LOCK_FILE, OWNER_LOCK_FILE, "owner.json")
+_UNKNOWN = NodeIdentity(
+    FORMAT_WITH_FIELDS, "", None, NodeConfig(name=FOUNDER_NAME, data_dir="").cluster, 0
+)
+"""The starting point for an identity that is lost."""
+_NOT_COPIED = (DATABASE_FILE, NODE_FILE, PEERS_FILE, LOCK_FILE, OWNER_LOCK_FILE, "owner.json")
 """The name prefixes of the files that are rebuilt, or that describe a running process."""
 
 
@@ -81,7 +91,11 @@ def salvage(
     prepare_directory(new)
     rows = copy_rows(damaged / DATABASE_FILE, new / DATABASE_FILE, _merged, on_progress)
     with closing(SqliteTables(new / DATABASE_FILE)) as tables:
-        is_new_cluster = bool(identity.cluster_id) and tables.get(Space.META, 0, KEY) is None
+        state = tables.get(Space.META, 0, KEY)
+        is_new_cluster = state is None and (identity is None or bool(identity.cluster_id))
+        identity = identity or _UNKNOWN
+        if state is not None:
+            identity = _identity_in(decode_row(state), identity, tables)
         result = Salvaged(rows, tables.stats().records, is_new_cluster)
         if is_new_cluster:
             identity = _found_cluster(tables, identity, new, random_)
@@ -97,10 +111,29 @@ def salvage(
     return result
 
 
-def _check_directories(damaged: Path, new: Path) -> NodeIdentity:
-    identity = read_identity(damaged)
-    if identity is None:
-        raise WrongState(f"{damaged} is not a data directory: it has no {NODE_FILE}")
+def _identity_in(state: Table, stated: NodeIdentity, tables: SqliteTables) -> NodeIdentity:
+    """Correct an identity with the cluster state, which has a checksum."""
+    node_id = stated.node_id
+    if node_id not in (each.node.hex() for each in state.members):
+        others = stored_addresses(tables.get)
+        own = [e.node for e in state.members if e.state != REMOVED and e.node not in others]
+        if len(own) != 1:
+            raise WrongState(
+                f"{NODE_FILE} is damaged, and the store does not show which member it belongs to:"
+                " start the node on an empty directory"
+            )
+        node_id = own[0].hex()
+    cluster_id = state.cluster_id.hex()
+    return replace(stated, node_id=node_id, cluster_id=cluster_id, cluster_name=state.cluster)
+
+
+def _check_directories(damaged: Path, new: Path) -> NodeIdentity | None:
+    """Return the identity in ``damaged``, or None if it is lost."""
+    identity = None
+    with suppress(DamagedStore):
+        identity = read_identity(damaged)
+    if identity is None and not (damaged / DATABASE_FILE).exists():
+        raise WrongState(f"{damaged} is not a data directory: it has no {DATABASE_FILE}")
     if is_locked(damaged / LOCK_FILE):
         holder = lock_holder(damaged / LOCK_FILE)
         raise WrongState(f"{damaged} is in use by process {holder}: stop that process first")

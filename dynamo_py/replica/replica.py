@@ -109,6 +109,8 @@ class Replica:
         """Called with the partition and the keys whenever a read finds damaged records."""
         self.on_replacing_damage: Subscribers[[int]] = Subscribers()
         """Called with the partition before a write or a merge replaces a damaged record."""
+        self.unreliable = frozenset[int]()
+        """The partitions in which known damage may have lost data without a trace."""
         self.mirror = WriteMirror()
         self.records = RecordMaker(
             minter,
@@ -155,6 +157,14 @@ class Replica:
             return found
         hint_of = self.hints.get_or_nothing
         return {address: record for address, record in found.items() if hint_of(*address) is None}
+
+    def is_damaged(self, partition: int, key: bytes) -> bool:
+        """Return whether the key's record is unreadable, or may be missing or outdated."""
+        try:
+            self.get(partition, key)
+        except Damaged:
+            return True
+        return partition in self.unreliable
 
     def report_damage(self, partition: int) -> None:
         """Report that some of this node's stored data about ``partition`` was lost."""
@@ -242,7 +252,7 @@ class Replica:
 
     def _read_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
         """Return each key's stored record or None, omitting keys whose records are damaged."""
-        found = self._store.get_records(addresses)
+        found = self._store.get_records(addresses, is_for_write=True)
         if len(found) < len(addresses):
             for address in dict.fromkeys(addresses):
                 try:

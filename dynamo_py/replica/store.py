@@ -45,7 +45,9 @@ class RowStore(Protocol):
         """Return a row's value, including pending changes. Raises `Damaged` if it is corrupt."""
         ...
 
-    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+    def get_records(
+        self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
+    ) -> FoundRecords:
         """Return several records. Damaged and large records may be omitted, and need `get`."""
         ...
 

@@ -2,6 +2,7 @@
 
     LOCK             locked while a process uses the directory; holds its process id
     node.json        the ids of the node and of its cluster
+    peers.json       the other members' addresses, if the node may replace a damaged store
     store.sqlite3    the engine's main file; the names of its other files have this prefix
 
     store.sqlite3.damaged-20261220T101500Z    a damaged store that was set aside, with its files
@@ -15,14 +16,15 @@ Invariants:
 
 - ``node.json`` is replaced atomically, so after a crash it has either the old or the new content.
 - Once ``node.json`` has a cluster id, neither the cluster id nor the node id changes.
-- A file that could not be read is never overwritten.
+- A file that could not be read is never overwritten, except for ``peers.json``.
 """
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
@@ -38,6 +40,7 @@ from dynamo_py.storage.durable_files import (
     replace_file,
     sync_directory,
 )
+from dynamo_py.storage.engine import DamagedStore
 
 FORMAT_VERSION = 1
 FORMAT_WITH_FIELDS = 2
@@ -45,6 +48,7 @@ FORMAT_WITH_FIELDS = 2
 IN_MEMORY = ":memory:"
 """The ``data_dir`` of an embedded node that has no directory."""
 NODE_FILE = "node.json"
+PEERS_FILE = "peers.json"
 LOCK_FILE = "LOCK"
 OWNER_LOCK_FILE = "OWNER"
 DATABASE_FILE = "store.sqlite3"
@@ -113,6 +117,8 @@ class DataDirectory:
         self._files = files
         self._unlock: Callable[[], None] | None = unlock
         self._identity = identity
+        self.peers = _read_peers(path, files)
+        """The addresses in ``peers.json``."""
 
     @classmethod
     def open(
@@ -193,6 +199,21 @@ class DataDirectory:
     def database_path(self) -> Path:
         """The path of the engine's main file."""
         return self.path / DATABASE_FILE
+
+    def keep_peers(self, addresses: Iterable[str]) -> None:
+        """Store peer addresses outside the store, unless they are known. Raises `StorageError`."""
+        if (peers := tuple(sorted(addresses))) != self.peers:
+            replace_file(self.path / PEERS_FILE, msgspec.json.encode(peers), files=self._files)
+            self.peers = peers
+
+    def kept_store(self) -> str:
+        """Return the name of a store that was set aside and has not been deleted, or ""."""
+        try:
+            names = self._files.names(self.path)
+        except OSError as error:
+            raise StorageError(f"{self.path} cannot be read ({error.strerror})") from error
+        # Only the main file counts, because it is renamed last.
+        return max(fnmatch.filter(names, f"{DATABASE_FILE}{_ASIDE}*Z"), default="")
 
     def set_store_aside(self, now_ms: int) -> Path:
         """Rename the engine's files, so that the node can start with an empty store.
@@ -325,8 +346,15 @@ def lock_holder(file: Path, files: Files = SYSTEM_FILES) -> str:
     return content.decode("ascii", "replace").strip() or "unknown"
 
 
+def _read_peers(directory: Path, files: Files) -> tuple[str, ...]:
+    try:
+        return msgspec.json.decode(files.read(directory / PEERS_FILE), type=tuple[str, ...])
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        return ()  # The running node writes the file again.
+
+
 def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity | None:
-    """Read ``node.json``, or return None if it is missing. Raises `StorageError` if damaged."""
+    """Read ``node.json``, or return None if it is missing. Raises `DamagedStore` if damaged."""
     file = directory / NODE_FILE
     try:
         content = files.read(file)
@@ -343,7 +371,10 @@ def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity 
             )
         return msgspec.json.decode(content, type=NodeIdentity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise StorageError(f"{file} is damaged: {error}; it was left as it is") from error
+        raise DamagedStore(
+            f"{file} is damaged: {error}; it was left as it is. `dyn-cli salvage {directory}"
+            " NEW_DIR` creates it again"
+        ) from error
 
 
 def write_identity(directory: Path, identity: NodeIdentity, files: Files = SYSTEM_FILES) -> None:

@@ -16,7 +16,7 @@ from functools import partial
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed, without_frames
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload
-from dynamo_py.storage.engine import DiskSpace, Engine, RowChange, Space
+from dynamo_py.storage.engine import DamagedStore, DiskSpace, Engine, RowChange, Space
 from dynamo_py.storage.pending import copied
 
 PROBE_INTERVAL_S = 1.0
@@ -110,7 +110,7 @@ class DiskHealth:
     @property
     def probe_at(self) -> float:
         """The time of the next `probe`, or infinity if a probe is unnecessary or cannot help."""
-        if self.refusal is None or isinstance(self.refusal, SyncFailed):
+        if self.refusal is None or isinstance(self.refusal, SyncFailed | DamagedStore):
             return math.inf
         return self._refused_at + PROBE_INTERVAL_S
 

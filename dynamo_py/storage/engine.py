@@ -196,11 +196,16 @@ class Engine(Protocol):
         """Return a row's value, or None. Raises `Damaged` if the row fails its checksum."""
         ...
 
-    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+    def get_records(
+        self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
+    ) -> FoundRecords:
         """Return the values of several rows of `Space.RECORDS`, with None for a missing row.
 
         The result omits damaged rows. It may also omit large rows, and all rows beyond a total of
         about `SCAN_BYTES_MAX`, to bound its size. Read the omitted rows with `get`.
+
+        With ``is_for_write``, the engine need not verify that no damage hides a missing row. That
+        would slow down every put of a new key.
         """
         ...
 

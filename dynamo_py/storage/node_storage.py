@@ -5,8 +5,8 @@ The simulator uses this module too, with its own file system and engine.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -22,6 +22,10 @@ from dynamo_py.storage.engine import DamagedStore, Durability, Engine
 from dynamo_py.storage.engines.logged import LoggedEngine
 
 log = get_logger(__name__)
+
+
+class StoreSetAside(DamagedStore):
+    """A node has stopped, and its damaged store has been set aside. Start the node again."""
 
 
 class NodeStorage(Protocol):
@@ -55,6 +59,19 @@ class NodeStorage(Protocol):
     @property
     def has_fields(self) -> bool:
         """Whether the engine may hold records with named fields."""
+        ...
+
+    @property
+    def peers(self) -> tuple[str, ...]:
+        """The addresses from `keep_peers`, which outlast the engine's files."""
+        ...
+
+    def keep_peers(self, addresses: Iterable[str]) -> None:
+        """Store the addresses of the nodes that can refill this node, which may be none."""
+        ...
+
+    def kept_store(self) -> str:
+        """Return the name of a store that was set aside and has not been deleted, or ""."""
         ...
 
     def join_cluster(self, cluster_id: bytes, node_id: bytes) -> None:
@@ -98,6 +115,19 @@ class DirectoryStorage(msgspec.Struct, frozen=True):
         """Whether ``node.json`` says that the store may hold records with named fields."""
         return self.directory.has_fields
 
+    @property
+    def peers(self) -> tuple[str, ...]:
+        """The addresses in ``peers.json``."""
+        return self.directory.peers
+
+    def keep_peers(self, addresses: Iterable[str]) -> None:
+        """Store the addresses in ``peers.json``."""
+        self.directory.keep_peers(addresses)
+
+    def kept_store(self) -> str:
+        """See `DataDirectory.kept_store`."""
+        return self.directory.kept_store()
+
     def join_cluster(self, cluster_id: bytes, node_id: bytes) -> None:
         """Store the ids of the cluster and of the node in ``node.json``."""
         self.directory.join_cluster(cluster_id.hex(), node_id.hex())
@@ -118,16 +148,17 @@ def open_storage(
     environment: Environment,
     *,
     files: Files = SYSTEM_FILES,
-    open_engine: Callable[[Path, Durability], Engine] = LoggedEngine,
+    open_engine: Callable[[Path, Durability, bool], Engine] = LoggedEngine,
 ) -> Iterator[DirectoryStorage]:
     """Open the data directory in ``config`` and its engine, for the duration of a ``with`` block.
 
-    ``files`` is the file system to use, and ``open_engine`` is called with the path of the engine's
-    main file. Raises `WrongState` if the directory belongs to another cluster or is in use by
-    another process, and `StorageError` if it cannot be read or written.
+    ``files`` is the file system to use, and ``open_engine`` takes the arguments of `LoggedEngine`.
+    Raises `WrongState` if the directory belongs to another cluster or is in use by another process,
+    and `StorageError` if it cannot be read or written.
 
-    If the store is damaged and the node has seeds, the store is set aside. The node then starts
-    with an empty store, and bootstraps from the other nodes.
+    If the store cannot be opened and the node has seeds or stored peers, the store is set aside.
+    The node then starts with an empty store, and bootstraps from the other nodes. With stored
+    peers, that also happens if the block raises `DamagedStore`, which becomes `StoreSetAside`.
     """
     with DataDirectory.open(
         config.data_dir,
@@ -136,30 +167,42 @@ def open_storage(
         now_ms=environment.clock.wall_ms(),
         files=files,
     ) as directory:
-        open_store = partial(open_engine, directory.database_path, config.durability)
+        # A node that can replace its store while it runs first asks the others, which is safer.
+        opens_malformed = _may_replace(directory, config)
+        open_store = partial(
+            open_engine, directory.database_path, config.durability, opens_malformed
+        )
         try:
             engine = open_store()
         except DamagedStore as error:
-            _set_store_aside(directory, config, error, environment.clock.wall_ms())
+            if not (opens_malformed or set(config.seeds) - {config.peer_listen}):
+                raise _with_advice(f"{error.message}. Nothing was changed", config) from error
+            _set_store_aside(directory, error, environment.clock.wall_ms())
             engine = open_store()
         try:
-            with environment.syncing() as sync_file:
+            with closing(engine), environment.syncing() as sync_file:
                 yield DirectoryStorage(directory, engine, sync_file)
-        finally:
-            engine.close()
+        except DamagedStore as error:
+            if not _may_replace(directory, config):
+                raise _with_advice(error.message, config) from error
+            _set_store_aside(directory, error, environment.clock.wall_ms())
+            raise StoreSetAside(f"{error.message}; the store was set aside") from error
 
 
-def _set_store_aside(
-    directory: DataDirectory, config: NodeConfig, error: DamagedStore, now_ms: int
-) -> None:
-    """Move a damaged store aside. Raises `StorageError` if there is no seed to bootstrap from."""
-    if not set(config.seeds) - {config.peer_listen}:
-        raise DamagedStore(
-            f"{error.message}. Nothing was changed. If the cluster has other nodes, start this one"
-            " with the peer address of one of them as seed: it is filled again, and the damaged"
-            " files are kept. If it has none, restore a backup into an empty directory, or copy the"
-            f" intact rows with `dyn-cli salvage {config.data_dir} NEW_DIR`"
-        ) from error
+def _may_replace(directory: DataDirectory, config: NodeConfig) -> bool:
+    return bool(config.peer_listen and directory.peers and not directory.kept_store())
+
+
+def _with_advice(problem: str, config: NodeConfig) -> DamagedStore:
+    return DamagedStore(
+        f"{problem}. If the cluster has other nodes, start this one with the peer address of one of"
+        " them as seed: it is filled again, and the damaged files are kept. If it has none, restore"
+        " a backup into an empty directory, or copy the intact rows with"
+        f" `dyn-cli salvage {config.data_dir} NEW_DIR`"
+    )
+
+
+def _set_store_aside(directory: DataDirectory, error: DamagedStore, now_ms: int) -> None:
     aside = directory.set_store_aside(now_ms)
     log.error(
         "damaged store set aside: the others fill this node as one with an empty directory",

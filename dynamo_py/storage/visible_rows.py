@@ -10,9 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dynamo_py.errors import Overloaded, StorageError
+from dynamo_py.errors import Damaged, Overloaded, StorageError
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import (
     ALL_KEYS,
+    DamagedStore,
     Engine,
     EngineStats,
     FoundRecords,
@@ -35,6 +37,8 @@ class VisibleRows(ABC):
         """The underlying engine. Use it directly only to read committed state."""
         self._pending = PendingChanges()
         self._cache = RowCache()
+        self.on_damaged_page: Subscribers[[Space, int]] = Subscribers()
+        """Called with the space and the partition whenever a scan meets damage."""
 
     @abstractmethod
     def submit(
@@ -51,18 +55,26 @@ class VisibleRows(ABC):
             return self.engine.get(space, partition, key)
         value = self._cache.get(partition, key)
         if value is None:
-            value = self.engine.get(space, partition, key)
+            try:
+                value = self.engine.get(space, partition, key)
+            except DamagedStore as error:
+                raise Damaged(error.message) from None
             if value is not None:
                 self._cache.put(partition, key, value)
         return value
 
-    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+    def get_records(
+        self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
+    ) -> FoundRecords:
         """Return several records, including pending changes. See `Engine.get_records`."""
         found = self._cache.records_among(addresses)
         found |= self._pending.records_among(addresses)
         if len(found) < len(addresses):
             missing = [each for each in addresses if each not in found] if found else addresses
-            stored = self.engine.get_records(missing)
+            try:
+                stored = self.engine.get_records(missing, is_for_write=is_for_write)
+            except DamagedStore:
+                return found  # `get` shows which of the records are affected.
             for (partition, key), value in stored.items():
                 if value is not None:
                     self._cache.put(partition, key, value)
@@ -89,9 +101,15 @@ class VisibleRows(ABC):
         If a row is damaged on disk but still cached, it is written again, and is not reported as
         damaged.
         """
-        page = self.engine.scan(space, partition, start, limit, within)
-        if page.damaged_keys and space is Space.RECORDS:
-            self._rewrite_cached(partition, page.damaged_keys)
+        try:
+            page = self.engine.scan(space, partition, start, limit, within)
+        except DamagedStore:
+            self.on_damaged_page(space, partition)
+            raise
+        if page.damaged_keys:
+            self.on_damaged_page(space, partition)
+            if space is Space.RECORDS:
+                self._rewrite_cached(partition, page.damaged_keys)
         if self._pending:
             left = within.after(start)
             page = cut(

@@ -18,6 +18,8 @@ def have_settled(hosts: Sequence[Host]) -> bool:
     nodes = [host.node for host in running if host.node is not None]
     if not all(host.node is not None or _waits_for_region(host, nodes) for host in running):
         return False
+    if any(host.rows.outdated or host.rows.zeroed or host.rows.misplaced for host in running):
+        return False
     up = frozenset(node.view.me for node in nodes)
     return (
         len({node.membership.state.digest()[:2] for node in nodes}) == 1

@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
@@ -27,6 +28,7 @@ import trio
 
 from dynamo_py.client.admin import Admin
 from dynamo_py.errors import DynamoError
+from dynamo_py.storage.engine import Address
 from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.levels import LEVEL, RELEASES
@@ -57,6 +59,10 @@ never reach a deadline."""
 STALL_S_MAX = 0.8
 """Maximum duration of a stall. It is shorter than failure detection takes, so other nodes keep
 waiting for the stalled node."""
+PAGE_ROWS = 8
+"""Maximum number of rows in a simulated page."""
+PAGE_FAULTS = ("page", "zeros", "key")
+"""The faults that need `Host.has_pages`."""
 COPY = "copy"
 """The name of the fault that starts a copy of a node's data directory.
 
@@ -564,6 +570,61 @@ def rot(injector: FaultInjector) -> Course:
     if host.node is not None:
         # Make the node rebuild its Merkle trees, as after a restart, which detects damaged records.
         host.node.trees.mark_all_dirty()
+
+
+def _page_of(injector: FaultInjector, host: Host) -> list[Address]:
+    """Choose adjacent rows to damage, and allow the host to replace its store once more."""
+    host.disk.delete(host.database.parent, f"{host.database.name}.damaged-")
+    addresses = sorted(host.rows.synced)
+    if not addresses:
+        return []
+    first = injector.random.randrange(len(addresses))
+    return [each for each in addresses[first:][:PAGE_ROWS] if each[0] is addresses[first][0]]
+
+
+def _paged_victim(injector: FaultInjector) -> Host:
+    """Return a host whose pages may be damaged. Two damaged nodes would need an operator."""
+    hosts = (each for each in injector.victims[:1] if each.has_pages and each.level == LEVEL)
+    return injector.running(each for each in hosts if each.node and each.node.is_ready)
+
+
+@fault("page", ended="started", excludes=COPY)
+def lost_page_write(injector: FaultInjector) -> Course:
+    """Restart one node with a page that has lost its latest writes."""
+    host = _paged_victim(injector)
+    text = injector.crash(host)
+    host.disk.damaged(host.database, "lose writes").lose_writes(page := _page_of(injector, host))
+    yield f"lost page write: {text}, from {page[:1]}"
+    host.start()
+
+
+@fault("zeros", ended="scrubbed", excludes=COPY)
+def zeroed_block(injector: FaultInjector) -> Course:
+    """Make a page of a running node malformed."""
+    host = _paged_victim(injector)
+    page = _page_of(injector, host)
+    host.disk.damaged(host.database, "zero").zeroed |= {*page}
+    for address in page:
+        host.rows.corrupt(address)
+    yield f"zeroed block: {host.name}, from {page[:1]}"
+    _request_scrub(host)
+
+
+@fault("key", ended="scrubbed", excludes=COPY)
+def damaged_key(injector: FaultInjector) -> Course:
+    """Damage the key of one row of a running node."""
+    host = _paged_victim(injector)
+    for address in _page_of(injector, host)[:1]:
+        host.disk.corrupt_row(host.database, address)
+        host.rows.misplaced |= {address}
+        yield f"damaged key: {host.name}, {address}"
+        _request_scrub(host)
+
+
+def _request_scrub(host: Host) -> None:
+    if host.node is not None:
+        with suppress(DynamoError):
+            host.node.background.scrubber.report(host.name, 0)
 
 
 # --- clocks -------------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ from dynamo_py.testing.checkers.cluster import (
 from dynamo_py.testing.checkers.purging import check_purging
 from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
-from dynamo_py.testing.faults import CUT, KINDS, SKEW, FaultInjector
+from dynamo_py.testing.faults import CUT, KINDS, PAGE_FAULTS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
 from dynamo_py.testing.final_state import (
     FinalState,
@@ -130,7 +130,7 @@ SMALL = "small"
 
 FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS)
 """All names that `StandardRun.faults` may list."""
-NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL)
+NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL, *PAGE_FAULTS)
 """The kinds that the presets `BOUNDED` and `UNBOUNDED` do not include."""
 
 
@@ -156,7 +156,7 @@ def run_standard(run: StandardRun) -> Report:
     has_data_types |= topology.is_changing  # Earlier releases know neither regions nor a new N.
     if topology.regions:
         conditions = replace(conditions, nodes=next(iter(topology.regions.values())), distance=None)
-        kinds = [*kinds, *[CUT] * round(CUTS_SHARE * len(KINDS) * is_mix)]
+        kinds = [*kinds, *[CUT] * round(CUTS_SHARE * len(KINDS.keys() - PAGE_FAULTS) * is_mix)]
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
     sim = _simulation(run.seed, kinds, conditions, topology)
@@ -206,6 +206,8 @@ def _simulation(
     async def start_hosts(sim: Simulation) -> None:
         if conditions.distance is not None:
             sim.network.distance_s = conditions.distance.between
+        for host in sim.hosts:
+            host.has_pages = any(kind in PAGE_FAULTS for kind in kinds)
         await start(sim)
 
     sim.start_hosts = start_hosts

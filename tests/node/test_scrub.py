@@ -94,11 +94,42 @@ async def test_damage_without_a_remedy_is_not_scrubbed_continuously(data, monkey
 
 
 @pytest.mark.parametrize("damage", [(b"value-k07", b"value-k0!"), (b"b\0k07", b"b\0k0!")])
-def test_the_error_for_a_damaged_record_advises_no_retry(data, damage):
+def test_the_error_for_a_damaged_record_advises_no_retry(data, damage, monkeypatch):
+    monkeypatch.setattr(scrubber, "STARTUP_ROWS_MAX", 0)
     replace_bytes(data, *damage)
     with open_node(data) as node, pytest.raises(Damaged) as error:
         node.store.bucket("b").get("k07")
     assert not error.value.retryable
+
+
+def test_a_damaged_strong_key_advises_no_retry(data):
+    with open_node(data) as node:
+        node.store.bucket("strong/b").overwrite("k", "strong-value")
+        node.store.bucket("strong/b").overwrite("other", "this write removes the proposal")
+    replace_bytes(data, b"strong-value", b"strong-valu!")
+    with open_node(data) as node, pytest.raises(Damaged, match="salvage"):
+        node.store.bucket("strong/b").get("k")
+
+
+def test_a_loss_in_the_commit_log_degrades_all_reads(data):
+    with open_node(data) as node:
+        node.store.bucket("b").put("lost", {"n": 1})
+    for path in data.glob("store.sqlite3.log.*"):
+        path.write_bytes(b"")
+    with open_node(data) as node:
+        assert node.store.bucket("b").get("lost").degraded
+        with pytest.raises(Damaged):
+            node.store.bucket("strong/b").get("k")
+
+
+@pytest.mark.parametrize("damage", [(b"{", b"\0"), (b'"cluster_name": "', b'"cluster_name": "x')])
+def test_salvage_derives_a_damaged_identity_from_the_store(data, tmp_path, damage):
+    intact = (data / "node.json").read_bytes()
+    (data / "node.json").write_bytes(intact.replace(*damage))
+    assert run(["salvage", str(data), str(tmp_path / "new")]) == 0
+    with open_node(tmp_path / "new") as node:
+        assert node.store.bucket("b").get("k07").one()["n"] == 1
+    assert json.loads(intact)["node_id"] in (tmp_path / "new" / "node.json").read_text()
 
 
 def test_writing_a_damaged_record_again_clears_the_report(data, cli):

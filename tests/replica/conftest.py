@@ -41,7 +41,9 @@ class FakeStore:
             raise Damaged("a row fails its checksum")
         return self.rows.get(address)
 
-    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+    def get_records(
+        self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
+    ) -> FoundRecords:
         intact = (each for each in addresses if (Space.RECORDS, *each) not in self.damaged)
         return {address: self.get(Space.RECORDS, *address) for address in intact}
 

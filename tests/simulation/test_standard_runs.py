@@ -23,6 +23,7 @@ FEW_KINDS = [
     (1, "split,one-way,isolation,majorities,loss,delay"),
     (1, "slow,cpu,pause,crash,memory,full,sync"),
     (1, "wipe,damage,rollback,rot,log,crash"),
+    (1, "page,zeros,key"),
     (1, "join,leave,replace,crash"),
     (2, "remove,rescue,join,split"),
     (3, "remove,rescue,join,split"),

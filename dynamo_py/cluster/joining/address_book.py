@@ -7,7 +7,7 @@ member if it loses its disk and asks to rejoin.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 import msgspec
@@ -26,7 +26,7 @@ class AddressBook:
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
-        self.addresses = _stored(store)
+        self.addresses = stored_addresses(store.get)
 
     def keep(self, addresses: Mapping[bytes, str]) -> None:
         """Replace the stored addresses with ``addresses``, unless ``addresses`` is empty."""
@@ -37,10 +37,10 @@ class AddressBook:
                 self.addresses = dict(addresses)
 
 
-def _stored(store: RowStore) -> dict[bytes, str]:
+def stored_addresses(get: Callable[[Space, int, bytes], bytes | None]) -> dict[bytes, str]:
     """Return the stored addresses, or an empty dict if they are missing or unreadable."""
     try:
-        row = store.get(Space.META, 0, _KEY)
+        row = get(Space.META, 0, _KEY)
         return {} if row is None else _decoder.decode(row)
     except (Damaged, msgspec.MsgspecError):
         return {}

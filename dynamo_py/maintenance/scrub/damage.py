@@ -6,11 +6,12 @@
     secondary index     no replica is in sync                  the index is built again
     change log          no replica is in sync                  the log starts again
     due index           unaffected                             the index is built again
-    other metadata      the replica is not in sync             none
+    other metadata      the replica is not in sync             the replica bootstraps again
     hints               unaffected                             none
-    an unknown part     unaffected                             all of the above
+    an unknown part     no replica is in sync                  all of the above
 
-A remedy adds and replaces rows, so it cannot repair a malformed page.
+A remedy adds and replaces rows, so it cannot repair a malformed page or a damaged key. Damage that
+stays leads to a `replacement` of the whole store.
 """
 
 from __future__ import annotations
@@ -54,6 +55,11 @@ def description_of(part: StorePart, verdict: Integrity) -> str:
     return f"{_PROBLEMS[verdict]} in {name}"
 
 
+def is_replica_state(part: StorePart) -> bool:
+    """Return whether a part holds a replica's status and Paxos state, which only a start reads."""
+    return part.space == Space.META and part.partition >= 0
+
+
 class KnownDamage:
     """The damage that scrubs have found on this node."""
 
@@ -73,6 +79,16 @@ class KnownDamage:
         """The number of times that a part was found damaged since the node started."""
         self.repaired: deque[tuple[int, str]] = deque(maxlen=DESCRIBED_MAX)
         """The latest damage that has disappeared, each with the id of the scrub that reports it."""
+        self.is_replaceable = False
+        """Whether this node replaces its store by itself if the damage stays."""
+        self.obstacle = ""
+        """The reason why it cannot do so at the moment, or ""."""
+        self._is_all_distrusted = False
+
+    @property
+    def is_malformed(self) -> bool:
+        """Whether the store has damage that no write can repair."""
+        return Integrity.MALFORMED in self.parts.values()
 
     def set(self, part: StorePart, verdict: Integrity, run: int) -> None:
         """Record the latest verdict about a part. The scrub ``run`` will report a repair."""
@@ -86,13 +102,24 @@ class KnownDamage:
             log.error("the store is damaged", reason=description_of(part, verdict))
         elif before is Integrity.DIFFERS:
             self.repaired.append((run, description_of(part, before)))
-        self._replicas.distrust(
-            partition for each in self.parts.items() for partition in self._unreliable(*each)
-        )
+        elif part.space == Space.RECORDS:
+            self._copies.trees.mark_dirty(part.partition)  # It may list keys that never existed.
+        self._distrust()
+
+    def distrust_all(self, *, is_distrusted: bool) -> None:
+        """Stop the intact replicas from counting towards quorums too, or undo that."""
+        self._is_all_distrusted = is_distrusted
+        self._distrust()
+
+    def _distrust(self) -> None:
+        unreliable = frozenset(p for each in self.parts.items() for p in self._unreliable(*each))
+        self._copies.replica.unreliable = unreliable
+        everything = range(self._view().ring.partitions)
+        self._replicas.distrust(everything if self._is_all_distrusted else unreliable)
 
     def _unreliable(self, part: StorePart, verdict: Integrity) -> range:
         """Return the partitions whose reads may be wrong without an error."""
-        if part in (_INDEX, _CHANGE_LOG) and verdict is Integrity.DIFFERS:
+        if part in (_INDEX, _CHANGE_LOG, WHOLE) and verdict is Integrity.DIFFERS:
             return range(self._view().ring.partitions)
         if part.space in (Space.RECORDS, Space.META) and verdict is not Integrity.BAD_ROWS:
             return range(max(0, part.partition), part.partition + 1)
@@ -122,6 +149,8 @@ class KnownDamage:
             copies.on_damage(part.partition)
             return self._has_other_replicas()
         else:
+            if is_replica_state(part) and part.partition in partitions:
+                copies.on_damage(part.partition)  # This restores only the Paxos state.
             return False
         return True
 
@@ -139,6 +168,10 @@ class KnownDamage:
         """Return the next step for an operator, or "" if nothing is damaged."""
         if not self.parts:
             return ""
+        if self.is_replaceable and self.obstacle:
+            return f"check its disk; the node cannot replace its store yet: {self.obstacle}"
+        if self.is_replaceable:
+            return "check its disk; the node repairs or replaces its store by itself"
         if self._has_other_replicas():
             return "check its disk, and if the damage stays, start the node on an empty directory"
         return "check its disk, and then run `dyn-cli salvage` or restore a backup"

@@ -4,9 +4,10 @@ A part is scrubbed in these cases:
 
 - `INTERVAL_MS` has passed since its last scrub. That time is stored, so a restart repeats at
   most one part.
-- A read has found a damaged record in it, or its damage may have been repaired.
+- A read has found a damaged row in it, or its damage may have been repaired.
 - A client has requested a scrub of all parts, which is called a *run*.
-- The node is starting, and its store is so small that this takes only a moment.
+- The node is starting, and its store is so small that this takes only a moment. The
+  metadata of the partitions, with the Paxos promises, is scrubbed at every start.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from itertools import islice
 import trio
 
 from dynamo_py.errors import StorageError
-from dynamo_py.maintenance.scrub.damage import KnownDamage
+from dynamo_py.maintenance.scrub.damage import KnownDamage, is_replica_state
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.engine import Space
-from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.engine import DamagedStore, Space
 from dynamo_py.storage.engines.scrub import (
     PART_ROWS,
     WHOLE,
     Integrity,
+    PartScrub,
     PartState,
+    ScrubbedEngine,
     StorePart,
-    TableScrub,
 )
 from dynamo_py.wire.client.scrub import NodeScrub
 
@@ -61,7 +62,7 @@ class Scrubber:
         wall_ms: Callable[[], int],
     ) -> None:
         self._store = store
-        self._tables = store.engine.scrub if isinstance(store.engine, LoggedEngine) else None
+        self._tables = store.engine.scrub if isinstance(store.engine, ScrubbedEngine) else None
         self.has_files = self._tables is not None
         self.damage = damage
         self._offload, self._permit, self._wall_ms = offload, permit, wall_ms
@@ -77,13 +78,29 @@ class Scrubber:
         self._failure = ""
         """The error that has interrupted the scrubs, until they have caught up again."""
         self._work = Signal()
+        self._caught_up = trio.Event()
+        store.on_damaged_page.subscribe(self.on_damage)
 
     # --- events -----------------------------------------------------------------------------------
 
-    def on_damage(self, partition: int) -> None:
-        """Scrub a partition in which a read has found a damaged record, unless that is known."""
-        if StorePart(Space.RECORDS, partition) not in self.damage.parts:
-            self._suspect(StorePart(Space.RECORDS, partition))
+    def on_damage(self, space: Space, partition: int) -> None:
+        """Scrub a part in which a read has found damage, unless that is known."""
+        if StorePart(space, partition) not in self.damage.parts:
+            self._suspect(StorePart(space, partition))
+
+    def on_commit_failure(self) -> None:
+        """Record a malformed page that a checkpoint has met. This works before `run`, too."""
+        if isinstance(self._store.refusal, DamagedStore):
+            self.damage.set(WHOLE, Integrity.MALFORMED, run=self._finished + 1)
+
+    async def scrub_again(self) -> None:
+        """Scrub the damaged parts, and wait for the result unless a page is malformed."""
+        for part in self.damage.parts:
+            self._suspect(part)
+        caught_up = self._caught_up = trio.Event()
+        while self.damage.parts and not (caught_up.is_set() or self.damage.is_malformed):
+            with trio.move_on_after(CHECK_S):
+                await caught_up.wait()
 
     def on_in_sync(self, partition: int) -> None:
         """Scrub a damaged partition again, because a bootstrap may have repaired it."""
@@ -126,8 +143,14 @@ class Scrubber:
 
     # --- scrubbing --------------------------------------------------------------------------------
 
-    async def start(self) -> None:
-        """Load the known damage, and scrub a small store. Call this before serving requests."""
+    async def start(self, replaced_store: str) -> None:
+        """Load the known damage, and scrub a small store. Call this before serving requests.
+
+        ``replaced_store`` names the damaged store that this empty store replaces, if any.
+        """
+        if replaced_store:
+            self.damage.found_count += 1
+            self.damage.repaired.append((self._first_run, f"{replaced_store} was set aside"))
         if (tables := self._tables) is None:
             return
         with suppress(StorageError):  # `run` meets the same error, and logs it.
@@ -136,8 +159,10 @@ class Scrubber:
                 if state.verdict:
                     self._set_verdict(tables, part, state.verdict)
                     self._suspect(part)
-            parts = list(self._states) if tables.size_in_rows <= STARTUP_ROWS_MAX else [WHOLE]
-            await self._scrub(tables, parts, is_throttled=False)
+            is_small = tables.size_in_rows <= STARTUP_ROWS_MAX
+            parts = [part for part in self._states if is_small or is_replica_state(part)]
+            await self._scrub(tables, [*sorted({*parts} - {WHOLE}), WHOLE], is_throttled=False)
+        self.on_commit_failure()
 
     async def run(self) -> None:
         """Scrub the parts that are due or requested, until cancelled. Needs `has_files`."""
@@ -149,7 +174,7 @@ class Scrubber:
             self._failure = error.message
             raise
 
-    async def _run(self, tables: TableScrub) -> None:
+    async def _run(self, tables: PartScrub) -> None:
         await self._apply_remedies(tables)
         while True:
             await self._load(tables)
@@ -160,10 +185,11 @@ class Scrubber:
                 await self._apply_remedies(tables)
             self._failure = ""
             if not (self._unremedied or self._suspects or self._requested > self._finished):
+                self._caught_up.set()
                 with trio.move_on_after(CHECK_S):
                     await self._work.wait()
 
-    async def _load(self, tables: TableScrub) -> None:
+    async def _load(self, tables: PartScrub) -> None:
         stored = await self._offload(tables.states)
         for part, state in stored.items():
             # The times in memory are newer if the disk has not accepted them.
@@ -179,7 +205,7 @@ class Scrubber:
         due.sort(key=lambda part: self._states[part].scrubbed_ms)
         return list(dict.fromkeys([*sorted(self._suspects), *due, WHOLE]))
 
-    async def _scrub_all(self, tables: TableScrub) -> None:
+    async def _scrub_all(self, tables: PartScrub) -> None:
         self._started = self._requested
         await self._load(tables)  # A checkpoint may have added parts before the latest request.
         self._rows_before, self._run_rows = tables.rows_read, 0
@@ -191,7 +217,7 @@ class Scrubber:
 
     async def _scrub(
         self,
-        tables: TableScrub,
+        tables: PartScrub,
         parts: Iterable[StorePart],
         *,
         is_throttled: bool = True,
@@ -215,7 +241,7 @@ class Scrubber:
             if may_yield and verdicts and is_needed:
                 return
 
-    async def _note(self, tables: TableScrub, verdicts: list[tuple[StorePart, Integrity]]) -> None:
+    async def _note(self, tables: PartScrub, verdicts: list[tuple[StorePart, Integrity]]) -> None:
         now_ms, changed = self._wall_ms(), []
         for part, verdict in verdicts:
             state = self._states.get(part, PartState(0, 0, Integrity.INTACT))
@@ -231,7 +257,7 @@ class Scrubber:
         if changed:
             await self._offload(partial(tables.record, changed, now_ms))
 
-    def _set_verdict(self, tables: TableScrub, part: StorePart, verdict: Integrity) -> None:
+    def _set_verdict(self, tables: PartScrub, part: StorePart, verdict: Integrity) -> None:
         if verdict is not self.damage.parts.get(part, Integrity.INTACT):
             self.damage.set(part, verdict, run=self._finished + 1)
             damaged = self.damage.parts
@@ -239,11 +265,16 @@ class Scrubber:
                 each.partition for each in damaged if each.space == Space.RECORDS
             )
 
-    async def _apply_remedies(self, tables: TableScrub) -> None:
+    async def _apply_remedies(self, tables: PartScrub) -> None:
         parts, self._unremedied = sorted(self._unremedied & self.damage.parts.keys()), set()
         remedied = [part for part in parts if self.damage.start_remedy(part)]
         differing = [part for part in remedied if self.damage.parts[part] is Integrity.DIFFERS]
-        if differing:
+        if differing and not (
+            self.damage.is_malformed or await self._offload(tables.is_well_formed)
+        ):
+            self._set_verdict(tables, WHOLE, Integrity.MALFORMED)
+        # New rows might stay unreachable in a malformed file, so its sums are never adjusted.
+        if differing and not self.damage.is_malformed:
             # The sums are the only evidence until a restart would resume the remedies.
             await self._store.drain(durable=True)
             for part in differing:

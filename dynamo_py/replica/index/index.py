@@ -49,7 +49,7 @@ from dynamo_py.replica.index.fields import indexed_columns, indexed_fields
 from dynamo_py.replica.index.index_parts import HEADER_PART, IndexParts, PartId
 from dynamo_py.replica.index.search import EntrySearch, EntrySelection
 from dynamo_py.replica.store import RowStore
-from dynamo_py.storage.engine import KeyRange, RowChange, Space, with_prefix
+from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space, with_prefix
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.index import GetEntries
@@ -200,7 +200,7 @@ class Index:
         ``bucket`` is the bucket's name followed by a NUL byte.
         """
         prefix = marker_of(bucket)
-        page = self._store.scan(Space.META, ENTRIES, b"", OVERSIZED_KEYS_MAX, with_prefix(prefix))
+        page = self._scan(b"", OVERSIZED_KEYS_MAX, with_prefix(prefix))
         found = Oversized([], [], is_complete=page.next_start is None)
         remaining_bytes = OVERSIZED_BYTES_MAX if found.is_complete else 0
         for marker in page.keys_in(with_prefix(prefix)):
@@ -245,6 +245,13 @@ class Index:
         literal = self._distinct(asked.bucket + _section(asked.field, ""), lambda rest: rest[:1])
         return [*(kind.decode("latin-1") for kind in literal), *self._stored_shapes(asked)]
 
+    def _scan(self, start: bytes, limit: int, within: KeyRange) -> RowPage:
+        """Read entries for a query. Raises `Damaged`, because a damaged key may hide a match."""
+        page = self._store.scan(Space.META, ENTRIES, start, limit, within)
+        if page.damaged_keys:
+            raise Damaged("an entry of the index is damaged")
+        return page
+
     def _stored_shapes(self, asked: GetEntries) -> Iterator[str]:
         """Yield the shapes for which an index has rows of the second layout."""
         prefix = b"".join((asked.bucket, asked.field.encode(), b","))
@@ -257,7 +264,7 @@ class Index:
         """Yield each distinct start of the rows after ``prefix``, with one seek for each start."""
         within = with_prefix(prefix)
         while True:
-            page = self._store.scan(Space.META, ENTRIES, b"", 1, within)
+            page = self._scan(b"", 1, within)
             if (first := min(page.keys_in(within), default=page.next_start)) is None:
                 return
             start = start_of(first[len(prefix) :])
@@ -279,11 +286,8 @@ class Index:
         # Recently deleted rows yield empty pages. Skip those here, because each page that is
         # returned repeats the search of oversized records.
         for _ in range(1 + EMPTY_SCANS_MAX):
-            page = self._store.scan(Space.META, ENTRIES, start or b"", _limit(asked), within)
-            # A damaged entry is still usable, because all of its information is in its key.
-            entries = [row[len(prefix) :] for row in page.keys_in(within)]
-            if page.damaged_keys:
-                entries = list(filter(key_of_entry, entries))
+            page = self._scan(start or b"", _limit(asked), within)
+            entries = [row[len(prefix) :] for row, _ in page.rows]
             if skips_times:
                 entries = [entry for entry in entries if not _is_time_text(entry)]
             start = page.next_start

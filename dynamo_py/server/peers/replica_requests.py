@@ -41,7 +41,7 @@ from dynamo_py.server.dispatch import NodeHandler, NodeHandlers, one_table
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.server.peers.transfer_requests import TransferRequests
-from dynamo_py.storage.engine import KeyRange, with_prefix
+from dynamo_py.storage.engine import DamagedStore, KeyRange, with_prefix
 from dynamo_py.strong.ballots import Proposal
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.buckets import CountKeys
@@ -271,11 +271,15 @@ class ReplicaRequests:
         assert self._index is not None
         proposed = self._proposed(with_prefix(asked.bucket), None)
         view = self._view()
-        oversized = self._index.oversized(
-            asked.bucket, lambda key: self._replica.record_or_none(view.partition_of(key), key)
-        )
-        unindexed = [*oversized.records, *((key, each.record) for key, each in proposed)]
-        page = self._index.page(asked, unindexed)
+        try:
+            oversized = self._index.oversized(
+                asked.bucket, lambda key: self._replica.record_or_none(view.partition_of(key), key)
+            )
+            unindexed = [*oversized.records, *((key, each.record) for key, each in proposed)]
+            page = self._index.page(asked, unindexed)
+            shapes = [] if not page or page.entries or asked.start else self._index.shapes(asked)
+        except (Damaged, DamagedStore):
+            page = None  # The coordinator then asks other nodes, or scans the records.
         parts = self._index.parts
         built = parts.built(part_id_of(asked))
         if page is None or not oversized.is_complete:
@@ -292,7 +296,6 @@ class ReplicaRequests:
         ):
             held = filter(is_counted, self._in_sync_replicas.held())
             voting = [(partition, view.placement.digest(partition)) for partition in held]
-        shapes = [] if page.entries or asked.start else self._index.shapes(asked)
         wanted = page.entries[: asked.records_max] if voting is None else ()
         records = self._records_of_entries(view, asked.bucket, wanted)
         reply(Entries(page.entries, page.end, built, voting, parts.progress, shapes, records))

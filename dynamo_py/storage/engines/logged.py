@@ -33,6 +33,7 @@ from dynamo_py.storage.durable_files import sync_data
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     STEP_ROWS,
+    DamagedStore,
     DiskSpace,
     Durability,
     EngineStats,
@@ -76,10 +77,12 @@ class LoggedEngine:
 
     The constructor raises `DamagedStore` if the tables are damaged or missing, and `StorageError`
     if the file belongs to another program or has an unsupported format. In both cases, the file is
-    left unchanged.
+    left unchanged. With ``opens_malformed``, a malformed page is no reason to reject the file.
     """
 
-    def __init__(self, path: Path | str, durability: Durability = "commit") -> None:
+    def __init__(
+        self, path: Path | str, durability: Durability = "commit", opens_malformed: bool = False
+    ) -> None:
         self._durability = durability
         self._directory = Path(path).parent
         # Held by each commit, and while a checkpoint switches the segment and the memtable.
@@ -102,14 +105,10 @@ class LoggedEngine:
         self._shrunk_at = -1
         """The sequence number at the last step that shrank the file, to detect an idle store."""
         with ExitStack() as opened:
-            self._tables = SqliteTables(path)
+            self._tables = SqliteTables(path, opens_malformed=opens_malformed)
+            self._tables.is_replaced = lambda address: self._newer(*address) is not MISSING
             opened.callback(self._tables.close)
-            self.scrub = TableScrub(
-                Path(path),
-                self._tables,
-                self._checkpoint_lock,
-                is_replaced=lambda address: self._newer(*address) is not MISSING,
-            )
+            self.scrub = TableScrub(Path(path), self._tables, self._checkpoint_lock)
             stored = self._tables.stats()
             self._hints, self._hint_bytes = stored.hints, self._tables.hint_bytes
             self._sequence = self._tables.sequence
@@ -185,14 +184,18 @@ class LoggedEngine:
         value = self._recent.find(space, partition, key)
         return self._full.find(space, partition, key) if value is MISSING else value
 
-    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+    def get_records(
+        self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
+    ) -> FoundRecords:
         found = self._recent.records_among(addresses)  # In the same order as `_newer`.
         if (full := self._full).batches:
             found = full.records_among(addresses) | found
         if not found:
-            return self._tables.get_records(addresses)
+            return self._tables.get_records(addresses, is_for_write=is_for_write)
         older = [each for each in addresses if each not in found]
-        return self._tables.get_records(older) | found if older else found
+        if not older:
+            return found
+        return self._tables.get_records(older, is_for_write=is_for_write) | found
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         recent = self._recent.rows_of(space, partition)  # In the same order as `_newer`.
@@ -227,7 +230,11 @@ class LoggedEngine:
 
     def stats(self) -> EngineStats:
         newer, weights = self._newer_changes()
-        return replace(self._tables.stats_after(newer, weights), hints=self._hints)
+        try:
+            return replace(self._tables.stats_after(newer, weights), hints=self._hints)
+        except DamagedStore:  # The status must stay available, because it reports the damage.
+            size_bytes = sum(self._tables.total(space)[1] for space in Space)
+            return EngineStats(self._tables.total(Space.RECORDS)[0], self._hints, size_bytes)
 
     def _newer_changes(self) -> tuple[list[RowChange], dict[Space, float]]:
         """Return a sample of the changes that may not be in the tables yet, and the sample weights.

@@ -60,7 +60,9 @@ class MemoryEngine:
         with self._lock:
             return self._rows[space].get((partition, key))
 
-    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+    def get_records(
+        self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
+    ) -> FoundRecords:
         with self._lock:
             rows = self._rows[Space.RECORDS]
             return {address: rows.get(address) for address in addresses}

@@ -14,14 +14,14 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.engine import Address, DamagedStore, RowChange, Space
+from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 from dynamo_py.storage.engines.sqlite import (
     ROW_BYTES,
     ROWS_AFTER,
@@ -29,7 +29,12 @@ from dynamo_py.storage.engines.sqlite import (
     checksum,
     is_intact_row,
 )
-from dynamo_py.storage.engines.sqlite_file import damage_marker, open_reader, translated_in_use
+from dynamo_py.storage.engines.sqlite_file import (
+    check_structure,
+    damage_marker,
+    open_reader,
+    translated_in_use,
+)
 from dynamo_py.storage.engines.sums import LOST_BATCHES, NO_SPACE, adding
 
 PART_ROWS = 8
@@ -71,6 +76,44 @@ class PartState(NamedTuple):
     verdict: Integrity
 
 
+class PartScrub(Protocol):
+    """The interface of `TableScrub`, which documents it. The simulator has its own version."""
+
+    rows_read: int
+
+    @property
+    def size_in_rows(self) -> int:
+        """The amount of work in a whole scrub."""
+
+    def states(self) -> dict[StorePart, PartState]:
+        """Return the state of each part."""
+
+    def step(self, parts: Iterable[StorePart], rows: int) -> list[Integrity]:
+        """Verify more rows, and return the verdicts of the finished parts."""
+
+    def abandon(self) -> None:
+        """Start the current part again."""
+
+    def is_well_formed(self) -> bool:
+        """Return whether the file's pages fit together."""
+
+    def distrust_misses(self, partitions: Iterable[int]) -> None:
+        """Verify every miss in these partitions."""
+
+    def record(self, verdicts: Sequence[tuple[StorePart, Integrity]], now_ms: int) -> None:
+        """Store the results of scrubs."""
+
+    def accept(self, part: StorePart) -> None:
+        """Make the sums match a part."""
+
+
+@runtime_checkable
+class ScrubbedEngine(Protocol):
+    """An engine whose rows are in pages that can be damaged."""
+
+    scrub: PartScrub
+
+
 class _Scan:
     """The progress through one part."""
 
@@ -86,18 +129,10 @@ class _Scan:
 class TableScrub:
     """Scrubs the tables of one engine. Its methods raise `StorageError` unless it means damage."""
 
-    def __init__(
-        self,
-        path: Path,
-        tables: SqliteTables,
-        checkpoint_lock: threading.Lock,
-        is_replaced: Callable[[Address], bool],
-    ) -> None:
-        """``is_replaced`` returns whether the commit log has a newer version of a row."""
+    def __init__(self, path: Path, tables: SqliteTables, checkpoint_lock: threading.Lock) -> None:
         self._path = path.absolute()  # Each step opens it, and the program may change directory.
         self._tables = tables
         self._lock = checkpoint_lock
-        self._is_replaced = is_replaced
         self._scan: _Scan | None = None
         self._left = 0
         """The number of small rows that the current step may still read."""
@@ -153,6 +188,15 @@ class TableScrub:
         with self._lock:
             self._scan = None
 
+    def is_well_formed(self) -> bool:
+        """Return whether the pages fit together. This reads them all, beside any checkpoints."""
+        try:
+            with closing(open_reader(self._path)) as reader:
+                check_structure(reader, self._path)
+        except DamagedStore:
+            return False
+        return True
+
     @contextmanager
     def _reading(self) -> Iterator[sqlite3.Connection]:
         # A new connection has no cached pages, which would hide damage.
@@ -176,7 +220,7 @@ class TableScrub:
             scan.rows += 1
             scan.checksums += stored_sum
             if not is_intact_row(space, row):
-                scan.bad_rows += not self._is_replaced((space, part.partition, key))
+                scan.bad_rows += not self._tables.is_replaced((space, part.partition, key))
                 if type(key) is type(value) is bytes:
                     scan.excess += stored_sum - checksum(space, part.partition, key, value)
                 continue
@@ -235,7 +279,7 @@ class TableScrub:
         self._scan = scan
 
     def distrust_misses(self, partitions: Iterable[int]) -> None:
-        """Make a lookup that finds no record in these partitions verify the adjacent rows."""
+        """Verify every miss in these partitions, even for a write or next to a large value."""
         self._tables.suspect_partitions = frozenset(partitions)
 
     def record(self, verdicts: Sequence[tuple[StorePart, Integrity]], now_ms: int) -> None:

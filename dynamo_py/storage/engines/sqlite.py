@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import math
 import sqlite3
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import chain, groupby
@@ -41,6 +41,7 @@ from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     SCAN_BYTES_MAX,
+    Address,
     DamagedStore,
     EngineStats,
     FoundRecords,
@@ -57,6 +58,7 @@ from dynamo_py.storage.engines.sqlite_file import (
     MOVED_TABLE,
     TABLES,
     begin_large_table,
+    marked_damage,
     open_writer,
     opening,
     translated_in_use,
@@ -103,6 +105,11 @@ READ_VALUE_BYTES_MAX = SCAN_BYTES_MAX // READ_ROWS_MAX
 RANGE_CHECKED_MIN = 8
 """Minimum number of keys per partition for which a query first checks if their range is empty."""
 
+NEIGHBOUR_BYTES_MAX = 16 * 1024
+"""Maximum size of a value that is read to verify a miss, in a partition without known damage."""
+PARTITION_BITS = 16
+"""Number of bits in which SQLite stores the highest partition number."""
+
 _KEYS_PER_PAGE = 256
 _TOTAL = "SELECT rows, bytes FROM totals WHERE space = ?"
 
@@ -122,9 +129,10 @@ def _for_each_space(statement: str) -> dict[Space, str]:
     return {space: statement.format(table=table) for space, table in TABLES.items()}
 
 
+_KEY = "coalesce(CAST(key AS BLOB), x'00')"  # Damage can give a key any type.
 _ROW = " FROM {table} WHERE partition = ? AND key = ?"
 _SELECT = _for_each_space("SELECT value, checksum" + _ROW)
-_LENGTH = _for_each_space(f"SELECT {_VALUE_BYTES}" + _ROW)
+_LENGTH = _for_each_space(f"SELECT coalesce({_VALUE_BYTES}, 0)" + _ROW)
 _CHECKSUM = _for_each_space(f"SELECT coalesce({STORED_CHECKSUM}, 0)" + _ROW)
 # One flipped bit turns a key into text, which lookups miss although its bytes are unchanged.
 _WHOLE_ROWS = (
@@ -134,22 +142,28 @@ _WHOLE_ROWS = (
 ROWS_AFTER = _for_each_space(f"{_WHOLE_ROWS} WHERE partition = ? AND key > ? ORDER BY key")
 """The queries for a partition's rows after a key, in the form that `is_intact_row` accepts. The
 last column is the row's share of the sum of checksums."""
-_NEIGHBOURS = [
-    f"{_WHOLE_ROWS} WHERE partition = ? AND key {side} ? ORDER BY key {order} LIMIT 1".format(
-        table=TABLES[Space.RECORDS]
+# SQLite tests the range again for each row that it visits, and would silently skip a zeroed row.
+_NEIGHBOUR = f"""
+    SELECT * FROM (
+        SELECT partition, key, CASE WHEN {_VALUE_BYTES} > ?3 THEN 0 ELSE {_VALUE} END, checksum
+        FROM {{table}} WHERE (typeof(partition) = 'integer' AND typeof(key) = 'blob' OR stray())
+        AND (partition, key) %s (?1, ?2) ORDER BY partition %s, key %s LIMIT 1
     )
-    for side, order in ((">", "ASC"), ("<", "DESC"))
-]
+"""
+_NEIGHBOURS = _for_each_space(
+    _NEIGHBOUR % (">=", "ASC", "ASC") + "UNION ALL" + _NEIGHBOUR % ("<", "DESC", "DESC")
+)
+"""The queries for the rows on both sides of a key. A value above a given size is replaced by 0."""
 _SCAN = {
     is_reversed: _for_each_space(
-        f"SELECT key, {_VALUE}, checksum, coalesce({_VALUE_BYTES}, 0) FROM {{table}}"
+        f"SELECT {_KEY}, {_VALUE}, checksum, coalesce({_VALUE_BYTES}, 0) FROM {{table}}"
         f" WHERE partition = ? AND key >= ? AND key < ? ORDER BY key {order} LIMIT ?"
     )
     for is_reversed, order in ((False, "ASC"), (True, "DESC"))
 }
 _TWO_KEYS = {
     is_reversed: _for_each_space(
-        "SELECT CAST(key AS BLOB) FROM {table} WHERE partition = ? AND key >= ? AND key < ?"
+        f"SELECT {_KEY} FROM {{table}} WHERE partition = ? AND key >= ? AND key < ?"
         f" ORDER BY key {order} LIMIT 2"
     )
     for is_reversed, order in ((False, "ASC"), (True, "DESC"))
@@ -278,12 +292,14 @@ class SqliteTables:
     to another program or has an unsupported format. In both cases, the file is left unchanged.
     """
 
-    def __init__(self, path: Path | str) -> None:
+    def __init__(self, path: Path | str, *, opens_malformed: bool = False) -> None:
         self._path = Path(path)
         self.suspect_partitions = frozenset[int]()
-        """The partitions with damaged records, in which a lookup can miss an existing key."""
+        """The partitions with damaged records, in which every miss is verified in full."""
+        self.is_replaced: Callable[[Address], bool] = lambda address: False
+        """Returns whether a commit log has a newer version of a row."""
         with opening(self._path), ExitStack() as opened:
-            self._writer = open_writer(self._path)
+            self._writer = open_writer(self._path, opens_malformed=opens_malformed)
             opened.callback(self._writer.close)
             prepare_sums(self._writer)
             self._writer.execute(_CHANGES)
@@ -330,33 +346,59 @@ class SqliteTables:
 
     # --- reading: the event loop's thread -------------------------------------------------
 
-    def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
-        """Return a row's value, or None. See `Engine.get`."""
+    def get(
+        self, space: Space, partition: int, key: bytes, is_for_write: bool = False
+    ) -> bytes | None:
+        """Return a row's value, or None. See `Engine.get` and `Engine.get_records`."""
         row = self._reader.row(_SELECT[space], (partition, key), has_value=True)
         if row is not None:
             return _checked_value(space, partition, key, row)
-        if partition in self.suspect_partitions and space is Space.RECORDS:
-            # A search that a damaged key has misled always ends next to that key.
-            for row in self._reader.each_row((query, (partition, key)) for query in _NEIGHBOURS):
-                if row is not None and not is_intact_row(space, row):
-                    raise Damaged(f"a damaged row of records may have had this key: {key!r:.80}")
+        if not is_for_write and space is Space.RECORDS and self._damaged_at(space, partition, key):
+            raise Damaged(f"a damaged row of records may have had this key: {key!r:.80}")
         return None
+
+    def _damaged_at(self, space: Space, partition: int, key: bytes) -> list[bytes]:
+        """Return the keys of the partition's damaged rows between which a search for ``key`` ends.
+
+        A search that a damaged row has misled always ends next to that row. Raises `DamagedStore`
+        if the row has lost its partition or has no key, because no write can replace such a row.
+        """
+        size_max = math.inf if partition in self.suspect_partitions else NEIGHBOUR_BYTES_MAX
+        strays, damaged = self._reader.strays, []
+        rows = self._reader.rows(_NEIGHBOURS[space], (partition, key, size_max))
+        if self._reader.strays != strays:
+            raise marked_damage(self._path, "a row has no key")
+        for its_partition, its_key, value, stored_sum in rows:
+            if value == 0 or _is_intact(value, space, its_partition, its_key, stored_sum):
+                continue
+            origins = (partition, *(its_partition ^ 1 << bit for bit in range(PARTITION_BITS)))
+            if any(_is_intact(value, space, each, its_key, stored_sum) for each in origins):
+                raise marked_damage(self._path, "a row is in the wrong partition")
+            if its_partition == partition and not self.is_replaced((space, partition, its_key)):
+                damaged.append(its_key)
+        return damaged
 
     def stored_checksum(self, space: Space, partition: int, key: bytes) -> int | None:
         """Return the checksum that is stored with a row, or None if there is no row."""
         row = self._reader.row(_CHECKSUM[space], (partition, key))
         return None if row is None else row[0]
 
-    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+    def get_records(
+        self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
+    ) -> FoundRecords:
         """Return several records, with one query per `READ_ROWS_MAX`. See `Engine.get_records`."""
         if suspects := self.suspect_partitions:
             addresses = [each for each in addresses if each[0] not in suspects]
         if len(addresses) == 1:  # The query for a single row is cheaper.
             try:
-                return {addresses[0]: self.get(Space.RECORDS, *addresses[0])}
+                return {addresses[0]: self.get(Space.RECORDS, *addresses[0], is_for_write)}
             except Damaged:
                 return {}
-        if len(addresses) >= RANGE_CHECKED_MIN and self._are_ranges_empty(addresses):
+        if (
+            is_for_write
+            and len(addresses) >= RANGE_CHECKED_MIN
+            and self._are_ranges_empty(addresses)
+        ):
             return dict.fromkeys(addresses)
         found: FoundRecords = {}
         space, size_bytes = Space.RECORDS, 0
@@ -371,6 +413,10 @@ class SqliteTables:
                     size_bytes += len(value)
                 else:
                     found.pop(address, None)
+        if not is_for_write and None in found.values():
+            for address in [each for each, value in found.items() if value is None]:
+                if self._damaged_at(space, *address):
+                    del found[address]
         return found
 
     def _are_ranges_empty(self, addresses: Sequence[KeyAddress]) -> bool:
@@ -423,9 +469,20 @@ class SqliteTables:
                 longer = self._scan_with_damage(space, partition, searched, left, limit)
                 if len(longer.rows) > len(page.rows):
                     page, outside = longer, [*outside, misplaced]
+        if not (outside or page.damaged_keys):
+            outside = self._damaged_at_ends(space, partition, left, page)
         if not outside:
             return page
         return RowPage(page.rows, (*outside, *page.damaged_keys), page.next_start)
+
+    def _damaged_at_ends(
+        self, space: Space, partition: int, left: KeyRange, page: RowPage
+    ) -> list[bytes]:
+        """Return the damaged keys that may have made a page start too late or end too early."""
+        ends = [left.high if left.is_reversed else left.low]
+        if page.rows and page.next_start is None:
+            ends.append(page.rows[-1][0] + b"\0" * (not left.is_reversed))
+        return [key for end in ends for key in self._damaged_at(space, partition, end)]
 
     def _misplaced_key(self, space: Space, partition: int, within: KeyRange) -> bytes | None:
         """Return the first key of a range, if it should have come after the next row's key."""
@@ -495,7 +552,8 @@ class SqliteTables:
         found = self._reader.each_row([*((_TOTAL, (space.value,)) for space in Space), *lengths])
         rows, sizes = {}, {}
         for space, total in zip(Space, found, strict=False):
-            assert total is not None, "checked when the file was opened"
+            if total is None or not (type(total[0]) is type(total[1]) is int):
+                raise marked_damage(self._path, "one of its totals is lost")
             rows[space], sizes[space] = total
         for change, held in zip(changes, found[len(Space) :], strict=True):
             weight = weights[change.space]

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed
@@ -75,7 +75,7 @@ def opening(path: Path) -> Iterator[None]:
         raise translated(error, path) from error
 
 
-def open_writer(path: Path) -> sqlite3.Connection:
+def open_writer(path: Path, *, opens_malformed: bool) -> sqlite3.Connection:
     """Open the only connection that writes, creating or upgrading the file if needed."""
     if sqlite3.sqlite_version_info < SQLITE_VERSION_MIN:
         needed = ".".join(map(str, SQLITE_VERSION_MIN))
@@ -94,7 +94,7 @@ def open_writer(path: Path) -> sqlite3.Connection:
     try:
         writer = _connect(path, mode="rwc", statements_cached=WRITER_STATEMENTS_CACHED)
         try:
-            _prepare(writer, path)
+            _prepare(writer, path, opens_malformed)
         except BaseException:
             writer.close()
             raise
@@ -142,7 +142,7 @@ def _connect(path: Path, *, mode: str, statements_cached: int) -> sqlite3.Connec
     return connection
 
 
-def _prepare(writer: sqlite3.Connection, path: Path) -> None:
+def _prepare(writer: sqlite3.Connection, path: Path, opens_malformed: bool) -> None:
     is_new = _is_new(writer, path)
     if is_new:
         writer.execute(f"PRAGMA page_size = {PAGE_BYTES}")
@@ -161,7 +161,8 @@ def _prepare(writer: sqlite3.Connection, path: Path) -> None:
     if is_new:
         _create_tables(writer)
     else:
-        _check_if_marked(writer, path)
+        with suppress(DamagedStore) if opens_malformed else nullcontext():
+            _check_if_marked(writer, path)
         if version_of(writer) < FORMAT_VERSION:
             _upgrade(writer)
         _allow_shrinking(writer)
@@ -247,11 +248,26 @@ def _check_if_marked(writer: sqlite3.Connection, path: Path) -> None:
     """
     marker = damage_marker(path)
     if marker.exists():
-        (found,) = writer.execute("PRAGMA quick_check(1)").fetchone()
-        if found != "ok":
-            reason = found.splitlines()[-1]
-            raise DamagedStore(f"{path} is damaged: check its disk ({reason})")
+        check_structure(writer, path)
         marker.unlink()  # The file has been repaired.
+
+
+def check_structure(connection: sqlite3.Connection, path: Path) -> None:
+    """Read the whole file. Mark it and raise `DamagedStore` if its pages do not fit together."""
+    try:
+        (found,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
+    except (sqlite3.Error, MemoryError) as error:
+        raise translated_in_use(error, path) from error
+    text = found.decode(errors="replace") if isinstance(found, bytes) else found
+    if text != "ok":
+        raise marked_damage(path, text.splitlines()[-1])
+
+
+def marked_damage(path: Path, reason: object) -> DamagedStore:
+    """Create the damage marker, and return the error for a malformed file."""
+    with suppress(OSError):
+        damage_marker(path).touch()
+    return DamagedStore(f"{path} is damaged: check its disk ({reason})")
 
 
 def translated_in_use(error: sqlite3.Error | MemoryError, path: Path) -> StorageError:
@@ -261,14 +277,15 @@ def translated_in_use(error: sqlite3.Error | MemoryError, path: Path) -> Storage
     """
     if isinstance(error, MemoryError):
         return StorageError(f"{path} was not read or written: {explanation(error)}")
-    if _is_damage(error):
-        with suppress(OSError):
-            damage_marker(path).touch()
-    return translated(error, path)
+    return marked_damage(path, error) if _is_damage(error) else translated(error, path)
 
 
 def _is_damage(error: sqlite3.Error) -> bool:
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    if code == sqlite3.SQLITE_ERROR:  # A damaged schema can be valid SQL with other names.
+        return any(
+            text in str(error) for text in ("no such column", "has no column", "ON CONFLICT")
+        )
     return code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 

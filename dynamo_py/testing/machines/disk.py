@@ -123,6 +123,12 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
 
     def __init__(self, synced: dict[Address, bytes]) -> None:
         super().__init__(synced)
+        self.outdated = frozenset[tuple[int, int]]()
+        """The spaces and partitions whose rows do not match their sums, after `lose_writes`."""
+        self.zeroed = frozenset[Address]()
+        """The rows in malformed pages, which can be neither read nor moved into the tables."""
+        self.misplaced = frozenset[Address]()
+        """The former addresses of the rows with damaged keys. No write removes such a row."""
         self._checkpoint()
 
     @property
@@ -169,6 +175,14 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
             self.apply(self.synced, batch)
         self._checkpoint()
         self.synced_sequence = number - 1
+
+    def lose_writes(self, page: Sequence[Address]) -> None:
+        """Give some rows the state that they had at the last checkpoint."""
+        for address in page:
+            if (old := self._tables.get(address)) != self.synced[address]:
+                self.outdated |= {address[:2]}
+                self.apply(self.synced, [RowChange(*address, old)])
+        self._checkpoint()
 
     def damage(self) -> None:
         """Make the whole file unreadable."""
@@ -251,6 +265,8 @@ def synced_copy(directory: Directory) -> Directory:
             copies[name] = copied = RowFile(dict(entry.synced))
             copied.synced_sequence = entry.synced_sequence
             copied.is_damaged = entry.is_damaged
+            copied.outdated, copied.zeroed = entry.outdated, entry.zeroed
+            copied.misplaced = entry.misplaced
         else:
             copies[name] = File(bytearray(entry.synced))
     return Directory(copies)
@@ -381,6 +397,11 @@ class Disk:
     def addresses(self, path: Path, space: Space) -> list[Address]:
         """Return the sorted addresses of the rows in ``space``. The cost is O(rows log rows)."""
         return sorted(address for address in self.rows(path).current() if address[0] is space)
+
+    def delete(self, directory: Path, prefix: str) -> None:
+        """Delete the files whose names start with ``prefix``, as an operator would."""
+        if isinstance(entry := self._at(directory), Directory):
+            entry.synced = {n: e for n, e in entry.synced.items() if not n.startswith(prefix)}
 
     def wipe(self) -> None:
         """Erase everything, as if the disk were new. No process may be running."""

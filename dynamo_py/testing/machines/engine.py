@@ -44,7 +44,13 @@ class SimulatedEngine:
     log_bytes = 0
     """Always 0, because this engine has no log."""
 
-    def __init__(self, files: DiskFiles, path: Path, durability: Durability = "commit") -> None:
+    def __init__(
+        self,
+        files: DiskFiles,
+        path: Path,
+        durability: Durability = "commit",
+        opens_malformed: bool = False,
+    ) -> None:
         self._files = files
         self._path = path
         self._durability = durability
@@ -83,7 +89,9 @@ class SimulatedEngine:
             raise _damaged(space, key)
         return value
 
-    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+    def get_records(
+        self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
+    ) -> FoundRecords:
         found = self._rows.get_records(addresses)
         return {address: value for address, value in found.items() if type(value) is not Corrupt}
 

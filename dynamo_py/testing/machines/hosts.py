@@ -14,6 +14,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -29,11 +30,12 @@ from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engine import Address
-from dynamo_py.storage.node_storage import open_storage
+from dynamo_py.storage.node_storage import NodeStorage, open_storage
 from dynamo_py.testing.machines.clocks import SimulatedClock
-from dynamo_py.testing.machines.disk import Disk, RowFile, Snapshot
+from dynamo_py.testing.machines.disk import Disk, DiskFiles, RowFile, Snapshot
 from dynamo_py.testing.machines.network import Network
 from dynamo_py.testing.machines.older_release import OlderNode, engine_at
+from dynamo_py.testing.machines.pages import PagedEngine
 from dynamo_py.testing.machines.processor import Processor
 from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.machines.trace_hash import TraceHash
@@ -112,6 +114,10 @@ class Host:
         """The disk's recent history, as (time, number of batches synced by then)."""
         self.level = LEVEL
         """The protocol level of the release to run. A change takes effect at the next start."""
+        self.has_pages = False
+        """Whether the node's engine simulates damaged pages and scrubs, from its next start."""
+        self.real_directory: Path | None = None
+        """A real data directory to use instead of `disk`. A crash then loses no writes."""
         self.boots = 0
         """The number of processes that have been started."""
         self.older_boots = 0
@@ -327,7 +333,6 @@ class Host:
         generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
         transport = self._world.network.transport(self.machine, self.processor)
         node_type = Node if self.level == LEVEL else partial(OlderNode, level=self.level)
-        engine_type = engine_at(self.level)
         look_up = self._world.network.look_up
         environment = Environment(
             self.clock,
@@ -340,15 +345,7 @@ class Host:
         files = self.disk.boot()
         self._world.on_disk_change(self)
         try:
-            with (
-                self._process,
-                open_storage(
-                    self.config,
-                    environment,
-                    files=files,
-                    open_engine=partial(engine_type, files),
-                ) as storage,
-            ):
+            with self._process, self._open_storage(environment, files) as storage:
                 starting = node_type(self.config, environment, storage)
                 starting.unexpected_errors.are_fatal = True  # A bug must fail the run.
                 async with starting.running() as node:
@@ -358,7 +355,7 @@ class Host:
                     if node.view.remote:
                         # During a cut, being readmitted can take seconds without any reports.
                         self.booted_s = trio.current_time()
-                    await node.removal.left.wait()
+                    await node.wait_finished()
             if not self._process.cancel_called:
                 self._retire()
         except NodeRemoved as error:
@@ -371,6 +368,16 @@ class Host:
                 self._record_exit(error)
         finally:
             files.close()
+
+    def _open_storage(
+        self, environment: Environment, files: DiskFiles
+    ) -> AbstractContextManager[NodeStorage]:
+        if self.real_directory is not None:
+            config = msgspec.structs.replace(self.config, data_dir=str(self.real_directory))
+            return open_storage(config, environment)
+        is_paged = self.has_pages and self.level == LEVEL
+        engine = partial(PagedEngine if is_paged else engine_at(self.level), files)
+        return open_storage(self.config, environment, files=files, open_engine=engine)
 
     def _record_exit(self, error: DynamoError) -> None:
         """Record that the process exited by itself, and close its connections."""

@@ -595,7 +595,7 @@ class DamagedRow:
             raise Damaged("a row fails its checksum")
         return self._engine.get(space, partition, key)
 
-    def get_records(self, addresses):
+    def get_records(self, addresses, **options):
         readable = [at for at in addresses if not (self.is_damaged and at[1] == self._key)]
         return self._engine.get_records(readable)
 

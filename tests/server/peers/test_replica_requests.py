@@ -110,7 +110,7 @@ class Store:
     def hint_bytes(self) -> int:
         return self.engine.hint_bytes
 
-    def get_records(self, addresses: Sequence[tuple[int, bytes]]) -> dict:
+    def get_records(self, addresses: Sequence[tuple[int, bytes]], **options) -> dict:
         return {} if self.is_damaged else self.engine.get_records(addresses)
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:

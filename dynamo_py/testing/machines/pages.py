@@ -1,0 +1,100 @@
+"""A simulated engine that reacts to damaged pages and keys like `LoggedEngine`, and has a scrub."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from dynamo_py.storage.engine import (
+    ALL_KEYS,
+    DamagedStore,
+    Durability,
+    KeyRange,
+    RowChange,
+    RowPage,
+    Space,
+)
+from dynamo_py.storage.engines.scrub import WHOLE, Integrity, PartState, StorePart
+from dynamo_py.testing.machines.disk import DiskFiles, RowFile
+from dynamo_py.testing.machines.engine import SimulatedEngine
+
+
+class PagedEngine(SimulatedEngine):
+    """A `SimulatedEngine` that observes the page damage in its `RowFile`."""
+
+    def __init__(
+        self, files: DiskFiles, path: Path, durability: Durability, opens_malformed: bool
+    ) -> None:
+        super().__init__(files, path, durability)
+        self.scrub = SimulatedScrub(self._file, files)
+        if self._file.zeroed and not opens_malformed:
+            raise self._malformed()
+
+    def _malformed(self) -> DamagedStore:
+        return DamagedStore(f"{self._path} is damaged: a page is malformed")
+
+    def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
+        if (space, partition, key) in self._file.zeroed:
+            raise self._malformed()
+        return super().get(space, partition, key)
+
+    def scan(
+        self, space: Space, partition: int, start: bytes, limit: int, within: KeyRange = ALL_KEYS
+    ) -> RowPage:
+        page = super().scan(space, partition, start, limit, within)
+        if any((space, partition, key) in self._file.zeroed for key in page.damaged_keys):
+            raise self._malformed()
+        seen = within.after(start).until(page.next_start)
+        keys = (key + b"?" for *part, key in self._file.misplaced if part == [space, partition])
+        misplaced = sorted(key for key in keys if key in seen)
+        return RowPage(page.rows, (*page.damaged_keys, *misplaced), page.next_start)
+
+    def apply(self, batch: Sequence[RowChange]) -> None:
+        # The real engine fails a little later, in the checkpoint.
+        if any((row.space, row.partition, row.key) in self._file.zeroed for row in batch):
+            raise self._malformed()
+        super().apply(batch)
+
+
+class SimulatedScrub:
+    """A `PartScrub` that looks its verdicts up in the file, and finishes each part in one step."""
+
+    rows_read = size_in_rows = 0
+
+    def __init__(self, file: RowFile, files: DiskFiles) -> None:
+        self._file, self._files = file, files
+
+    def _verdicts(self) -> dict[tuple[int, int], Integrity]:
+        file = self._file
+        return {
+            **{address[:2]: Integrity.BAD_ROWS for address in file.misplaced},
+            **dict.fromkeys(file.outdated, Integrity.DIFFERS),
+            **{address[:2]: Integrity.MALFORMED for address in file.zeroed},
+            **({WHOLE: Integrity.MALFORMED} if file.zeroed else {}),
+        }
+
+    def states(self) -> dict[StorePart, PartState]:
+        rows = Counter[tuple[int, int]](address[:2] for address in self._file.synced)
+        parts = sorted({WHOLE, *rows, *self._verdicts()})
+        return {StorePart(*part): PartState(rows[part], 0, Integrity.INTACT) for part in parts}
+
+    def step(self, parts: Iterable[StorePart], rows: int) -> list[Integrity]:
+        verdicts = self._verdicts()
+        return [verdicts.get(part, Integrity.INTACT) for part in parts]
+
+    def is_well_formed(self) -> bool:
+        return not self._file.zeroed
+
+    def accept(self, part: StorePart) -> None:
+        if not self._files.has_ended:
+            self._file.outdated -= {part}
+
+    def abandon(self) -> None:
+        """Do nothing, because no part is ever half finished."""
+
+    def distrust_misses(self, partitions: Iterable[int]) -> None:
+        """Do nothing, because a lookup of a damaged key always fails here."""
+
+    def record(self, verdicts: Sequence[tuple[StorePart, Integrity]], now_ms: int) -> None:
+        """Do nothing, because every start scrubs the whole simulated store."""
