@@ -104,8 +104,8 @@ def test_the_error_for_a_damaged_record_advises_no_retry(data, damage, monkeypat
 
 def test_a_damaged_strong_key_advises_no_retry(data):
     with open_node(data) as node:
-        node.store.bucket("strong/b").overwrite("k", "strong-value")
-        node.store.bucket("strong/b").overwrite("other", "this write removes the proposal")
+        node.store.bucket("strong/b").overwrite("k", b"strong-value")
+        node.store.bucket("strong/b").overwrite("other", b"this write removes the proposal")
     replace_bytes(data, b"strong-value", b"strong-valu!")
     with open_node(data) as node, pytest.raises(Damaged, match="salvage"):
         node.store.bucket("strong/b").get("k")

@@ -250,6 +250,14 @@ class ReplicaRequests:
         other = self._placement_mismatch((get,))
         if other is not None:
             return other
+        try:
+            return self._stored_page(get)
+        except DamagedStore:
+            if len(self._view().nodes) > 1:
+                raise  # A node that copies this replica must not take the page for its end.
+            return Page([], None, [], False)  # No retry can help, so the scan becomes degraded.
+
+    def _stored_page(self, get: GetPage) -> Message:
         if get.cut:
             if self._snapshots is None:
                 raise InvalidRequest("this node takes no snapshots")

@@ -364,10 +364,11 @@ class SqliteTables:
         if the row has lost its partition or has no key, because no write can replace such a row.
         """
         size_max = math.inf if partition in self.suspect_partitions else NEIGHBOUR_BYTES_MAX
-        strays, damaged = self._reader.strays, []
         rows = self._reader.rows(_NEIGHBOURS[space], (partition, key, size_max))
-        if self._reader.strays != strays:
+        if self._reader.met_stray.is_set():
+            self._reader.met_stray.clear()
             raise marked_damage(self._path, "a row has no key")
+        damaged = []
         for its_partition, its_key, value, stored_sum in rows:
             if value == 0 or _is_intact(value, space, its_partition, its_key, stored_sum):
                 continue

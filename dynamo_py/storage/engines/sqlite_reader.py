@@ -41,12 +41,9 @@ class SnapshotReader:
         self._lock = threading.Lock()
         self._is_current = False
         self._may_keep = True
-        self.strays = 0
-        """The number of times that a query has called the SQL function ``stray``."""
-        self._connection.create_function("stray", 0, self._count_stray)
-
-    def _count_stray(self) -> None:
-        self.strays += 1
+        self.met_stray = threading.Event()
+        """Set when a query calls the SQL function ``stray``."""
+        self._connection.create_function("stray", 0, self.met_stray.set)
 
     def row(
         self, statement: str, parameters: Sequence[object], *, has_value: bool = False

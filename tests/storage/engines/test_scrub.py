@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from random import Random
 
 import pytest
 
 from dynamo_py.errors import Damaged
-from dynamo_py.storage.engine import DamagedStore, RowChange, Space
+from dynamo_py.storage.engine import DamagedStore, KeyRange, RowChange, Space
 from dynamo_py.storage.engines.commit_log import segment_paths
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
@@ -139,8 +139,9 @@ def test_a_key_whose_type_is_damaged_is_found(path):
     content[content.rindex(12 + 2 * len(b"key-005"), 0, content.index(b"key-005") - 1)] |= 1
     path.write_bytes(content)
     with opened(path) as engine:
-        assert engine.get(Space.RECORDS, 0, b"key-005") is None
         assert damage_of(engine) == {FIRST: Integrity.BAD_ROWS}
+        with pytest.raises(DamagedStore):
+            engine.get(Space.RECORDS, 0, b"key-005")
 
 
 def test_a_total_that_is_no_longer_a_number_is_damage(path):
@@ -149,6 +150,20 @@ def test_a_total_that_is_no_longer_a_number_is_damage(path):
         raw.execute("UPDATE totals SET bytes = NULL WHERE space = 0")
     with pytest.raises(DamagedStore):
         opened(path)
+
+
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_no_scan_misses_a_record_silently_because_of_a_damaged_row(path, is_reversed):
+    content = fill(path)
+    for key in (b"key-000", b"key-005", b"key-199"):
+        at = content.rindex(key)
+        for offset, wrong in ((-5, b"\x09"), (-7, bytes(120)), (0, b"a"), (0, b"z")):
+            start = at + offset  # The partition, the whole row, or the first byte of the key.
+            path.write_bytes(content[:start] + wrong + content[start + len(wrong) :])
+            path.with_name("store-damaged").unlink(missing_ok=True)
+            with opened(path) as engine, suppress(DamagedStore):
+                page = engine.scan(Space.RECORDS, 0, b"", 999, KeyRange(b"k", b"l", is_reversed))
+                assert page.damaged_keys or len(page.rows) == 200, (key, offset)
 
 
 def test_a_schema_that_is_no_longer_text_is_damage(path):
@@ -162,11 +177,10 @@ def test_a_schema_that_is_no_longer_text_is_damage(path):
 
 
 @pytest.mark.parametrize("wrong", [b"key-00!", b"aey-005", b"zey-005"])
-def test_no_lookup_misses_a_record_silently_once_its_partition_is_suspect(path, wrong):
+def test_no_lookup_misses_a_record_silently(path, wrong):
     path.write_bytes(fill(path).replace(b"key-005", wrong))
     with opened(path) as engine:
         assert FIRST in damage_of(engine)
-        engine.scrub.distrust_misses([0])
         keys = [b"key-%03d" % number for number in range(200)]
         assert None not in engine.get_records([(0, key) for key in keys]).values()
         failed = []

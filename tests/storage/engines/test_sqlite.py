@@ -221,7 +221,6 @@ def test_a_file_of_format_1_is_upgraded(path: Path):
         "value = value || x'00'",  # This makes it text that cannot be decoded.
         "checksum = checksum + 1",
         "checksum = 'x'",
-        "partition = 2",
         "key = CAST('k2' AS BLOB)",
     ],
 )
@@ -236,6 +235,16 @@ def test_damage_of_any_column_is_noticed(path: Path, change: str):
             for key in engine.scan(Space.RECORDS, partition, b"", 10).damaged_keys
         ]
         assert len(damaged) == 1
+
+
+def test_a_row_that_has_left_its_partition_is_noticed_in_both(path: Path):
+    with closing(SqliteTables(path)) as engine:
+        engine.apply([put(b"k", b"v")])
+    edit(path, "UPDATE records SET partition = 2")
+    with closing(SqliteTables(path)) as engine:
+        assert engine.scan(Space.RECORDS, 2, b"", 10).damaged_keys == (b"k",)
+        with pytest.raises(DamagedStore, match="wrong partition"):
+            engine.scan(Space.RECORDS, 1, b"", 10)
 
 
 @pytest.mark.parametrize("flipped", [b"jey", b"oey"])

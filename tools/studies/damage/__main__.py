@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import traceback
 from collections import Counter
@@ -10,6 +11,7 @@ from tempfile import TemporaryDirectory
 
 import click
 
+from dynamo_py.testing.processes import GC_ALLOCATIONS
 from studies.damage.cluster import ClusterTrials
 from studies.damage.single import SingleTrials
 from studies.objectives import Objective, directory_option, print_objectives, print_progress
@@ -31,6 +33,7 @@ LIMITS = {
 }
 COUNTS = {
     "harmful": "damages that affected a read",
+    "saved": "backups that exited with 0",
     "stale": "lost page writes that made a read silently wrong before any scrub",
     "unnoticed": "other damages that did so",
     "unlisted": "keys that salvage lost together with their page's list of rows",
@@ -72,6 +75,8 @@ def main(trials: int, cluster_trials: int, first: int, directory: Path | None) -
     """Damage the files of nodes at random, and check that the damage is reported or healed."""
     logging.getLogger().addHandler(errors := _UnexpectedErrors())
     objectives = []
+    gc.freeze()
+    gc.set_threshold(GC_ALLOCATIONS)
     for kind, count in ((SingleTrials, trials), (ClusterTrials, cluster_trials)):
         if count:
             with TemporaryDirectory(dir=directory) as parent:

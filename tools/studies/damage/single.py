@@ -22,6 +22,7 @@ import zstandard
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.main import run
 from dynamo_py import DynamoError
+from dynamo_py.backup import cuts
 from dynamo_py.maintenance.scrub import scrubber
 from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engines.logged import LoggedEngine
@@ -83,16 +84,21 @@ class SingleTrials:
         def copy(name: str) -> Path:
             return Path(shutil.copytree(damaged, directory / name))
 
-        with patch.object(scrubber, "STARTUP_ROWS_MAX", 0):
+        with (
+            patch.object(scrubber, "STARTUP_ROWS_MAX", 0),
+            patch.multiple(cuts, REQUEST_S=BACKUP_TIMEOUT_S, RETRY_PAUSE_S=0),
+        ):
             reads = reads_of(copy("read"))
-            scrubbed = status_of("--data", copy("scrubbed"), "scrub")
+            is_harmful = reads.results != self._right
+            scrubbed = status_of("--data", copy("scrubbed"), "scrub") if is_harmful else None
             saved = status_of(
                 "--data", copy("saved"), "--timeout", BACKUP_TIMEOUT_S, "backup", backup
             )
         salvaged, records = status_of("salvage", damaged, new), _records_of(new)
-        is_harmful, is_silent = reads.results != self._right, self._is_silently_wrong(reads)
+        is_silent = self._is_silently_wrong(reads)
         observed = {
             "harmful": is_harmful,
+            "saved": saved is ExitStatus.DONE,
             "stale" if what.kind == OLD_PAGE else "unnoticed": is_silent,
             "silent": is_silent and self._is_silently_wrong(reads_of(copy("small"))),
             "missed": is_harmful and scrubbed is not ExitStatus.ANSWER_IS_NO,
