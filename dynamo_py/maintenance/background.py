@@ -289,6 +289,7 @@ class Background:
             self.cleanup.notify()
         self.exchange_scheduler.on_view(view)
         self.index_builder.on_view(view)
+        self.scrubber.on_view(view)
         self.hint_delivery.notify()
 
     def on_placement(self, before: Placement) -> None:

@@ -434,8 +434,9 @@ class _Execution:
         self._check_nodes()
 
     def _check_nodes(self) -> None:
-        for node in self.sim.nodes.values():
-            node._check()
+        for host in self.sim.hosts:
+            if host.node is not None and not host.rows.zeroed:  # The checks read all rows.
+                host.node._check()
         for monitor in self.monitors:
             self.violations += monitor.check()[:SHOWN_MAX]
 

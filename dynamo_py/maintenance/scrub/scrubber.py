@@ -20,6 +20,7 @@ from itertools import islice
 
 import trio
 
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import StorageError
 from dynamo_py.maintenance.scrub.damage import KnownDamage, is_replica_state
 from dynamo_py.runtime.environment import Offload
@@ -87,6 +88,11 @@ class Scrubber:
         """Scrub a part in which a read has found damage, unless that is known."""
         if StorePart(space, partition) not in self.damage.parts:
             self._suspect(StorePart(space, partition))
+
+    def on_view(self, view: ClusterView) -> None:
+        """Make reads verify their misses as long as there are no other replicas."""
+        if self._tables is not None:
+            self._tables.set_only_replica(is_only=len(view.route(0).primaries) <= 1)
 
     def on_commit_failure(self) -> None:
         """Record a malformed page that a checkpoint has met. This works before `run`, too."""

@@ -100,6 +100,9 @@ class PartScrub(Protocol):
     def distrust_misses(self, partitions: Iterable[int]) -> None:
         """Verify every miss in these partitions."""
 
+    def set_only_replica(self, *, is_only: bool) -> None:
+        """Set whether reads verify their misses in all partitions."""
+
     def record(self, verdicts: Sequence[tuple[StorePart, Integrity]], now_ms: int) -> None:
         """Store the results of scrubs."""
 
@@ -281,6 +284,10 @@ class TableScrub:
     def distrust_misses(self, partitions: Iterable[int]) -> None:
         """Verify every miss in these partitions, even for a write or next to a large value."""
         self._tables.suspect_partitions = frozenset(partitions)
+
+    def set_only_replica(self, *, is_only: bool) -> None:
+        """Set whether reads verify their misses in all partitions, because no quorum would."""
+        self._tables.is_only_replica = is_only
 
     def record(self, verdicts: Sequence[tuple[StorePart, Integrity]], now_ms: int) -> None:
         """Store the results of scrubs, if the disk allows it."""

@@ -107,6 +107,8 @@ RANGE_CHECKED_MIN = 8
 
 NEIGHBOUR_BYTES_MAX = 16 * 1024
 """Maximum size of a value that is read to verify a miss, in a partition without known damage."""
+VERIFIED_MISSES_MAX = 256
+"""Maximum number of missing keys that are remembered as verified."""
 PARTITION_BITS = 16
 """Number of bits in which SQLite stores the highest partition number."""
 
@@ -296,6 +298,10 @@ class SqliteTables:
         self._path = Path(path)
         self.suspect_partitions = frozenset[int]()
         """The partitions with damaged records, in which every miss is verified in full."""
+        self.is_only_replica = True
+        """Whether reads verify their misses in all partitions, because no quorum would."""
+        self._verified: set[KeyAddress] = set()
+        """Recently verified misses. A strong put looks its key up several times."""
         self.is_replaced: Callable[[Address], bool] = lambda address: False
         """Returns whether a commit log has a newer version of a row."""
         with opening(self._path), ExitStack() as opened:
@@ -353,8 +359,16 @@ class SqliteTables:
         row = self._reader.row(_SELECT[space], (partition, key), has_value=True)
         if row is not None:
             return _checked_value(space, partition, key, row)
-        if not is_for_write and space is Space.RECORDS and self._damaged_at(space, partition, key):
-            raise Damaged(f"a damaged row of records may have had this key: {key!r:.80}")
+        if is_for_write or space is not Space.RECORDS:
+            return None
+        if self.is_only_replica or partition in self.suspect_partitions:
+            verified = self._verified  # A concurrent checkpoint replaces this set.
+            is_known = (partition, key) in verified and not self.suspect_partitions
+            if not is_known and self._damaged_at(space, partition, key):
+                raise Damaged(f"a damaged row of records may have had this key: {key!r:.80}")
+            if len(verified) >= VERIFIED_MISSES_MAX:
+                verified.clear()
+            verified.add((partition, key))
         return None
 
     def _damaged_at(self, space: Space, partition: int, key: bytes) -> list[bytes]:
@@ -363,7 +377,8 @@ class SqliteTables:
         A search that a damaged row has misled always ends next to that row. Raises `DamagedStore`
         if the row has lost its partition or has no key, because no write can replace such a row.
         """
-        size_max = math.inf if partition in self.suspect_partitions else NEIGHBOUR_BYTES_MAX
+        is_suspect = space is Space.RECORDS and partition in self.suspect_partitions
+        size_max = math.inf if is_suspect else NEIGHBOUR_BYTES_MAX
         rows = self._reader.rows(_NEIGHBOURS[space], (partition, key, size_max))
         if self._reader.met_stray.is_set():
             self._reader.met_stray.clear()
@@ -390,6 +405,7 @@ class SqliteTables:
         """Return several records, with one query per `READ_ROWS_MAX`. See `Engine.get_records`."""
         if suspects := self.suspect_partitions:
             addresses = [each for each in addresses if each[0] not in suspects]
+        is_trusted = is_for_write or not self.is_only_replica
         if len(addresses) == 1:  # The query for a single row is cheaper.
             try:
                 return {addresses[0]: self.get(Space.RECORDS, *addresses[0], is_for_write)}
@@ -414,7 +430,7 @@ class SqliteTables:
                     size_bytes += len(value)
                 else:
                     found.pop(address, None)
-        if not is_for_write and None in found.values():
+        if not is_trusted and None in found.values():
             for address in [each for each, value in found.items() if value is None]:
                 if self._damaged_at(space, *address):
                     del found[address]
@@ -470,7 +486,7 @@ class SqliteTables:
                 longer = self._scan_with_damage(space, partition, searched, left, limit)
                 if len(longer.rows) > len(page.rows):
                     page, outside = longer, [*outside, misplaced]
-        if not (outside or page.damaged_keys):
+        if self.is_only_replica and not (outside or page.damaged_keys):
             outside = self._damaged_at_ends(space, partition, left, page)
         if not outside:
             return page
@@ -792,6 +808,7 @@ class SqliteTables:
 
     def _invalidate(self) -> None:
         self._reader.invalidate()
+        self._verified = set()
         self._is_known = False
 
     def _write_mark(self, sequence: int | None) -> None:

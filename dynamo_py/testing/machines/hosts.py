@@ -14,7 +14,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -345,7 +345,13 @@ class Host:
         files = self.disk.boot()
         self._world.on_disk_change(self)
         try:
-            with self._process, self._open_storage(environment, files) as storage:
+            with (
+                self._process,
+                self._open_storage(environment, files) as storage,
+                ExitStack() as end,
+            ):
+                # Closing the storage may set it aside, which the monitors see.
+                end.callback(setattr, self, "node", None)
                 starting = node_type(self.config, environment, storage)
                 starting.unexpected_errors.are_fatal = True  # A bug must fail the run.
                 async with starting.running() as node:

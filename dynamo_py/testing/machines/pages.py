@@ -96,5 +96,8 @@ class SimulatedScrub:
     def distrust_misses(self, partitions: Iterable[int]) -> None:
         """Do nothing, because a lookup of a damaged key always fails here."""
 
+    def set_only_replica(self, *, is_only: bool) -> None:
+        """Do nothing, for the same reason."""
+
     def record(self, verdicts: Sequence[tuple[StorePart, Integrity]], now_ms: int) -> None:
         """Do nothing, because every start scrubs the whole simulated store."""
