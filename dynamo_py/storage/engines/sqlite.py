@@ -411,11 +411,7 @@ class SqliteTables:
                 return {addresses[0]: self.get(Space.RECORDS, *addresses[0], is_for_write)}
             except Damaged:
                 return {}
-        if (
-            is_for_write
-            and len(addresses) >= RANGE_CHECKED_MIN
-            and self._are_ranges_empty(addresses)
-        ):
+        if is_trusted and len(addresses) >= RANGE_CHECKED_MIN and self._are_ranges_empty(addresses):
             return dict.fromkeys(addresses)
         found: FoundRecords = {}
         space, size_bytes = Space.RECORDS, 0

@@ -52,9 +52,9 @@ BATCH_HEAD_BYTES = 16
 class Reads(NamedTuple):
     """The result of reading a whole store."""
 
-    results: dict[tuple[str, str], object]
+    results: dict[tuple[str, str | bytes], object]
     """The result of each read that has not failed."""
-    degraded: set[tuple[str, str]]
+    degraded: set[tuple[str, str | bytes]]
 
 
 class SingleTrials:
