@@ -11,6 +11,7 @@ import trio
 
 from dyn_cli.cluster.repair import _check
 from dynamo_py.config import SecurityConfig
+from dynamo_py.diagnosis import stopping
 from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.examination import examine
@@ -208,5 +209,21 @@ def test_a_node_whose_disk_hangs_is_not_ready_and_may_itself_be_drained():
         assert (await sim.store.admin.status()).warnings[0].startswith("n3: the disk hangs")
         await sim.store.admin.drain("n3")
         assert sim.nodes[3].is_drained
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("commit_s", [1.8, 4])
+def test_the_first_probe_finds_a_disk_that_is_too_slow_to_complete_it(commit_s):
+    async def main(sim):
+        await trio.sleep(5)
+        sim.host(3).disk_delays_s.append(commit_s)
+        if commit_s < stopping.PROBE_S:
+            with pytest.raises(WrongState, match="n3 has a disk that takes"):
+                await sim.store.admin.drain("n1")
+        assert await warnings(sim) == [("slow_disk", "disk of n3")]
+        sim.host(3).disk_delays_s.clear()
+        await trio.sleep(5)
+        assert await warnings(sim) == []
 
     simulation(nodes=3, partitions=8).run(main)

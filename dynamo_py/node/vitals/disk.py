@@ -21,6 +21,9 @@ SAMPLES_MAX = 180
 TREND_PERIODS = 3
 TREND_S_MIN = 120.0
 """Minimum time that the samples must cover to show a trend."""
+LONG_COMMIT_S = 0.5
+"""If a probe's latest commit took this long, it is reported without waiting for the median. On such
+a disk, the median would consist of older commits until long after the caller has given up."""
 
 
 class DiskMeter:
@@ -29,6 +32,7 @@ class DiskMeter:
     def __init__(self, store: Committer, directory: Path | None) -> None:
         self._store, self._directory = store, directory
         self._free: deque[tuple[float, int]] = deque(maxlen=SAMPLES_MAX)
+        self._long_commit_s = 0.0
 
     def sample(self, now_s: float) -> None:
         """Record the free space."""
@@ -40,15 +44,24 @@ class DiskMeter:
         # A failure reaches the report through the store's own state.
         with trio.move_on_after(HUNG_S), suppress(DynamoError):
             for _ in range(0 if store.why_hung else RECENT_COMMITS):
-                store.submit([PROBE_REMOVAL], None)
-                await store.drain(durable=True)
+                took_s = await self._timed_commit()
+                self._long_commit_s = took_s if took_s >= LONG_COMMIT_S else 0.0
+            self._long_commit_s = 0.0  # The median is up to date now.
+
+    async def _timed_commit(self) -> float:
+        """Sync a commit, and return the mean duration of the commits that ended meanwhile."""
+        durations = self._store.durations
+        count, sum_s = durations.total, durations.sum_s
+        self._store.submit([PROBE_REMOVAL], None)
+        await self._store.drain(durable=True)
+        return (durations.sum_s - sum_s) / max(1, durations.total - count)
 
     def report(self) -> DiskVitals:
         """Return the current measurements."""
         store, (used_bytes, free_bytes) = self._store, self._space()
         rate = steady_fall(self._free)
         return DiskVitals(
-            round(store.recent_commit_s * 1000),
+            round(max(store.recent_commit_s, self._long_commit_s) * 1000),
             round(store.wait_s * 1000),
             used_bytes,
             free_bytes,
