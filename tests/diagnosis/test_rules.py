@@ -150,3 +150,22 @@ def test_only_a_steady_fall_of_the_free_space_is_a_trend(free, rate):
 def test_a_key_cannot_change_the_command_of_a_remedy(key):
     words = shlex.split(key_command("get", b"b\0" + key.encode()).strip("`"))
     assert words[4:] == (["--", key] if key.startswith("-") else [key])
+
+
+@pytest.mark.parametrize(
+    ("sides", "expected"),
+    [
+        (["ab", "cde"], "warning broken_link: network from a and b to c, d and e"),
+        (["ab", "cd"], "critical broken_link: network from a and b to c and d"),
+        (["a", "b", "c"], "critical broken_link: network between a, b and c"),
+        (["a", "b", "cde"], "warning broken_link: network of a; warning broken_link: network of b"),
+        (
+            ["abcdefg", "hijklmnop"],
+            "warning broken_link: network from a, b, c and 4 more to h, i, j and 6 more",
+        ),
+    ],
+)
+def test_a_network_partition_is_one_finding_and_critical_without_a_majority(sides, expected):
+    names = "".join(sides)
+    vitals = [report(n, unreachable=sorted({*names} - {*side})) for side in sides for n in side]
+    assert lines(list(map(member, names)), vitals) == expected

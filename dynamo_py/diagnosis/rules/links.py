@@ -1,7 +1,8 @@
 """Links that are broken, lossy or slow, and regions that are behind.
 
 Each node reports its own links. If several bad links have a node in common, that node's network is
-the culprit. The remaining bad links between two regions count as a single link.
+the culprit. The bad links between two regions, or between the two sides of a network partition,
+count as a single link.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import NAMED_MAX, command, listed, share, span
 
@@ -47,10 +48,27 @@ def findings(found: Situation) -> Iterator[Finding]:
         for pair, fault in _faults(found).items()
         if _is_local(pair, found) or explained.isdisjoint(pair)
     }
+    stranded = _without_majority(faults, found)
     for _ in range(BLAMED_MAX):
         if faults:
             culprit, pairs = _likeliest_culprit(faults, found)
-            yield _finding(culprit, {pair: faults.pop(pair) for pair in pairs})
+            yield _finding(culprit, {pair: faults.pop(pair) for pair in pairs}, stranded)
+
+
+def _without_majority(faults: Mapping[Pair, _Fault], found: Situation) -> set[str]:
+    """Return the running nodes of the regions in which no node reaches a majority."""
+    cut = Counter(
+        name
+        for pair, fault in faults.items()
+        if fault.code is Code.BROKEN_LINK and _is_local(pair, found)
+        for name in pair
+    )
+    stranded: set[str] = set()
+    for region, members in Counter(node.region for node in found.nodes).items():
+        running = [n.name for n in found.nodes if n.region == region and n not in found.down]
+        if all(cut[name] and 2 * (len(running) - cut[name]) <= members for name in running):
+            stranded.update(running)
+    return stranded
 
 
 def _regions_of(pair: Pair, found: Situation) -> Pair:
@@ -108,6 +126,11 @@ def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple
     if count == 1:
         return f"link between {listed(own[0])}", own
     others = {each for pair in own for each in pair} - {name}
+    linked = Counter(each for pair in faults if others.intersection(pair) for each in pair)
+    side = {each for each in linked.keys() - others if linked[each] == count}
+    if len(side) > 1:  # These nodes all have bad links to the same other nodes.
+        culprit = f"network from {listed(sorted(side))} to {listed(sorted(others))}"
+        return culprit, [pair for pair in faults if side.intersection(pair)]
     if all(counts[each] == count for each in others):  # No node is worse than the others.
         pairs = [pair for pair in faults if others.intersection(pair)]
         names = sorted({each for pair in pairs for each in pair})
@@ -115,7 +138,7 @@ def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple
     return f"network of {name}", own
 
 
-def _finding(culprit: str, faults: Mapping[Pair, _Fault]) -> Finding:
+def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) -> Finding:
     codes = {each.code for each in faults.values()}
     if Code.LOSSY_LINK in codes or Code.BROKEN_LINK not in codes:
         code = Code.LOSSY_LINK if Code.LOSSY_LINK in codes else Code.SLOW_LINK
@@ -127,7 +150,9 @@ def _finding(culprit: str, faults: Mapping[Pair, _Fault]) -> Finding:
     if len(evidence) > NAMED_MAX:
         evidence[NAMED_MAX:] = [f"{len(evidence)} links are affected"]
     nodes = tuple(sorted({name for pair in faults for name in pair}))
-    return Finding(code, Severity.WARNING, culprit, "; ".join(evidence), remedy, nodes)
+    if is_outage := Code.BROKEN_LINK in codes and stranded.issuperset(nodes):
+        evidence.append("no node reaches a majority")
+    return Finding(code, critical_if(is_outage), culprit, "; ".join(evidence), remedy, nodes)
 
 
 def _regions_behind(found: Situation) -> Iterator[Finding]:
