@@ -227,3 +227,17 @@ def test_the_first_probe_finds_a_disk_that_is_too_slow_to_complete_it(commit_s):
         assert await warnings(sim) == []
 
     simulation(nodes=3, partitions=8).run(main)
+
+
+def test_the_remedy_for_a_lost_node_works_in_a_cluster_that_cannot_shrink():
+    async def main(sim):
+        sim.crash(3)
+        await trio.sleep(10)
+        assert "`dyn-cli cluster replace n3 NEW`" in (await findings(sim))[0].remedy
+        sim.add()
+        await trio.sleep(10)
+        await sim.store.admin.replace("n3", "n4")
+        await trio.sleep(10)
+        assert await warnings(sim) == []
+
+    simulation(nodes=3, partitions=8).run(main)
