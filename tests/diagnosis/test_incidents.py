@@ -142,6 +142,10 @@ def test_a_distant_region_is_named_only_when_it_is_cut_off():
         sim.cut("us")
         await trio.sleep(90)
         assert await warnings(sim) == [("node_down", "region us")]
+        sim.heal()
+        sim.crash(5)
+        await trio.sleep(20)
+        assert (await findings(sim))[0][:3] == ("node_down", Severity.CRITICAL, "node n5")
 
     simulation(regions={"eu": 3, "us": 2}, partitions=8, far_s=0.1).run(main)
 

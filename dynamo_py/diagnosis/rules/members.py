@@ -84,11 +84,13 @@ def _down_elsewhere(down: Sequence[NodeStatus], region: Region) -> Finding:
     """A node of another region that seems to be down may be behind a broken link."""
     names = tuple(node.name for node in down)
     remedy = f"start {listed(names)}, or repair the link to region {region.name}"
-    is_needed = region.is_home and 2 * len(down) >= len(region.nodes)
-    if is_needed:
+    lacks_majority, is_silent = 2 * len(down) >= len(region.nodes), len(down) == len(region.nodes)
+    if lacks_majority and region.is_home:
         remedy += ", because strong buckets and locks need that region"
-    culprit = f"region {region.name}" if len(down) == len(region.nodes) else named("node", names)
-    return Finding(Code.NODE_DOWN, critical_if(is_needed), culprit, _outage(down), remedy, names)
+    culprit = f"region {region.name}" if is_silent else named("node", names)
+    # A region that is entirely silent may just be cut off, and still serve its own clients.
+    severity = critical_if(lacks_majority and (region.is_home or not is_silent))
+    return Finding(Code.NODE_DOWN, severity, culprit, _outage(down), remedy, names)
 
 
 def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
