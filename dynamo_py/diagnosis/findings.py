@@ -34,6 +34,7 @@ class Code(StrEnum):
     DISK_FILLING = auto()
     NODE_DRAINED = auto()
     NOT_SERVING = auto()
+    NODE_WARNING = auto()
     DUPLICATE_NAME = auto()
     STUCK_CHANGE = auto()
     SIBLINGS = auto()

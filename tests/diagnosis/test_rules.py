@@ -35,8 +35,8 @@ def report(name, **fields):
     return NodeVitals(name, 10**8, settings={"durability": '"commit"'})._replace(**fields)
 
 
-def lines(nodes, vitals, activity=()):
-    status = Status("c", 1, "", True, nodes, [], 8 * len(nodes), 3)
+def lines(nodes, vitals, activity=(), **fields):
+    status = Status("c", 1, "", True, nodes, [], 8 * len(nodes), 3, **fields)
     found = diagnose(Situation(status, vitals=vitals, activity=activity))
     return "; ".join(f"{f.severity.name.lower()} {f.code}: {f.culprit}" for f in found)
 
@@ -169,3 +169,9 @@ def test_a_network_partition_is_one_finding_and_critical_without_a_majority(side
     names = "".join(sides)
     vitals = [report(n, unreachable=sorted({*names} - {*side})) for side in sides for n in side]
     assert lines(list(map(member, names)), vitals) == expected
+
+
+def test_the_warning_of_an_older_node_is_not_reduced_to_a_note():
+    nodes = [*THREE[:2], member("n3", release="0.4")]
+    found = lines(nodes, [report("n1"), report("n2")], warnings=["n3: fsync failed"])
+    assert found == "warning node_warning: node n3; note not_examined: node n3"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
@@ -30,6 +30,7 @@ def findings(found: Situation) -> Iterator[Finding]:
         if node not in found.down:
             yield from _of_running_node(node, found)
     yield from _not_examined(found)
+    yield from _own_warnings(found)
     for name, count in Counter(node.name for node in found.nodes).items():
         if count > 1:
             ids = listed([node.id for node in found.nodes if node.name == name])
@@ -133,3 +134,15 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
         culprit, evidence = named("node", silent), "no measurements have arrived in time"
         remedy = f"run `dyn-cli doctor` again, and check the load of {listed(silent)}"
         yield Finding(Code.NOT_EXAMINED, Severity.NOTE, culprit, evidence, remedy, silent)
+
+
+def _own_warnings(found: Situation) -> Iterator[Finding]:
+    """Pass on the warnings of nodes without vitals. Such a text can even mean a failed disk."""
+    nodes: defaultdict[str, list[str]] = defaultdict(list)
+    for warning in found.status.warnings:
+        name, _, text = warning.partition(": ")
+        if name in found.status_of and name not in found.vitals_of:
+            nodes[text].append(name)
+    for text, names in nodes.items():
+        remedy = f"read the log of {listed(names)}, and resolve the warning: {text}"
+        yield Finding(Code.NODE_WARNING, Severity.WARNING, named("node", names), text, remedy)

@@ -59,14 +59,11 @@ def _difference(name: str, by_node: Mapping[str, str]) -> Finding:
 
 
 def _other_warnings(found: Situation) -> Iterator[Finding]:
-    """Yield the warnings of the status that no other rule covers."""
+    """Yield the status's warnings about the whole cluster, and the nodes' notes."""
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for warning in found.status.warnings:
-        name, _, text = warning.partition(": ")
-        if name not in found.status_of:
+        if warning.partition(": ")[0] not in found.status_of:
             nodes[warning] = []
-        elif name not in found.vitals_of:
-            nodes[text].append(name)
     for name, vitals in found.vitals_of.items():
         for text in vitals.notes:
             nodes[text].append(name)
