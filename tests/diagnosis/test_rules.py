@@ -175,3 +175,10 @@ def test_the_warning_of_an_older_node_is_not_reduced_to_a_note():
     nodes = [*THREE[:2], member("n3", release="0.4")]
     found = lines(nodes, [report("n1"), report("n2")], warnings=["n3: fsync failed"])
     assert found == "warning node_warning: node n3; note not_examined: node n3"
+
+
+def test_the_old_locks_of_leaders_do_not_hide_a_stuck_lock():
+    locks = [HeldLock(LOCK_PREFIX + b"leader%d" % number, "h", 10**9, 1, 9) for number in range(3)]
+    locks.append(HeldLock(LOCK_PREFIX + b"job", "h", 10**6, 1, 9))
+    activity = NodeActivity("n1", 1000, [], [], 0, [], [], [], [], [], locks=locks)
+    assert "warning stuck_lock: lock job" in lines(THREE, [], [activity])

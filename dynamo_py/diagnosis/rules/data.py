@@ -37,7 +37,7 @@ STUCK_LOCK_MS = 60_000
 
 
 def findings(found: Situation) -> Iterator[Finding]:
-    """Yield the findings about keys, groups, buckets and locks, at most `NAMED_MAX` of each."""
+    """Yield the findings about locks, and about at most `NAMED_MAX` keys, groups and buckets."""
     yield from _siblings(found)
     yield from _large_groups(found)
     yield from _growing_buckets(found)
@@ -107,8 +107,9 @@ def _stuck_locks(found: Situation) -> Iterator[Finding]:
     oldest: dict[bytes, HeldLock] = {}
     for lock in sorted(locks, key=lambda each: -each.age_ms):
         oldest.setdefault(lock.key, lock)
-    for lock in list(oldest.values())[:NAMED_MAX]:
-        if lock.age_ms >= NOTED_LOCK_MS:
+    for place, lock in enumerate(oldest.values()):
+        # Only notes are limited, because the oldest locks are often held on purpose, by leaders.
+        if lock.age_ms >= (NOTED_LOCK_MS if place < NAMED_MAX else STUCK_LOCK_MS):
             name = shown_key(lock.key.removeprefix(LOCK_PREFIX))
             yield Finding(
                 Code.STUCK_LOCK,
