@@ -45,9 +45,8 @@ def diagnose(found: Situation) -> list[Finding]:
         (each for each in findings if not _is_explained(each, findings)),
         key=lambda each: (-each.severity, _ORDER[each.code]),
     )
-    waiting = progress.waiting_work(found)
     for place, cause in enumerate(causes):
-        if waiting and cause.code in _OUTAGES:
+        if cause.code in _OUTAGES and (waiting := progress.waiting_work(found, cause.nodes)):
             evidence = f"{cause.evidence}; this holds up {listed(waiting)}"
             causes[place] = cause._replace(evidence=evidence)
     return causes

@@ -233,3 +233,10 @@ def test_each_region_is_judged_separately(down, remote, tone, task):
     assert (found.tone, len(found.todo)) == (tone, bool(task))
     assert task in "".join(found.todo)
     assert "3 replicas in eu" in found.text
+
+
+def test_hints_are_blamed_only_on_the_node_that_they_wait_for():
+    nodes = [node("n1", disk_full=True), *five(state="down")[1:]]
+    full, down = summary_of(*nodes, hints=hints_for("n3")).findings
+    assert "156 hinted writes" in down.evidence
+    assert "hinted" not in full.evidence

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from dynamo_py.cluster.changes.staging import STAGED_ADVICE
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
@@ -30,12 +30,12 @@ def findings(found: Situation) -> Iterator[Finding]:
         yield Finding(Code.CHANGE_STAGED, Severity.NOTE, "cluster", evidence, remedy)
 
 
-def waiting_work(found: Situation) -> list[str]:
-    """Describe the work that cannot finish during an outage."""
+def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
+    """Describe the work that cannot finish during an outage of ``nodes``."""
     work = [change] if (change := _change(found)[0]) else []
     if any(line.startswith("tombstones of ") for line in found.status.waiting_for):
         work.append("the purging of deleted keys")
-    if hints := sum(kept.hints for kept in found.hints.kept):
+    if hints := sum(kept.hints for kept in found.hints.kept if kept.target in nodes):
         work.append(f"the delivery of {counted(hints, 'hinted write')}")
     return work
 
