@@ -238,7 +238,7 @@ def test_the_remedy_for_a_lost_node_works_in_a_cluster_that_cannot_shrink():
         sim.crash(3)
         await trio.sleep(10)
         assert "`dyn-cli cluster replace n3 NEW`" in (await findings(sim))[0].remedy
-        sim.add()
+        sim.add(is_staged=True)
         await trio.sleep(10)
         await sim.store.admin.replace("n3", "n4")
         await trio.sleep(10)

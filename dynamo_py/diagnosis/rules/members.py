@@ -72,7 +72,7 @@ def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
     elif sum(node.tokens > 0 and node not in down for node in found.local) < found.copies:
         # `cluster remove` refuses to leave fewer nodes than replicas.
         replace = command("cluster", "replace", "NODE" if down[1:] else names[0], "NEW")
-        remedy += f"; if a node is permanently lost, start a new one and run {replace}"
+        remedy += f"; if a node is permanently lost, start NEW with --stage and run {replace}"
     elif not down[1:]:
         remedy += f", or run {command('cluster', 'remove', *names)} if it is permanently lost"
     elif min(map(outage_ms, down)) >= BRIEF_OUTAGE_MS:  # Removing several nodes can lose data.
