@@ -12,7 +12,7 @@ import trio
 
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.diagnosis.situation import NO_HINTS, NO_LOSS, Situation
-from dynamo_py.errors import DynamoError, ProtocolError
+from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, ProtocolError
 from dynamo_py.storage.disk_health import HUNG_S
 from dynamo_py.wire.client.activity import GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetStatus, GetSync, GetTransfers, NodeStatus
@@ -115,10 +115,10 @@ async def _ask_all(
     requests: Requests, nodes: Sequence[NodeStatus], timeout_s: float, asked: GetVitals
 ) -> Vitals:
     """Ask one node for the vitals of all, and then ask the missing nodes directly."""
-    try:
-        found = list((await ask_for(requests, asked, timeout_s=timeout_s)).nodes)
-    except ProtocolError:  # All nodes run an older release.
-        return Vitals([])
+    found: list[NodeVitals] = []
+    # All nodes may run an older release, apart from those that hang.
+    with suppress(ProtocolError, NodeUnavailable, DeadlineExceeded):
+        found += (await ask_for(requests, asked, timeout_s=timeout_s)).nodes
     own, answered = GetVitals(asked.probe_age_ms, is_local=True), {each.node for each in found}
 
     async def ask_directly(address: str) -> None:

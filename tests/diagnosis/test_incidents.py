@@ -16,8 +16,9 @@ from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.examination import examine
 from dynamo_py.diagnosis.findings import Severity
-from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.errors import DynamoError, ProtocolError, WrongState
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.server.admin.administration import Administration
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.vitals import RecordBackup
 
@@ -244,4 +245,19 @@ def test_the_remedy_for_a_lost_node_works_in_a_cluster_that_cannot_shrink():
         await trio.sleep(10)
         assert await warnings(sim) == []
 
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_node_that_hangs_is_named_although_the_others_know_no_vitals(monkeypatch):
+    async def reject(self, view, asked):
+        raise ProtocolError("unknown message")
+
+    async def main(sim):
+        sim.pause(3)
+        await trio.sleep(1)
+        async with sim.client("doctor") as store:
+            found = await examine(store.low_level.requests, 5)
+        assert diagnose(found)[0][:3] == ("node_down", Severity.WARNING, "node n3")
+
+    monkeypatch.setattr(Administration, "_vitals", reject)
     simulation(nodes=3, partitions=8).run(main)
