@@ -77,8 +77,9 @@ groups:
         expr: >-
           dynamo_disk_used_bytes > 0.85 * (dynamo_disk_used_bytes + dynamo_disk_free_bytes)
           or (dynamo_disk_used_bytes > dynamo_disk_free_bytes
-          and predict_linear(dynamo_disk_free_bytes[1h], 6 * 3600) < 0)
-        for: 10m
+          and predict_linear(dynamo_disk_free_bytes[10m], 6 * 3600) < 0)
+        # This is longer than the range above, so that a single large file does not count as a trend.
+        for: 15m
         labels: {severity: ticket}
         annotations:
           summary: "The disk of {{ $labels.instance }} is 85% full, or will be full within six hours"
