@@ -11,12 +11,14 @@ import trio
 
 from dyn_cli.cluster.repair import _check
 from dynamo_py.config import SecurityConfig
+from dynamo_py.diagnosis import stopping
 from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.examination import examine
 from dynamo_py.diagnosis.findings import Severity
-from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.errors import DynamoError, ProtocolError, WrongState
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.server.admin.administration import Administration
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.vitals import RecordBackup
 
@@ -141,6 +143,10 @@ def test_a_distant_region_is_named_only_when_it_is_cut_off():
         sim.cut("us")
         await trio.sleep(90)
         assert await warnings(sim) == [("node_down", "region us")]
+        sim.heal()
+        sim.crash(5)
+        await trio.sleep(20)
+        assert (await findings(sim))[0][:3] == ("node_down", Severity.CRITICAL, "node n5")
 
     simulation(regions={"eu": 3, "us": 2}, partitions=8, far_s=0.1).run(main)
 
@@ -209,4 +215,49 @@ def test_a_node_whose_disk_hangs_is_not_ready_and_may_itself_be_drained():
         await sim.store.admin.drain("n3")
         assert sim.nodes[3].is_drained
 
+    simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("commit_s", [1.8, 4])
+def test_the_first_probe_finds_a_disk_that_is_too_slow_to_complete_it(commit_s):
+    async def main(sim):
+        await trio.sleep(5)
+        sim.host(3).disk_delays_s.append(commit_s)
+        if commit_s < stopping.PROBE_S:
+            with pytest.raises(WrongState, match="n3 has a disk that takes"):
+                await sim.store.admin.drain("n1")
+        assert await warnings(sim) == [("slow_disk", "disk of n3")]
+        sim.host(3).disk_delays_s.clear()
+        await trio.sleep(5)
+        assert await warnings(sim) == []
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_the_remedy_for_a_lost_node_works_in_a_cluster_that_cannot_shrink():
+    async def main(sim):
+        sim.crash(3)
+        await trio.sleep(10)
+        assert "`dyn-cli cluster replace n3 NEW`" in (await findings(sim))[0].remedy
+        sim.add(is_staged=True)
+        await trio.sleep(10)
+        await sim.store.admin.replace("n3", "n4")
+        await trio.sleep(10)
+        assert await warnings(sim) == []
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_node_that_hangs_is_named_although_the_others_know_no_vitals(monkeypatch):
+    async def reject(self, view, asked):
+        raise ProtocolError("unknown message")
+
+    async def main(sim):
+        sim.pause(3)
+        await trio.sleep(1)
+        async with sim.client("doctor") as store:
+            found = await examine(store.low_level.requests, 5)
+        assert diagnose(found)[0][:3] == ("node_down", Severity.WARNING, "node n3")
+
+    monkeypatch.setattr(Administration, "_vitals", reject)
     simulation(nodes=3, partitions=8).run(main)

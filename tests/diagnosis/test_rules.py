@@ -35,8 +35,8 @@ def report(name, **fields):
     return NodeVitals(name, 10**8, settings={"durability": '"commit"'})._replace(**fields)
 
 
-def lines(nodes, vitals, activity=()):
-    status = Status("c", 1, "", True, nodes, [], 8 * len(nodes), 3)
+def lines(nodes, vitals, activity=(), **fields):
+    status = Status("c", 1, "", True, nodes, [], 8 * len(nodes), 3, **fields)
     found = diagnose(Situation(status, vitals=vitals, activity=activity))
     return "; ".join(f"{f.severity.name.lower()} {f.code}: {f.culprit}" for f in found)
 
@@ -150,3 +150,35 @@ def test_only_a_steady_fall_of_the_free_space_is_a_trend(free, rate):
 def test_a_key_cannot_change_the_command_of_a_remedy(key):
     words = shlex.split(key_command("get", b"b\0" + key.encode()).strip("`"))
     assert words[4:] == (["--", key] if key.startswith("-") else [key])
+
+
+@pytest.mark.parametrize(
+    ("sides", "expected"),
+    [
+        (["ab", "cde"], "warning broken_link: network from a and b to c, d and e"),
+        (["ab", "cd"], "critical broken_link: network from a and b to c and d"),
+        (["a", "b", "c"], "critical broken_link: network between a, b and c"),
+        (["a", "b", "cde"], "warning broken_link: network of a; warning broken_link: network of b"),
+        (
+            ["abcdefg", "hijklmnop"],
+            "warning broken_link: network from a, b, c and 4 more to h, i, j and 6 more",
+        ),
+    ],
+)
+def test_a_network_partition_is_one_finding_and_critical_without_a_majority(sides, expected):
+    names = "".join(sides)
+    vitals = [report(n, unreachable=sorted({*names} - {*side})) for side in sides for n in side]
+    assert lines(list(map(member, names)), vitals) == expected
+
+
+def test_the_warning_of_an_older_node_is_not_reduced_to_a_note():
+    nodes = [*THREE[:2], member("n3", release="0.4")]
+    found = lines(nodes, [report("n1"), report("n2")], warnings=["n3: fsync failed"])
+    assert found == "warning node_warning: node n3; note not_examined: node n3"
+
+
+def test_the_old_locks_of_leaders_do_not_hide_a_stuck_lock():
+    locks = [HeldLock(LOCK_PREFIX + b"leader%d" % number, "h", 10**9, 1, 9) for number in range(3)]
+    locks.append(HeldLock(LOCK_PREFIX + b"job", "h", 10**6, 1, 9))
+    activity = NodeActivity("n1", 1000, [], [], 0, [], [], [], [], [], locks=locks)
+    assert "warning stuck_lock: lock job" in lines(THREE, [], [activity])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
@@ -30,6 +30,7 @@ def findings(found: Situation) -> Iterator[Finding]:
         if node not in found.down:
             yield from _of_running_node(node, found)
     yield from _not_examined(found)
+    yield from _own_warnings(found)
     for name, count in Counter(node.name for node in found.nodes).items():
         if count > 1:
             ids = listed([node.id for node in found.nodes if node.name == name])
@@ -68,6 +69,10 @@ def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
     has_majority = 2 * len(down) < len(found.local)
     if not has_majority:
         remedy += ", because a node that restarts will not serve until a majority is up"
+    elif sum(node.tokens > 0 and node not in down for node in found.local) < found.copies:
+        # `cluster remove` refuses to leave fewer nodes than replicas.
+        replace = command("cluster", "replace", "NODE" if down[1:] else names[0], "NEW")
+        remedy += f"; if a node is permanently lost, start NEW with --stage and run {replace}"
     elif not down[1:]:
         remedy += f", or run {command('cluster', 'remove', *names)} if it is permanently lost"
     elif min(map(outage_ms, down)) >= BRIEF_OUTAGE_MS:  # Removing several nodes can lose data.
@@ -80,11 +85,13 @@ def _down_elsewhere(down: Sequence[NodeStatus], region: Region) -> Finding:
     """A node of another region that seems to be down may be behind a broken link."""
     names = tuple(node.name for node in down)
     remedy = f"start {listed(names)}, or repair the link to region {region.name}"
-    is_needed = region.is_home and 2 * len(down) >= len(region.nodes)
-    if is_needed:
+    lacks_majority, is_silent = 2 * len(down) >= len(region.nodes), len(down) == len(region.nodes)
+    if lacks_majority and region.is_home:
         remedy += ", because strong buckets and locks need that region"
-    culprit = f"region {region.name}" if len(down) == len(region.nodes) else named("node", names)
-    return Finding(Code.NODE_DOWN, critical_if(is_needed), culprit, _outage(down), remedy, names)
+    culprit = f"region {region.name}" if is_silent else named("node", names)
+    # A region that is entirely silent may just be cut off, and still serve its own clients.
+    severity = critical_if(lacks_majority and (region.is_home or not is_silent))
+    return Finding(Code.NODE_DOWN, severity, culprit, _outage(down), remedy, names)
 
 
 def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
@@ -127,3 +134,15 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
         culprit, evidence = named("node", silent), "no measurements have arrived in time"
         remedy = f"run `dyn-cli doctor` again, and check the load of {listed(silent)}"
         yield Finding(Code.NOT_EXAMINED, Severity.NOTE, culprit, evidence, remedy, silent)
+
+
+def _own_warnings(found: Situation) -> Iterator[Finding]:
+    """Pass on the warnings of nodes without vitals. Such a text can even mean a failed disk."""
+    nodes: defaultdict[str, list[str]] = defaultdict(list)
+    for warning in found.status.warnings:
+        name, _, text = warning.partition(": ")
+        if name in found.status_of and name not in found.vitals_of:
+            nodes[text].append(name)
+    for text, names in nodes.items():
+        remedy = f"read the log of {listed(names)}, and resolve the warning: {text}"
+        yield Finding(Code.NODE_WARNING, Severity.WARNING, named("node", names), text, remedy)
