@@ -146,9 +146,10 @@ async def _noisy_writer(scene: Scene) -> Effect:
 
 async def _noisy_scanner(scene: Scene) -> Effect:
     await _start(scene)
-    await _fill(scene.admin, "reports", "k", 5000)
+    await _fill(scene.admin, "reports", "k", 1000)
     reports = (await scene.connect("bob")).bucket("reports")
-    return partial(_has_run, scene.load(lambda _: reports.count(), per_s=math.inf, in_flight=64), 1)
+    load = scene.load(lambda _: reports.count(timeout=SETTLE_S), per_s=math.inf, in_flight=64)
+    return partial(_has_run, load, 1)
 
 
 async def _growing_bucket(scene: Scene) -> Effect:
@@ -268,8 +269,8 @@ async def _region_behind(scene: Scene) -> Effect:
     photos = (await scene.connect("ann")).bucket("photos")
     # 1,600 kbit/s that cannot be compressed.
     scene.load(
-        lambda number: photos.overwrite(f"k{number % 2000}", os.urandom(5000)),
-        per_s=40,
+        lambda number: photos.overwrite(f"k{number % 500}", os.urandom(20_000)),
+        per_s=10,
         in_flight=4,
     )
 
