@@ -11,13 +11,27 @@ from typing import Protocol, TypeVar, cast
 import trio
 
 from dynamo_py.client.routing.requests import Requests, ask_for
-from dynamo_py.diagnosis.situation import NO_HINTS, NO_LOSS, Situation
-from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, ProtocolError
+from dynamo_py.diagnosis.rules.disks import SLOW_COMMIT_MS
+from dynamo_py.diagnosis.situation import ALL_IN_SYNC, NO_HINTS, NO_LOSS, NO_TRANSFERS, Situation
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    NodeUnavailable,
+    Overloaded,
+    ProtocolError,
+)
 from dynamo_py.storage.disk_health import HUNG_S
-from dynamo_py.wire.client.activity import GetActivity
-from dynamo_py.wire.client.cluster import GetHints, GetStatus, GetSync, GetTransfers, NodeStatus
+from dynamo_py.wire.client.activity import Activity, GetActivity
+from dynamo_py.wire.client.cluster import (
+    GetHints,
+    GetStatus,
+    GetSync,
+    GetTransfers,
+    NodeStatus,
+    Status,
+)
 from dynamo_py.wire.client.members import GetLoss
-from dynamo_py.wire.client.regions import GetRegions
+from dynamo_py.wire.client.regions import GetRegions, Regions
 from dynamo_py.wire.client.vitals import GetVitals, NodeVitals, Vitals
 from dynamo_py.wire.messages import Message, Request
 
@@ -29,11 +43,15 @@ POLL_S, POLL_S_MAX = 0.05, 0.5
 """Polling backs off exponentially from `POLL_S` to `POLL_S_MAX`."""
 DIRECT_S = 2.0
 """Timeout for a request to one particular node, which may itself wait 1 s for other nodes."""
+SECOND_PROBE_S = 1.0
+"""Pause before a probe that has to confirm a slow disk."""
+_UNANSWERED = (DeadlineExceeded, NodeUnavailable, Overloaded, ProtocolError)
+"""The errors of nodes that hang, are busy, or run a release without the report."""
 
 M = TypeVar("M", bound=Message)
 
 
-class Ask(Protocol):
+class ReportSource(Protocol):
     """Sends a request to a node, and returns the reply."""
 
     async def __call__(self, message: Request[M], /) -> M: ...
@@ -44,11 +62,12 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
 
     ``timeout_s`` applies to each request. Raises a `DynamoError` if no node answers.
     """
-    watched_until_s = trio.current_time() + WATCH_S
     status = await ask_for(requests, GetStatus(), timeout_s=timeout_s)
-    with suppress(ProtocolError):  # Release 0.1 measures no activity.
+    with suppress(*_UNANSWERED):
         await ask_for(requests, GetActivity(), timeout_s=timeout_s)
-    vitals = await vitals_of_all(requests, status.nodes, timeout_s, PROBE_S)
+    watched_until_s = trio.current_time() + WATCH_S
+    probe = partial(vitals_of_all, requests, status.nodes, timeout_s, PROBE_S)
+    vitals = await _with_second_opinion(probe)
     await trio.sleep_until(watched_until_s)
     addresses = {node.name: node.address for node in status.nodes}
     # The node that reaches the most members gives the most complete reports.
@@ -63,28 +82,55 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
         reporters.clear()
         return await ask_for(requests, message, timeout_s=timeout_s)
 
-    return await situation_with(vitals, ask)
+    with suppress(*_UNANSWERED):
+        status = await ask(GetStatus())
+    return await situation_with(status, vitals, ask)
 
 
-async def situation_with(vitals: Sequence[NodeVitals], ask: Ask) -> Situation:
+async def _with_second_opinion(
+    probe: Callable[[], Awaitable[list[NodeVitals]]],
+) -> list[NodeVitals]:
+    """Probe again if a disk seems slow, because a busy machine can delay a few commits."""
+    first = await probe()
+    commits_ms = {each.node: each.disk.commit_ms for each in first}
+    if not any(each.disk.commit_ms >= SLOW_COMMIT_MS and not each.is_probing for each in first):
+        return first
+    await trio.sleep(SECOND_PROBE_S)
+    return [
+        each._replace(disk=each.disk._replace(commit_ms=min(ms, commits_ms.get(each.node, ms))))
+        for each in await probe()
+        for ms in [each.disk.commit_ms]
+    ]
+
+
+async def situation_with(
+    status: Status, vitals: Sequence[NodeVitals], ask: ReportSource
+) -> Situation:
     """Collect the other reports. Each costs work on every node, so irrelevant ones are left out."""
-    status = await ask(GetStatus())
+    unanswered: list[str] = []
+
+    async def report(message: Request[M], default: M) -> M:
+        try:
+            return await ask(message)
+        except _UNANSWERED:
+            unanswered.append(type(message).__name__)
+            return default
+
     has_regions = len({node.region for node in status.nodes}) > 1
-    regions = (await ask(GetRegions())).regions if has_regions else []
+    regions = (await report(GetRegions(), Regions([]))).regions if has_regions else []
     found = Situation(status, regions=regions, vitals=vitals)
-    loss, activity = NO_LOSS, []
+    loss, has_hints = NO_LOSS, any(node.hints > 0 for node in status.nodes)
     if down := [node.name for node in found.down if node in found.local]:
         with suppress(DynamoError):  # A node may just have been removed, or share its name.
             loss = await ask(GetLoss(down))
-    with suppress(ProtocolError):
-        activity = (await ask(GetActivity())).nodes
     return replace(
         found,
-        hints=await ask(GetHints()) if any(node.hints > 0 for node in status.nodes) else NO_HINTS,
-        transfers=await ask(GetTransfers()),
-        sync=await ask(GetSync(compare=False)),
+        activity=(await report(GetActivity(), Activity([], []))).nodes,
+        hints=await report(GetHints(), NO_HINTS) if has_hints else NO_HINTS,
+        transfers=await report(GetTransfers(), NO_TRANSFERS),
+        sync=await report(GetSync(compare=False), ALL_IN_SYNC),
         loss=loss,
-        activity=activity,
+        unanswered=unanswered,
     )
 
 
@@ -117,7 +163,7 @@ async def _ask_all(
     """Ask one node for the vitals of all, and then ask the missing nodes directly."""
     found: list[NodeVitals] = []
     # All nodes may run an older release, apart from those that hang.
-    with suppress(ProtocolError, NodeUnavailable, DeadlineExceeded):
+    with suppress(*_UNANSWERED):
         found += (await ask_for(requests, asked, timeout_s=timeout_s)).nodes
     own, answered = GetVitals(asked.probe_age_ms, is_local=True), {each.node for each in found}
 

@@ -33,6 +33,8 @@ class Situation:
     """The regions, if there are several."""
     vitals: Sequence[NodeVitals] = ()
     activity: Sequence[NodeActivity] = ()
+    unanswered: Sequence[str] = ()
+    """The names of the requests for these reports that have failed."""
 
     @property
     def region(self) -> str:

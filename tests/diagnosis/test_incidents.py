@@ -261,3 +261,31 @@ def test_a_node_that_hangs_is_named_although_the_others_know_no_vitals(monkeypat
 
     monkeypatch.setattr(Administration, "_vitals", reject)
     simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_disk_that_is_slow_only_for_a_moment_is_no_finding():
+    async def main(sim):
+        async def stall():
+            sim.host(3).disk_delays_s.append(0.2)
+            await trio.sleep(1)
+            sim.host(3).disk_delays_s.clear()
+
+        async with background() as nursery:
+            nursery.start_soon(stall)
+            assert await warnings(sim) == []
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_nodes_that_freeze_during_the_examination_leave_it_incomplete():
+    async def main(sim):
+        async def freeze():
+            await trio.sleep(1)
+            for number in (1, 2, 3):
+                sim.pause(number)
+
+        async with background() as nursery:
+            nursery.start_soon(freeze)
+            assert (await findings(sim))[0].code == "not_examined"
+
+    simulation(nodes=3, partitions=8).run(main)

@@ -12,7 +12,7 @@ from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import key_command
 from dynamo_py.node.vitals.disk import steady_fall
 from dynamo_py.wire.client.activity import (
-    BucketSize,
+    BucketUsage,
     ClientLoad,
     HeldLock,
     KeyClient,
@@ -20,6 +20,7 @@ from dynamo_py.wire.client.activity import (
     NodeActivity,
 )
 from dynamo_py.wire.client.cluster import NodeStatus, Status
+from dynamo_py.wire.client.regions import Region
 from dynamo_py.wire.client.vitals import DiskVitals, ExpiringCertificate, LinkVitals, NodeVitals
 from dynamo_py.wire.locks import LOCK_PREFIX
 
@@ -114,8 +115,8 @@ def requests(user, **fields):
             "warning noisy_client: user bob at h",
         ),
         ({"clients": [requests(user, puts=9, busy_ms=10**6) for user in "ab"]}, ""),
-        ({"buckets": [BucketSize("b", 9 * MIB, 4 * MIB, 9000)]}, "note growing_bucket: bucket b"),
-        ({"buckets": [BucketSize("b", 10**6 * MIB, 4 * MIB, 9000)]}, ""),
+        ({"buckets": [BucketUsage("b", 9 * MIB, 4 * MIB, 9000)]}, "note growing_bucket: bucket b"),
+        ({"buckets": [BucketUsage("b", 10**6 * MIB, 4 * MIB, 9000)]}, ""),
         ({"locks": [HeldLock(LOCK_PREFIX + b"j", "h", 10**6, 1, 9)]}, "warning stuck_lock: lock j"),
         ({"locks": [HeldLock(LOCK_PREFIX + b"j", "h", 10**6, 0, 0)]}, ""),
     ],
@@ -182,3 +183,18 @@ def test_the_old_locks_of_leaders_do_not_hide_a_stuck_lock():
     locks.append(HeldLock(LOCK_PREFIX + b"job", "h", 10**6, 1, 9))
     activity = NodeActivity("n1", 1000, [], [], 0, [], [], [], [], [], locks=locks)
     assert "warning stuck_lock: lock job" in lines(THREE, [], [activity])
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "lost", "codes"),
+    [(20, 0, []), (90, 0, ["region_behind"]), (1, 9, ["lossy_link"]), (20, 9, ["region_behind"])],
+)
+def test_a_lagging_region_and_its_bad_link_are_one_finding(lag_s, lost, codes):
+    nodes = [member("a", region="eu"), member("x", region="us")]
+    status = Status("c", 1, "", True, nodes, [], 8, 1)
+    regions = [
+        Region("eu", "active", ["a"], is_local=True),
+        Region("us", "active", ["x"], lag_seconds=lag_s),
+    ]
+    vitals = [report("a", links=[LinkVitals("x", 150, 100, lost)]), report("x")]
+    assert [f.code for f in diagnose(Situation(status, regions=regions, vitals=vitals))] == codes

@@ -40,7 +40,8 @@ def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about locks, and about at most `NAMED_MAX` keys, groups and buckets."""
     yield from _siblings(found)
     yield from _large_groups(found)
-    yield from _growing_buckets(found)
+    if not found.transfers.left:  # A node cannot tell new data from data that it receives.
+        yield from _growing_buckets(found)
     yield from _stuck_locks(found)
 
 

@@ -26,6 +26,8 @@ LAG_FACTOR = 5
 """A link is slow only if a round trip takes this many times the lag of its nodes' event loops."""
 REGION_LAG_S_MAX = 60.0
 """A region with a greater lag needs attention, as in the alert `DynamoRegionBehind`."""
+BAD_LINK_LAG_S_MAX = 10.0
+"""The same for a region whose link is bad. A saturated link loses packets too."""
 BLAMED_MAX = 5
 """Maximum number of findings about links."""
 
@@ -40,12 +42,13 @@ class _Fault(NamedTuple):
 
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about the network."""
-    behind = list(_regions_behind(found))
+    faults = _faults(found)
+    behind = list(_regions_behind(faults, found))
     yield from behind
     explained = {name for each in behind for name in each.nodes}
     faults = {
         pair: fault
-        for pair, fault in _faults(found).items()
+        for pair, fault in faults.items()
         if _is_local(pair, found) or explained.isdisjoint(pair)
     }
     stranded = _without_majority(faults, found)
@@ -155,18 +158,24 @@ def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) ->
     return Finding(code, critical_if(is_outage), culprit, "; ".join(evidence), remedy, nodes)
 
 
-def _regions_behind(found: Situation) -> Iterator[Finding]:
+def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator[Finding]:
     down = {node.name for node in found.down}
     if any(2 * len(down.intersection(each.nodes)) >= len(each.nodes) > 0 for each in found.regions):
         return  # The outage explains the lag in both directions.
     for region in found.regions:
-        if region.state == "active" and region.lag_seconds > REGION_LAG_S_MAX:
+        causes = [
+            fault.evidence
+            for pair, fault in faults.items()
+            if not _is_local(pair, found) and region.name in _regions_of(pair, found)
+        ]
+        lag_s_max = BAD_LINK_LAG_S_MAX if causes else REGION_LAG_S_MAX
+        if region.state == "active" and region.lag_seconds > lag_s_max:
             lag = span(region.lag_seconds)
             yield Finding(
                 Code.REGION_BEHIND,
                 Severity.WARNING,
                 f"region {region.name}",
-                f"it may lack the other regions' writes of the last {lag}",
+                "; ".join([f"it may lack other regions' writes of the last {lag}", *causes[:1]]),
                 f"check the link to region {region.name}, which is {lag} behind;"
                 f" {command('region', 'list')} shows its progress",
                 tuple(region.nodes),

@@ -133,7 +133,12 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
     if silent:
         culprit, evidence = named("node", silent), "no measurements have arrived in time"
         remedy = f"run `dyn-cli doctor` again, and check the load of {listed(silent)}"
-        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, culprit, evidence, remedy, silent)
+        severity = warning_if(not (found.vitals or older))
+        yield Finding(Code.NOT_EXAMINED, severity, culprit, evidence, remedy, silent)
+    elif found.unanswered:
+        evidence = f"no node has answered {listed(found.unanswered)} in time"
+        remedy = "run `dyn-cli doctor --timeout 60`, because findings may be missing"
+        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, "cluster", evidence, remedy)
 
 
 def _own_warnings(found: Situation) -> Iterator[Finding]:

@@ -98,8 +98,8 @@ class ClusterPage(ConsolePage):
 
     async def _situation(self, request: HttpRequest) -> Situation:
         """Collect the reports that describe the cluster's state, without waiting for probes."""
-        nodes = (await self.ask_cached(request, GetStatus(), Status, age_s=STATUS_AGE_S)).nodes
-        is_moving = any(node.membership != "member" or node.incomplete > 0 for node in nodes)
+        status = await self.ask_cached(request, GetStatus(), Status, age_s=STATUS_AGE_S)
+        is_moving = any(node.membership != "member" or node.incomplete > 0 for node in status.nodes)
         slow = (GetSync, GetActivity) if is_moving else (GetSync, GetActivity, GetTransfers)
 
         async def ask(message: Request[M], /) -> M:
@@ -107,7 +107,7 @@ class ClusterPage(ConsolePage):
             age_s = REST_AGE_S if isinstance(message, slow) else STATUS_AGE_S
             return await self.ask_cached(request, message, kind, age_s=age_s)
 
-        return await situation_with((await ask(GetVitals(PROBE_AGE_MS))).nodes, ask)
+        return await situation_with(status, (await ask(GetVitals(PROBE_AGE_MS))).nodes, ask)
 
 
 def _summary(found: Summary) -> dict[str, Any]:

@@ -14,6 +14,7 @@ import trio
 from dynamo_py.errors import DynamoError
 from dynamo_py.storage.committer import RECENT_COMMITS, Committer
 from dynamo_py.storage.disk_health import HUNG_S, PROBE_REMOVAL
+from dynamo_py.storage.engine import DiskSpace
 from dynamo_py.wire.client.vitals import DiskVitals
 
 SAMPLES_MAX = 180
@@ -66,7 +67,8 @@ class DiskMeter:
             used_bytes,
             free_bytes,
             round(free_bytes / rate) if rate >= 1 else None,
-            store.disk.is_full,
+            # An idle store has not noticed yet if another program has filled the disk.
+            store.disk.is_full or store.engine.disk_space() is not DiskSpace.ALL,
             store.disk.why_broken,
         )
 

@@ -10,11 +10,14 @@ import click
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import ExitStatus
-from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.diagnosis import words
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
+
+REPORT_S = 15.0
+"""Default timeout of a request. It is long, because the nodes may be overloaded."""
 
 
 @command("doctor")
@@ -49,7 +52,7 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object]]
     from dynamo_py.diagnosis.summary import summarize
     from dynamo_py.storage.engine import DamagedStore
 
-    timeout_s = settings.timeout_s or REQUEST_TIMEOUT_S
+    timeout_s = settings.timeout_s or REPORT_S
     try:
         found = with_store_in_trio(
             settings, lambda store: examine(store.low_level.requests, timeout_s), timeout_s=None
