@@ -67,7 +67,7 @@ def with_store(
         else:
             from dynamo_py.sync.node import shared_requests
 
-            directory = _embedded_store(settings.data, timeout_s or settings.timeout_s)
+            directory = _embedded_store(settings.data, timeout_s)
             cleanup.callback(directory.close)
             requests = shared_requests(directory)
         cleanup.callback(requests.close)
@@ -150,8 +150,7 @@ def with_store_in_trio(
 
     call = _Call(work, timeout_s)
     if settings.data is not None:
-        open_s = timeout_s or settings.timeout_s
-        return trio.run(_with_embedded_store, settings.data, open_s, call, timeout_s)
+        return trio.run(_with_embedded_store, settings.data, call, timeout_s)
 
     async def connected() -> T:
         is_connected, refused = False, None
@@ -183,14 +182,12 @@ def with_store_in_trio(
     return trio.run(connected)
 
 
-async def _with_embedded_store(
-    data: Path, open_s: float | None, call: _Call[T], timeout_s: float | None
-) -> T:
+async def _with_embedded_store(data: Path, call: _Call[T], timeout_s: float | None) -> T:
     import trio
 
     from dynamo_py.embedded.sharing.on_trio import shared_store
 
-    async with shared_store(_embedded_store(data, open_s), None) as store:
+    async with shared_store(_embedded_store(data, timeout_s), None) as store:
         with trio.move_on_after(inf if timeout_s is None else timeout_s + GRACE_S):
             return await call.run(store.low_level.requests)
     raise call.timed_out()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +12,6 @@ from damaged_stores import lose_rows
 from dyn_cli.main import run
 from dynamo_py.diagnosis import examination
 from dynamo_py.diagnosis.findings import Code
-from dynamo_py.embedded.sharing import guest
 from dynamo_py.sync import open_node
 
 OF_THIS_MACHINE = [f"--ignore={code}" for code in ("disk_filling", "slow_disk", "node_busy")]
@@ -59,14 +57,6 @@ def test_damage_comes_first_and_its_backup_does_not_count(data, doctor):
 def test_a_store_that_cannot_be_opened_is_a_finding(data, doctor):
     (data / "store.sqlite3").write_bytes(b"x" * 8192)
     assert doctor() == (1, ["damage"])
-
-
-@pytest.mark.slow
-def test_the_timeout_limits_the_wait_for_the_owner_of_a_store(data, doctor, monkeypatch):
-    opening = Mock(wraps=guest.open_as_guest)
-    monkeypatch.setattr(guest, "open_as_guest", opening)
-    doctor("--timeout=17")
-    opening.assert_called_once_with(data, 17)
 
 
 def test_the_manual_explains_every_code():
