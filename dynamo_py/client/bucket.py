@@ -59,7 +59,7 @@ from dynamo_py.client.routing.requests import (
     unexpected,
 )
 from dynamo_py.client.scans.conditions import ANY, find_message
-from dynamo_py.client.scans.finding import Finding
+from dynamo_py.client.scans.finding import IndexScan
 from dynamo_py.client.scans.resolved_matches import Resolution, ResolvedMatches
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left, prefix_of
@@ -897,7 +897,7 @@ class Bucket(Generic[V]):
             declared=declared_types(model, field),
         )
         resolved = ResolvedMatches(asked, self._resolution, lambda: self._properties().codec)
-        return Finding(
+        return IndexScan(
             self._requests,
             asked,
             codec=codec,

@@ -15,7 +15,7 @@ import msgspec
 
 from dynamo_py.client.routing.requests import Task
 from dynamo_py.client.scans.conditions import find_message
-from dynamo_py.client.scans.finding import Finding
+from dynamo_py.client.scans.finding import IndexScan
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
@@ -104,10 +104,10 @@ def finding_for(
     *,
     show: Callable[[Found], Any] | None,
     limit: int | None,
-) -> Finding:
+) -> IndexScan:
     """Return an iterator over the matches of the index query in the request's parameters."""
     query, properties = request.query, view_of(node).buckets.properties_of_key(bucket)
-    return Finding(
+    return IndexScan(
         _LocalRequester(node, request),
         _find_in(query, bucket, properties, reverse=is_true(query, "reverse")),
         codec=properties.codec,
@@ -170,7 +170,7 @@ async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
         if not is_started:
             raise
         end = {"error": error.message}
-    if isinstance(scan, Finding) and scan.warning:
+    if isinstance(scan, IndexScan) and scan.warning:
         end["warning"] = scan.warning
     yield text + b"]," + msgspec.json.encode({"cursor": scan.cursor, **end})[1:]
 

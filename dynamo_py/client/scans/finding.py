@@ -42,7 +42,7 @@ _decode = msgspec.msgpack.Decoder(_Cursor).decode
 log = get_logger(__name__)
 
 
-class Finding(Scanned):
+class IndexScan(Scanned):
     """An iterator over the matches of an index query, sorted by the indexed field."""
 
     def __init__(

@@ -17,7 +17,7 @@ from dyn_cli.framework.output import note
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.client.scans.finding import Finding
+    from dynamo_py.client.scans.finding import IndexScan
 
 
 def _argument(context: click.Context, argument: click.Parameter, typed: str | None) -> str | None:
@@ -115,7 +115,7 @@ def find(
         raw = store.bucket(bucket, codec="raw")
         finding = raw.find(field, *asked, timeout=settings.timeout_s, **options)
         await list_keys(finding, bucket, is_json=settings.is_json, has_values=values)
-        warning = cast("Finding", finding).warning
+        warning = cast("IndexScan", finding).warning
         if _may_need_parse(asked, (value, start, to, end), warning):
             note("to compare times and decimals by value instead of as text, add --parse")
 
