@@ -132,3 +132,17 @@ def test_concurrent_counts_queue_and_finish_while_a_replica_hangs():
         assert total(await reports(sim), "noisy", "b", "queued_ms") > 0
 
     simulate(main)
+
+
+@pytest.mark.slow
+def test_turns_do_not_make_small_queries_time_out_on_idle_nodes_with_distant_replicas():
+    async def main(sim: Simulation) -> None:
+        async def read() -> None:
+            assert await sim.store.bucket("sorted/b").count("g/", timeout=0.3) == 1
+
+        await sim.store.bucket("sorted/b").put("g/k", b"v")
+        for link in ((1, 2), (1, 3), (2, 3)):
+            sim.slow(link, delay_s=0.02)
+        await in_parallel(read, 200)
+
+    simulate(main)

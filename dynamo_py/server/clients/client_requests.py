@@ -128,11 +128,16 @@ class ClientRequests:
         """The iteration of the event loop in which the most recent `GetCopy` arrived."""
 
     def _page_turns(self, timers: Timers) -> PageTurns:
+        def start_task(work: Callable[[], Awaitable[None]]) -> None:
+            if self._workers.is_running:  # Otherwise all waiting pages are being cancelled.
+                self._workers.start(work)
+
         return PageTurns(
             self._monotonic,
             timers,
             answered=lambda: self._replies.answered,
             requests_max=lambda: self._admission.requests_max,
+            start_task=start_task,
         )
 
     @property

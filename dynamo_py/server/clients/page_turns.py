@@ -10,13 +10,15 @@ If more pages arrive, these rules apply:
    does not make scans fail.
 4. Turns expire if none of their pages has finished for `STALL_S`. These pages probably wait for a
    slow replica, and must not block the pages of other partitions.
+5. While the event loop has no lag, waiting pages get extra turns. Otherwise the network's latency
+   would limit the rate of pages on a node that has time for them.
 """
 
 from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 
 import trio
 
@@ -25,7 +27,7 @@ from dynamo_py.errors import Overloaded
 from dynamo_py.runtime.loop.timers import Timers
 
 TURNS_MAX = CONCURRENT_PARTITIONS_MAX
-"""Maximum number of pages that have a turn."""
+"""Maximum number of pages that have a turn, apart from extra turns."""
 TURNS_MIN = 2
 """The number of turns while more than `TURNS_MAX` pages compete with gets and puts."""
 DELAY_PER_TURN_S = 0.003
@@ -37,6 +39,13 @@ YIELD_S = 0.5
 STALL_S = 0.05
 TURN_S_MAX = 0.25
 """Maximum duration of a turn while other pages keep finishing."""
+PROBE_S = 0.002
+LAG_S_MAX = 0.0015
+IDLE_PROBES = 5
+"""The node has spare time if this many consecutive sleeps of `PROBE_S` have each ended at most
+`LAG_S_MAX` late. The selector's rounding alone can add a millisecond."""
+EXTRA_TURNS_MAX = 4
+"""Maximum number of extra turns after one probe. Every `IDLE_PROBES` probes without lag add one."""
 URGENT_SHARE = 0.5
 """The share of its timeout after which a waiting page is urgent."""
 WAIT_SHARE_MAX = 0.75
@@ -98,6 +107,7 @@ class PageTurns:
         *,
         answered: Callable[[], int],
         requests_max: Callable[[], int],
+        start_task: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
         """``answered`` returns the number of gets and puts that the node has answered, and
         ``requests_max`` its limit on requests in flight."""
@@ -105,6 +115,7 @@ class PageTurns:
         self._timers = timers
         self._answered = answered
         self._requests_max = requests_max
+        self._start_task = start_task
         self._queue = _RoundRobin()
         self.waiting = 0
         """The number of pages that wait for a turn."""
@@ -114,7 +125,7 @@ class PageTurns:
         """The time at which each current turn has started."""
         self._progress_s = -math.inf
         """The last time at which a page finished within its turn."""
-        self._has_timer = False
+        self._has_timer = self._is_probing = False
         self._delay_s, self._delay_until_s = 0.0, -math.inf
         self._last_answered = 0
         self._checked_s = self._yields_until_s = -math.inf
@@ -131,6 +142,9 @@ class PageTurns:
         self._queue.add(path)
         self.waiting += 1
         self._start_next()
+        if not self._is_probing:
+            self._is_probing = True
+            self._start_task(self._use_spare_time)
         try:
             await self._wait(turn, max(0.0, deadline - self._monotonic()))
         except BaseException:
@@ -155,6 +169,17 @@ class PageTurns:
         if not turn.is_set():
             raise _too_many()
 
+    async def _use_spare_time(self) -> None:
+        """Give out extra turns whenever the event loop has no lag, until no page waits."""
+        punctual = 0
+        while self.waiting:
+            due_s = self._monotonic() + PROBE_S
+            await trio.sleep(PROBE_S)
+            now_s = self._monotonic()
+            punctual = punctual + 1 if now_s <= due_s + LAG_S_MAX else 0
+            self._start(min(EXTRA_TURNS_MAX, punctual // IDLE_PROBES), now_s)
+        self._is_probing = False
+
     def record_read(self, seconds: float) -> None:
         """Record how long it took to read a page."""
         now_s = self._monotonic()
@@ -175,15 +200,18 @@ class PageTurns:
         turns_max = TURNS_MAX
         if self._must_yield(now_s):
             turns_max = min(TURNS_MAX, TURNS_MIN + int(self._delay_s / DELAY_PER_TURN_S))
-        while self.waiting and len(self._started_s) < turns_max:
+        self._start(turns_max - len(self._started_s), now_s)
+        if self.waiting and not self._has_timer:
+            self._has_timer = True
+            self._timers.set(STALL_S, self._on_timer)
+
+    def _start(self, count: int, now_s: float) -> None:
+        for _ in range(min(count, self.waiting)):
             turn = self._queue.pop()
             assert isinstance(turn, Turn)
             self.waiting -= 1
             self._started_s[turn] = now_s
             turn.set()
-        if self.waiting and not self._has_timer:
-            self._has_timer = True
-            self._timers.set(STALL_S, self._on_timer)
 
     def _on_timer(self) -> None:
         self._has_timer = False
@@ -198,7 +226,7 @@ class PageTurns:
         return is_crowded and now_s < self._yields_until_s and not self.urgent
 
     def _check(self) -> None:
-        assert len(self._started_s) <= TURNS_MAX
+        assert self._is_probing or not self.waiting
         assert bool(self.waiting) == bool(self._queue)
         assert self._has_timer or not self.waiting
 

@@ -21,12 +21,14 @@ class Pages:
         self.nursery, timers = nursery, Timers(trio.current_time)
         nursery.start_soon(timers.run)
         self.has_gets, self.requests_max = False, 4096
+        self.probes = False
         self.started, self.rejected, self.reading = [], [], 0
         self.turns = PageTurns(
             trio.current_time,
             timers,
             answered=lambda: len(self.started) * self.has_gets,
             requests_max=lambda: self.requests_max,
+            start_task=lambda work: self.probes and nursery.start_soon(work),
         )
 
     async def add(self, clients, read_s=PAGE_S, timeout_s=5.0):
@@ -116,3 +118,13 @@ async def test_a_late_or_cancelled_page_leaves_the_queue(pages, autojump_clock):
         await pages.read(ANN)
     assert (pages.rejected, pages.turns.waiting, pages.turns.urgent) == ([ANN], 0, 0)
     pages.turns._check()
+
+
+@pytest.mark.parametrize(("step_s", "started"), [(0.001, 40), (0.005, TURNS_MAX)])
+async def test_only_a_loop_without_lag_gives_extra_turns(pages, mock_clock, step_s, started):
+    pages.probes = True
+    await pages.add([ANN] * 40, math.inf)
+    for _ in range(round(0.9 * STALL_S / step_s)):
+        mock_clock.jump(step_s * 1.001)
+        await trio.testing.wait_all_tasks_blocked()
+    assert len(pages.started) == started
