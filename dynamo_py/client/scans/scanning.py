@@ -30,9 +30,11 @@ AHEAD_BYTES_MAX = 8 * 1024 * 1024
 holds up to 4 MiB plus one value, so fewer partitions are read concurrently after a large page."""
 QUEUED_S = 0.25
 """A page that takes this much longer than the scan's fastest page has probably waited behind other
-scans. The scan then halves its concurrency, so that many scans together do not time out."""
-FASTEST_S_MAX = 0.25
-"""Upper bound of that fastest time, in case all pages of a scan have waited."""
+scans. If most pages of a round did, the scan halves its concurrency, so that many scans together do
+not time out. A few such pages only mean that their replicas are slow."""
+FASTEST_S_MAX = 0.75
+"""Upper bound of that fastest time, in case all pages of a scan have waited. It exceeds the round
+trip of a satellite link, on which a scan needs all of its concurrency."""
 
 
 class _Page(NamedTuple):
@@ -81,7 +83,7 @@ class BucketScan(Scanned):
         """The size of the largest page so far."""
         self._concurrency = 1
         self._concurrency_max = CONCURRENT_PARTITIONS_MAX
-        """Halved after a round in which a page has queued, and raised by one after other rounds."""
+        """Halved after a round in which most pages have queued, and otherwise raised by one."""
         self._fastest_s = FASTEST_S_MAX
 
     @property
@@ -111,17 +113,18 @@ class BucketScan(Scanned):
         count = 1 if self._has_enough else self._concurrency
         keeps_prefetching = count == CONCURRENT_PARTITIONS_MAX > 1
         waiting = (each for each in range(turn, self._partitions_end) if each not in self._ahead)
-        has_queued = False
+        pages = queued = 0
 
         async def read_in_turn() -> None:
-            nonlocal has_queued
+            nonlocal pages, queued
             for partition in waiting:
                 start = self._start if partition == turn else b""
                 started_s = self._requests.monotonic()
                 page = await self._page(partition, start, left())
                 took_s = self._requests.monotonic() - started_s
                 self._fastest_s = min(self._fastest_s, took_s)
-                has_queued |= took_s > self._fastest_s + QUEUED_S
+                has_queued = took_s > self._fastest_s + QUEUED_S
+                pages, queued = pages + 1, queued + has_queued
                 self._ahead[partition] = page
                 self._ahead_keys += len(page.found)
                 self._ahead_bytes += page.size_bytes
@@ -136,7 +139,8 @@ class BucketScan(Scanned):
                 self._left_s = left()
         self._page_keys = min(PAGE_KEYS, self._page_keys * 2)
         fitting = max(1, AHEAD_BYTES_MAX // max(1, self._largest_bytes))
-        allowed = max(1, self._concurrency // 2) if has_queued else self._concurrency_max + 1
+        is_crowded = 2 * queued > pages
+        allowed = max(1, self._concurrency // 2) if is_crowded else self._concurrency_max + 1
         self._concurrency_max = min(CONCURRENT_PARTITIONS_MAX, allowed)
         self._concurrency = min(self._concurrency_max, 4 * self._concurrency, fitting)
 

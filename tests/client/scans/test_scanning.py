@@ -418,3 +418,19 @@ async def test_scans_prefetch_less_while_their_pages_queue(
     memory.ask = ask
     await memory.in_parallel(Store(memory).bucket("b").count, scans)
     assert 0.15 < max(waits_s) < wait_s_max, "16 pages take 0.16 s"
+
+
+@pytest.mark.parametrize(("slow_every", "page_s"), [(1, 0.6), (4, 0.3)])
+async def test_a_lone_scan_keeps_prefetching_from_distant_replicas(
+    new_memory, autojump_clock, slow_every, page_s
+):
+    memory = new_memory()
+    memory.partitions, answer = 64, memory.ask
+
+    async def ask(message, *, timeout_s):
+        await trio.sleep(0 if (message.partition + 1) % slow_every else page_s)
+        return await answer(message, timeout_s=timeout_s)
+
+    memory.ask = ask
+    with trio.fail_after(6.5 * page_s):
+        await Store(memory).bucket("b").count()
