@@ -365,7 +365,9 @@ def test_the_keys_of_requests_are_those_that_the_user_may_read():
     }
     node = NodeActivity(**node._asdict() | sources)
     answer, asked = Activity([node], []), GetActivity()
-    (seen,) = shown("ann", rights_of("reader"), asked, answer).nodes
+    (other,) = shown("ann", rights_of("reader"), asked, answer).nodes
+    assert other.clients == other.hot_clients == other.sibling_writers == []
+    (seen,) = shown("bob", rights_of("reader"), asked, answer).nodes
     assert seen.hot == seen.large == seen.siblings == keys[:1]
     assert seen.slow == slow[:1]
     assert [getattr(seen, name) for name in sources] == [each[:1] for each in sources.values()]

@@ -193,7 +193,17 @@ _OfKey = TypeVar("_OfKey", KeyFigure, KeyClient, HeldLock, SlowRequest)
 def _visible_activity(user: str, rights: Rights, asked: Message, answer: Activity) -> Activity:
     if EVERYTHING in rights.read:
         return answer
-    return replace(answer, nodes=[_with_readable_keys(node, rights) for node in answer.nodes])
+    nodes = [_with_own_clients(_with_readable_keys(node, rights), user) for node in answer.nodes]
+    return replace(answer, nodes=nodes)
+
+
+def _with_own_clients(node: NodeActivity, user: str) -> NodeActivity:
+    """Return ``node`` without the names, addresses and load of other users."""
+    return node._replace(
+        clients=[each for each in node.clients if each.user == user],
+        hot_clients=[each for each in node.hot_clients if each.user == user],
+        sibling_writers=[each for each in node.sibling_writers if each.user == user],
+    )
 
 
 def _with_readable_keys(node: NodeActivity, rights: Rights) -> NodeActivity:
