@@ -45,7 +45,8 @@ IDLE_PROBES = 5
 """The node has spare time if this many consecutive sleeps of `PROBE_S` have each ended at most
 `LAG_S_MAX` late. The selector's rounding alone can add a millisecond."""
 EXTRA_TURNS_MAX = 4
-"""Maximum number of extra turns after one probe. Every `IDLE_PROBES` probes without lag add one."""
+"""Maximum number of extra turns after one probe. Every `IDLE_PROBES` probes without lag add one.
+A late probe halves the number, because even an idle node sometimes pauses."""
 URGENT_SHARE = 0.5
 """The share of its timeout after which a waiting page is urgent."""
 WAIT_SHARE_MAX = 0.75
@@ -176,8 +177,9 @@ class PageTurns:
             due_s = self._monotonic() + PROBE_S
             await trio.sleep(PROBE_S)
             now_s = self._monotonic()
-            punctual = punctual + 1 if now_s <= due_s + LAG_S_MAX else 0
-            self._start(min(EXTRA_TURNS_MAX, punctual // IDLE_PROBES), now_s)
+            punctual = punctual + 1 if now_s <= due_s + LAG_S_MAX else punctual // 2
+            punctual = min(punctual, EXTRA_TURNS_MAX * IDLE_PROBES)
+            self._start(punctual // IDLE_PROBES, now_s)
         self._is_probing = False
 
     def record_read(self, seconds: float) -> None:
