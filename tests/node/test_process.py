@@ -14,8 +14,10 @@ from typing import Any, cast
 import pytest
 import trio
 
+from dynamo_py.config import NodeConfig
 from dynamo_py.node import process
 from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.storage.engine import DamagedStore
 
 
 async def test_the_lag_of_an_idle_node_is_measured_once_a_second(autojump_clock, monkeypatch):
@@ -81,6 +83,23 @@ def test_a_node_that_stops_goes_on_stopping_at_further_signals_but_ctrl_c_ends_i
         signal.raise_signal(number)
     assert stops == [True]
     assert signal.getsignal(signal.SIGINT) is signal.SIG_DFL
+
+
+@pytest.mark.slow
+def test_a_process_starts_its_node_again_once_to_replace_its_store(signals, tmp_path, monkeypatch):
+    nodes = []
+
+    def meet_damage(main, node, signals):
+        nodes.append(node)
+        node._storage.keep_peers(["127.0.0.1:2", "127.0.0.1:3"])
+        raise DamagedStore("a page is malformed")
+
+    monkeypatch.setattr(process, "run_alone", meet_damage)
+    monkeypatch.setattr(process, "collect_all", lambda: None)
+    config = NodeConfig(name="n1", data_dir=str(tmp_path), peer_listen="127.0.0.1:1")
+    with pytest.raises(DamagedStore, match="salvage"):
+        process._run_with_restarts(config, process.real_environment(), signals)
+    assert (len(nodes), len(list(tmp_path.glob("*.damaged-*Z")))) == (2, 1)
 
 
 def test_a_node_under_nohup_outlives_its_terminal():

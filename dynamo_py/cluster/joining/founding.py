@@ -41,6 +41,7 @@ from dynamo_py.wire.peer.membership import Join, MemberEntry, Table
 
 _SEEDS = b"seeds"
 """The key of the row that holds the seeds with which this node started to join a cluster."""
+_OR_SALVAGE = ". If there is none, run `dyn-cli salvage`, or restore a backup"
 
 log = get_logger(__name__)
 
@@ -86,7 +87,7 @@ async def initial_cluster_state(
         else:
             raise WrongState(
                 f"{config.data_dir} belongs to a cluster, but its records are lost: start the"
-                " node with the peer address of another node as seed"
+                f" node with the peer address of another node as seed{_OR_SALVAGE}"
             )
         # Store the state before marking the directory as belonging to the cluster. A node that is
         # stopped between the two steps then continues with this state. In the opposite order, it
@@ -111,7 +112,7 @@ def _stored_state(store: RowStore, config: NodeConfig) -> Table | None:
         if not config.seeds:
             raise StorageError(
                 "the stored state of the cluster is damaged: start the node with the peer address"
-                " of another node as seed"
+                f" of another node as seed{_OR_SALVAGE}"
             ) from error
         # Nothing is lost. This node's id still makes it a member, and the other nodes have every
         # change that it announced.

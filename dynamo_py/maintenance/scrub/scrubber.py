@@ -255,9 +255,8 @@ class Scrubber:
             if part != WHOLE and (is_old or verdict is not state.verdict):
                 self._states[part] = PartState(state.rows, now_ms, verdict)
                 changed.append((part, verdict))
-            if verdict is Integrity.DIFFERS or (
-                verdict and verdict is not self.damage.parts.get(part)
-            ):
+            is_acceptable = verdict is Integrity.DIFFERS and not self.damage.is_malformed
+            if is_acceptable or (verdict and verdict is not self.damage.parts.get(part)):
                 self._unremedied.add(part)
             self._set_verdict(tables, part, verdict)
         if changed:

@@ -101,7 +101,7 @@ class SingleTrials:
             "saved": saved is ExitStatus.DONE,
             "stale" if what.kind == OLD_PAGE else "unnoticed": is_silent,
             "silent": is_silent and self._is_silently_wrong(reads_of(copy("small"))),
-            "missed": is_harmful and scrubbed is not ExitStatus.ANSWER_IS_NO,
+            "missed": scrubbed in (ExitStatus.DONE, ExitStatus.NO_QUORUM_OR_TIMED_OUT),
             "backup": saved is ExitStatus.DONE and rows_in(backup) != self._backup,
             "unreported": salvaged is ExitStatus.DONE and records != self._records,
             "bug": ExitStatus.INTERNAL_ERROR in (scrubbed, saved, salvaged),
