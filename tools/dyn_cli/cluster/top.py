@@ -45,7 +45,7 @@ ROWS_MAX = 10
     help="Time between refreshes.",
 )
 def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
-    """Show request rates, the busiest clients and keys, and slow requests.
+    """Show request rates, and the busiest clients and keys.
 
     It also lists large values, keys with siblings, busy or large groups in sorted buckets, held
     locks, and the largest buckets.
