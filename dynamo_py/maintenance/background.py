@@ -100,7 +100,6 @@ class Background:
         )
         self._construct_handovers(proposals, in_sync_replicas, peers)
         self._construct_upkeep(config, in_sync_replicas, environment, clock)
-        self.regrouping = Regrouping(copies, throttle, self._view)
         self.exchange_scheduler = ExchangeScheduler(
             self.anti_entropy, self.bootstrap, interval_s=config.exchange_interval_s
         )
@@ -190,6 +189,7 @@ class Background:
 
     def _construct_ring_changes(self, in_sync_replicas: InSyncReplicas) -> None:
         """Construct the parts that give tokens away and change the number of replicas."""
+        self.regrouping = Regrouping(self._copies, self.throttle, self._view)
         self.sender = TransferSender(
             self._membership,
             self.target_ring,
