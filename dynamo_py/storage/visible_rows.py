@@ -130,8 +130,11 @@ class VisibleRows(ABC):
                 self.submit(changes, lambda error: None)
 
     def is_empty(self, space: Space) -> bool:
-        """Return whether the space has no rows. A row whose removal is pending still counts."""
-        return self.engine.is_empty(space) and not self._pending.stores_into(space)
+        """Return whether the space has no rows. Unreadable rows and pending removals count."""
+        try:
+            return self.engine.is_empty(space) and not self._pending.stores_into(space)
+        except DamagedStore:
+            return False
 
     @property
     def sequence(self) -> int:

@@ -6,7 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 from dynamo_py.testing import Simulation
 
 KEYS = [f"k{number}" for number in range(8)]
@@ -97,3 +97,18 @@ async def test_nodes_with_damaged_keys_replace_their_stores_in_turn(sim):
             assert sum(node.is_ready for node in sim.nodes.values()) >= 2
             await trio.sleep(0.05)
     assert [(host.boots, len(records(host))) for host in sim.hosts] == [(2, len(KEYS))] * 3
+
+
+@simulated
+async def test_a_store_is_replaced_even_if_the_start_never_finishes(sim):
+    async def fail(neighbours):
+        raise DamagedStore("a page is malformed")
+
+    zero_a_page(host := sim.host(2))
+    sim.crash(2)
+    sim.restart(2)
+    while host.node is None:  # noqa: ASYNC110
+        await trio.sleep(0.0001)
+    host.node.background.rollback_detection.remote_check.prepare = fail
+    await sim.wait_converged()
+    assert (host.boots, len(records(host))) == (3, len(KEYS))

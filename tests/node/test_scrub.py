@@ -17,6 +17,7 @@ from dynamo_py import CursorExpired, Damaged
 from dynamo_py.client.scrubbing import scrub
 from dynamo_py.maintenance.scrub import scrubber
 from dynamo_py.storage.engines.scrub import TableScrub
+from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
 from dynamo_py.sync import open_node
 
 KEYS = [f"k{number:02}" for number in range(40)]
@@ -201,3 +202,19 @@ async def test_a_replica_with_lost_records_is_fetched_again(make_cluster, tmp_pa
         await cluster.wait_settled()
         assert node.stats().keys == len(KEYS)
         assert node.metrics()["damage_found_total"] > node.metrics()["damaged_parts"] == 0
+
+
+async def test_a_member_finishes_its_start_with_a_malformed_last_page(make_cluster, tmp_path):
+    cluster = make_cluster(partitions=4)
+    await cluster.start_many(2)
+    async with cluster.store_at("n1") as store:
+        await store.bucket("b").overwrite("k", b"v")
+    await cluster.stop("n2")
+    move_log_into_tables(tmp_path / "n2")
+    with closing(sqlite3.connect(path := tmp_path / "n2" / "store.sqlite3")) as connection:
+        [(page,)] = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = 'records'")
+    content = bytearray(path.read_bytes())
+    content[(page - 1) * PAGE_BYTES] = 0
+    path.write_bytes(content)
+    node = await cluster.start("n2")
+    await cluster.wait_for(lambda: node.is_damaged and not node.in_sync_replicas.is_suspended)

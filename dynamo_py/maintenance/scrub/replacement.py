@@ -38,6 +38,8 @@ CHECK_S = 2.0
 """Interval at which the node looks for lasting damage, and for changed addresses of its peers."""
 REMEDY_S, REMEDY_BYTES_PER_S = 10.0, 200_000
 """A remedy gets `REMEDY_S`, plus the time to process the whole store at this rate."""
+START_S_MAX = 30.0
+"""Time after which the damage is assumed to block the start, if the other replicas are in sync."""
 
 log = get_logger(__name__)
 
@@ -141,14 +143,15 @@ class StoreReplacement:
 
     async def _hand_over(self) -> None:
         """Save the writes that only this node has, such as those with W = 1."""
-        view, is_writable = self._view(), not isinstance(self._store.refusal, DamagedStore)
+        with trio.move_on_after(START_S_MAX):
+            while self._replicas.is_suspended and self._is_writable():  # noqa: ASYNC110 - no event
+                await trio.sleep(CHECK_S)
+        view = self._view()
         if self._replicas.is_suspended:
-            if is_writable:
-                raise WrongState("it is still starting")
             return  # The start cannot finish, and records that may be rolled back must not spread.
         # A store that takes no writes cannot remove the hints that it has delivered.
         for target in self._anti_entropy.replica.hints.targets():
-            if not view.is_up(target) or (is_writable and not self._has_damaged_hints()):
+            if not view.is_up(target) or (self._is_writable() and not self._has_damaged_hints()):
                 raise WrongState(f"it still has hints for {view.name_of(target)}")
         for node, partitions in self._shared(view).items():
             for partition in partitions:
@@ -156,6 +159,9 @@ class StoreReplacement:
                     pushed = await self._anti_entropy.exchange(partition, node, is_fetching=False)
                     if pushed.failed:
                         raise WrongState(f"{view.name_of(node)} does not accept its records")
+
+    def _is_writable(self) -> bool:
+        return not isinstance(self._store.refusal, DamagedStore)
 
     def _has_damaged_hints(self) -> bool:
         return any(part.space == Space.HINTS for part in self._damage.parts)
