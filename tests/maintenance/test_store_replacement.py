@@ -112,3 +112,16 @@ async def test_a_store_is_replaced_even_if_the_start_never_finishes(sim):
     host.node.background.rollback_detection.remote_check.prepare = fail
     await sim.wait_converged()
     assert (host.boots, len(records(host))) == (3, len(KEYS))
+
+
+@simulated
+async def test_several_repairable_partitions_cause_no_replacement(sim):
+    host = sim.host(2)
+    scrub = host.node.committer.engine.scrub
+    step = scrub.step
+    scrub.step = lambda parts, rows: step(parts[:1], rows)  # A large part takes a whole step.
+    for partition in range(4):
+        host.rows.outdated |= {(Space.RECORDS, partition)}
+        host.node.background.scrubber.on_damage(Space.RECORDS, partition)
+    await trio.sleep(3)
+    assert (host.boots, set(host.rows.outdated)) == (1, set())

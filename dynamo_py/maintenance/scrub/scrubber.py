@@ -232,7 +232,8 @@ class Scrubber:
         """Scrub ``parts``. With ``may_yield``, return as soon as there is more urgent work."""
         queue = deque(parts)
         rows = STEP_ROWS if is_throttled else STARTUP_ROWS_MAX
-        self._suspects.difference_update(queue)
+        suspects = self._suspects.intersection(queue)
+        self._suspects -= suspects
         while queue:
             if is_throttled:
                 await self._permit()
@@ -245,6 +246,7 @@ class Scrubber:
             # Only between parts, because a stream of requests could otherwise starve a large part.
             is_needed = self._suspects or self._unremedied or self._requested > self._finished
             if may_yield and verdicts and is_needed:
+                self._suspects |= suspects.intersection(queue)
                 return
 
     async def _note(self, tables: PartScrub, verdicts: list[tuple[StorePart, Integrity]]) -> None:
