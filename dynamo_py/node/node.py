@@ -12,6 +12,7 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
+from pathlib import Path
 
 import trio
 from msgspec.structs import replace
@@ -34,7 +35,7 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.cuts.gate import ReplyGate
-from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
+from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState, without_frames
 from dynamo_py.http.port import serve_http
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
@@ -265,6 +266,7 @@ class Node:
         )
         self._second_cluster = SecondCluster(config, self.committer, lambda: self.view)
         self.in_sync_replicas = InSyncReplicas(self.committer, state.partitions)
+        self._refuse_to_replace_only_replica()
         self.proposals = self._open_proposals(state.partitions)
         links = recorder().links(self.links)
         peers = Peers(links, state, self._answer_here)
@@ -297,6 +299,19 @@ class Node:
         self._construct_regions()
         self._construct_request_path(peers)
         self._subscribe_and_join()
+
+    def _refuse_to_replace_only_replica(self) -> None:
+        """Raise `WrongState` if an empty store would answer for the only copy of some data."""
+        view = self.view
+        if self.in_sync_replicas.held() or view.remote or len(view.route(0).primaries) > 1:
+            return
+        if view.me in view.ring.owners and (kept := self._storage.kept_store()):
+            path = Path(self.config.data_dir, kept)
+            raise WrongState(
+                "the damaged store was set aside, but no other node has its data: run"
+                f" `dyn-cli salvage {path} NEW_DIR`, and start the node on NEW_DIR. To start"
+                f" without the data, move {path}* elsewhere"
+            )
 
     async def _start_scrubs(self) -> None:
         scrubber = self.background.scrubber

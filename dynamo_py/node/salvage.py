@@ -34,6 +34,7 @@ from dynamo_py.replica.voting import status_row
 from dynamo_py.storage.directory import (
     DATABASE_FILE,
     FORMAT_WITH_FIELDS,
+    KEPT_STORES,
     LOCK_FILE,
     NODE_FILE,
     OWNER_LOCK_FILE,
@@ -84,12 +85,15 @@ def salvage(
 ) -> Salvaged:
     """Create the data directory ``new`` from the directory ``damaged``, which is only read.
 
+    If the directory has a store that was set aside, ``damaged`` must name one store's main file.
     Raises `WrongState` if ``damaged`` is in use or is no data directory, or if ``new`` is not
     empty. After a `StorageError` or an `OSError`, ``new`` may contain some files.
     """
+    store = _store_at(damaged)
+    damaged = store.parent
     identity = _check_directories(damaged, new)
     prepare_directory(new)
-    rows = copy_rows(damaged / DATABASE_FILE, new / DATABASE_FILE, _merged, on_progress)
+    rows = copy_rows(store, new / DATABASE_FILE, _merged, on_progress)
     with closing(SqliteTables(new / DATABASE_FILE)) as tables:
         state = tables.get(Space.META, 0, KEY)
         is_new_cluster = state is None and (identity is None or bool(identity.cluster_id))
@@ -109,6 +113,18 @@ def salvage(
         raise WrongState(f"a node has started on {damaged} meanwhile: stop it, and empty {new}")
     write_identity(new, identity)
     return result
+
+
+def _store_at(path: Path) -> Path:
+    """Return the main file of the store that the user has named."""
+    if path.is_file() and (path.name == DATABASE_FILE or path.match(KEPT_STORES)):
+        return path
+    if kept := max(path.glob(KEPT_STORES), default=None):
+        raise WrongState(
+            f"{path} has several stores: name {kept}, which was set aside because of damage, or"
+            f" {path / DATABASE_FILE}, which has replaced it"
+        )
+    return path / DATABASE_FILE
 
 
 def _identity_in(state: Table, stated: NodeIdentity, tables: SqliteTables) -> NodeIdentity:

@@ -55,6 +55,8 @@ DATABASE_FILE = "store.sqlite3"
 _OWN_FILES = (LOCK_FILE, NODE_FILE, DATABASE_FILE, "admin.token", "audit.log")
 """The name prefixes of the files that belong to a node."""
 _ASIDE = ".damaged-"
+KEPT_STORES = f"{DATABASE_FILE}{_ASIDE}*Z"
+"""The pattern of the stores that were set aside. It matches the main file, renamed last."""
 
 _NOT_FOREIGN = frozenset({LOCK_FILE, OWNER_LOCK_FILE, NODE_FILE + TEMPORARY_SUFFIX, "lost+found"})
 """Files that a directory may contain before it has a ``node.json``. ``lost+found`` is allowed
@@ -212,8 +214,7 @@ class DataDirectory:
             names = self._files.names(self.path)
         except OSError as error:
             raise StorageError(f"{self.path} cannot be read ({error.strerror})") from error
-        # Only the main file counts, because it is renamed last.
-        return max(fnmatch.filter(names, f"{DATABASE_FILE}{_ASIDE}*Z"), default="")
+        return max(fnmatch.filter(names, KEPT_STORES), default="")
 
     def set_store_aside(self, now_ms: int) -> Path:
         """Rename the engine's files, so that the node can start with an empty store.

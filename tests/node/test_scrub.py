@@ -6,6 +6,7 @@ import json
 import shutil
 import sqlite3
 from contextlib import closing
+from random import Random
 
 import pytest
 import trio.testing
@@ -13,9 +14,10 @@ import trio.testing
 import dynamo_py
 from damaged_stores import lose_rows, move_log_into_tables, replace_bytes
 from dyn_cli.main import run
-from dynamo_py import CursorExpired, Damaged
+from dynamo_py import CursorExpired, Damaged, WrongState
 from dynamo_py.client.scrubbing import scrub
 from dynamo_py.maintenance.scrub import scrubber
+from dynamo_py.node.salvage import salvage
 from dynamo_py.storage.engines.scrub import TableScrub
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
 from dynamo_py.sync import open_node
@@ -218,3 +220,22 @@ async def test_a_member_finishes_its_start_with_a_malformed_last_page(make_clust
     path.write_bytes(content)
     node = await cluster.start("n2")
     await cluster.wait_for(lambda: node.is_damaged and not node.in_sync_replicas.is_suspended)
+
+
+async def test_an_empty_store_does_not_replace_the_only_replica(tmp_path):
+    member = {"peer_listen": "127.0.0.1:0", "partitions": 4, "replicas": 1}
+    async with dynamo_py.open_node(tmp_path / "n1", **member) as first:
+        member |= {"seeds": [first.addresses["peer"]], "name": "n2"}
+        async with dynamo_py.open_node(data := tmp_path / "n2", **member) as node:
+            await node.store.bucket("b").overwrite_many(dict.fromkeys(KEYS, b"v"))
+        replace_bytes(data, b"SQLite format 3", b"SQLite format !")
+        for _ in range(2):
+            with pytest.raises(WrongState, match="no other node has its data"):
+                async with dynamo_py.open_node(data, **member):
+                    pass
+        with pytest.raises(WrongState, match="several stores"):
+            salvage(data, tmp_path / "new", Random(0), bool)
+        assert salvage(*data.glob("*Z"), tmp_path / "new", Random(0), bool).is_complete
+        async with dynamo_py.open_node(tmp_path / "new", **member) as node:
+            found = await node.store.bucket("b").get_many(KEYS)
+            assert [each.one() for each in found.values()] == [b"v"] * len(KEYS)
