@@ -149,6 +149,7 @@ def open_storage(
     *,
     files: Files = SYSTEM_FILES,
     open_engine: Callable[[Path, Durability, bool], Engine] = LoggedEngine,
+    can_restart: bool = True,
 ) -> Iterator[DirectoryStorage]:
     """Open the data directory in ``config`` and its engine, for the duration of a ``with`` block.
 
@@ -159,6 +160,7 @@ def open_storage(
     If the store cannot be opened and the node has seeds or stored peers, the store is set aside.
     The node then starts with an empty store, and bootstraps from the other nodes. With stored
     peers, that also happens if the block raises `DamagedStore`, which becomes `StoreSetAside`.
+    Stored peers count only if the caller ``can_restart`` the node.
     """
     with DataDirectory.open(
         config.data_dir,
@@ -168,7 +170,7 @@ def open_storage(
         files=files,
     ) as directory:
         # A node that can replace its store while it runs first asks the others, which is safer.
-        opens_malformed = _may_replace(directory, config)
+        opens_malformed = can_restart and _may_replace(directory, config)
         open_store = partial(
             open_engine, directory.database_path, config.durability, opens_malformed
         )
@@ -183,7 +185,7 @@ def open_storage(
             with closing(engine), environment.syncing() as sync_file:
                 yield DirectoryStorage(directory, engine, sync_file)
         except DamagedStore as error:
-            if not _may_replace(directory, config):
+            if not (can_restart and _may_replace(directory, config)):
                 raise _with_advice(error.message, config) from error
             _set_store_aside(directory, error, environment.clock.wall_ms())
             raise StoreSetAside(f"{error.message}; the store was set aside") from error

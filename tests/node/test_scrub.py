@@ -18,6 +18,7 @@ from dynamo_py import CursorExpired, Damaged, WrongState
 from dynamo_py.client.scrubbing import scrub
 from dynamo_py.maintenance.scrub import scrubber
 from dynamo_py.node.salvage import salvage
+from dynamo_py.storage.engine import DamagedStore
 from dynamo_py.storage.engines.scrub import TableScrub
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
 from dynamo_py.sync import open_node
@@ -239,3 +240,11 @@ async def test_an_empty_store_does_not_replace_the_only_replica(tmp_path):
         async with dynamo_py.open_node(tmp_path / "new", **member) as node:
             found = await node.store.bucket("b").get_many(KEYS)
             assert [each.one() for each in found.values()] == [b"v"] * len(KEYS)
+
+
+async def test_an_error_in_its_program_does_not_set_an_embedded_store_aside(data):
+    (data / "peers.json").write_text('["127.0.0.1:0"]')  # The directory of a former dyn-node.
+    with pytest.raises(DamagedStore):
+        async with dynamo_py.open_node(data, peer_listen="127.0.0.1:0"):
+            raise DamagedStore("another store is damaged")
+    assert (data / "store.sqlite3").exists()
