@@ -2,10 +2,30 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scrubbing import scrub
-from dynamo_py.errors import NodeUnavailable, ProtocolError
-from dynamo_py.wire.client.cluster import GetRing
+from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
+from dynamo_py.wire.client.cluster import GetRing, GetStatus
+
+
+async def _sole_owners(requests: Requests, wait_s: float) -> list[str]:
+    """Return the nodes with data in the client's region, if it keeps only one replica."""
+    ring = await ask_for(requests, GetRing(), timeout_s=wait_s)
+    owners = sorted({ring.nodes[at].name for at in ring.owners if at >= 0})
+    return owners if min(ring.replicas, len(owners)) == 1 else []
+
+
+async def has_known_damage(requests: Requests, prefix: bytes, *, wait_s: float) -> bool:
+    """Return whether an only replica reports damage, so that waiting for it would not help."""
+    with suppress(DynamoError):
+        if owners := await _sole_owners(requests, wait_s):
+            status = await ask_for(requests, GetStatus(), timeout_s=wait_s)
+            if any(node.is_damaged for node in status.nodes if node.name in owners):
+                # A put may have replaced the damaged row since the last scrub.
+                return bool(await find_damage(requests, prefix, wait_s=wait_s))
+    return False
 
 
 async def find_damage(requests: Requests, prefix: bytes, *, wait_s: float) -> list[str]:
@@ -14,9 +34,7 @@ async def find_damage(requests: Requests, prefix: bytes, *, wait_s: float) -> li
     Call this after reading the keys, so that it also covers damage that occurred meanwhile. The
     user must be allowed to read ``prefix``. Raises `NodeUnavailable` if a node does not finish.
     """
-    ring = await ask_for(requests, GetRing(), timeout_s=wait_s)
-    owners = sorted({ring.nodes[at].name for at in ring.owners if at >= 0})
-    if min(ring.replicas, len(owners)) != 1:
+    if not (owners := await _sole_owners(requests, wait_s)):
         return []
     try:
         report = await scrub(requests, owners, prefix=prefix, wait_s=wait_s, on_progress=bool)

@@ -14,7 +14,7 @@ An interrupted increment is started again instead of resumed, so that it can sti
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 
 import trio
 from msgspec.structs import replace
@@ -47,7 +47,15 @@ from dynamo_py.backup.places import BackupPlace, write
 from dynamo_py.backup.reading import settings_of
 from dynamo_py.backup.regions import wait_for_regions
 from dynamo_py.backup.sending import PAUSE_S
-from dynamo_py.backup.taking import BackupRun, ReadSettings, RecordCopier, SavedPage, SavePage
+from dynamo_py.backup.taking import (
+    DAMAGED,
+    DAMAGED_WAIT_S,
+    BackupRun,
+    ReadSettings,
+    RecordCopier,
+    SavedPage,
+    SavePage,
+)
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
 from dynamo_py.causality import EMPTY, decode_record
 from dynamo_py.causality.visibility import visible_values
@@ -73,12 +81,14 @@ async def take_increment(
     """
     requests = run.requests
     await run.check_rights()
+    is_damaged = await run.has_known_damage()
+    wait_s = DAMAGED_WAIT_S if is_damaged else run.wait_s
     with place.writing():
         chain = await trio.to_thread.run_sync(_checked_chain, run, place)
         run = run._replace(scope=chain.last.manifest.scope)  # It may order the buckets differently.
         description = run.description(CHAIN_FORMAT)
         lag = await wait_for_regions(requests, wait_s=run.wait_s)
-        positions = await current_positions(requests, run.scope, wait_s=run.wait_s, needs_logs=True)
+        positions = await current_positions(requests, run.scope, wait_s=wait_s, needs_logs=True)
         folder = place.child(folder_of(len(chain.links)))
         with folder.writing(), closing(KeyTable()) as saved:
             files = await trio.to_thread.run_sync(
@@ -86,14 +96,21 @@ async def take_increment(
             )
             # Created first, so that an unsuccessful wait for a cut counts towards its timeout.
             probes = RecordPages(requests, wait_s=run.wait_s, is_background=False)
-            async with held_cut(requests, run.scope.prefixes, wait_s=run.wait_s) as cut:
+            async with (
+                nullcontext(DAMAGED)
+                if is_damaged
+                else held_cut(requests, run.scope.prefixes, wait_s=wait_s)
+            ) as cut:
                 settings = await read_settings()
                 await trio.to_thread.run_sync(files.store_settings, settings)
                 reason = await trio.to_thread.run_sync(_reason_to_copy_all, chain, settings)
                 if are_of_different_regions(chain.last.manifest.positions, positions):
                     reason = "the previous backup was taken in another region"
                 copier = RecordCopier(run, files, cut)
-                copier.is_degraded = not cut.id and await _wait_for_replicas(run, probes)
+                if is_damaged:
+                    reason = DAMAGED.problem
+                elif not cut.id:
+                    copier.is_degraded = await _wait_for_replicas(run, probes)
                 previous = {} if reason else chain.last.manifest.positions
                 changes = _ChangeReader(run, copier, settings, previous, saved)
                 await copier.write(changes.read)

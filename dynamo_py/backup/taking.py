@@ -21,7 +21,7 @@ import zstandard
 
 from dynamo_py.backup.chains.positions import check_resumable, current_positions
 from dynamo_py.backup.cuts import Cut, held_cut
-from dynamo_py.backup.damage import find_damage
+from dynamo_py.backup.damage import find_damage, has_known_damage
 from dynamo_py.backup.fencing import read_token_bound
 from dynamo_py.backup.format import (
     CHAIN_FORMAT,
@@ -63,6 +63,10 @@ the commits of a node that uses the same disk."""
 LEVEL = 1
 """The zstd compression level. At higher levels, compressing takes longer than the nodes need to
 deliver the data."""
+DAMAGED = Cut(b"", 0, "the store is damaged")
+"""Stands in for the cut of a store with known damage."""
+DAMAGED_WAIT_S = 0.5
+"""Maximum wait for a damaged only replica, which may never be in sync again."""
 RESUMED = Cut(b"", 0, WAS_RESUMED)
 """Stands in for the cut of a run that adopts files, which were read as of another cut."""
 
@@ -117,6 +121,10 @@ class BackupRun(NamedTuple):
             scan = Scan(0, prefix, b"", 1, Quorum(1), self.requests.ring_digest)
             await ask_for(self.requests, scan, timeout_s=self.wait_s)
 
+    async def has_known_damage(self) -> bool:
+        """Return whether an only replica is damaged, so that the backup cannot be complete."""
+        return await has_known_damage(self.requests, self.scope.prefixes[0], wait_s=self.wait_s)
+
     def description(self, version: int) -> Unfinished:
         """Describe a backup with this format number that starts now."""
         requests = self.requests
@@ -134,10 +142,12 @@ async def take_full(
     """
     requests = run.requests
     await run.check_rights()
+    is_damaged = await run.has_known_damage()
+    wait_s = DAMAGED_WAIT_S if is_damaged else run.wait_s
     wanted = run.description(FORMAT)
     wanted.lag = await wait_for_regions(requests, wait_s=run.wait_s)
     wanted.positions = await current_positions(
-        requests, run.scope, wait_s=run.wait_s, needs_logs=starts_chain
+        requests, run.scope, wait_s=wait_s, needs_logs=starts_chain
     )
     with place.writing():
         if finished := await trio.to_thread.run_sync(recover_finished, place, wanted):
@@ -151,9 +161,9 @@ async def take_full(
         # Created first, so that an unsuccessful wait for a cut counts towards its timeout.
         current = RecordPages(requests, wait_s=run.wait_s)
         async with (
-            nullcontext(RESUMED)
-            if adopted
-            else held_cut(requests, run.scope.prefixes, wait_s=run.wait_s)
+            nullcontext(DAMAGED if is_damaged else RESUMED)
+            if adopted or is_damaged
+            else held_cut(requests, run.scope.prefixes, wait_s=wait_s)
         ) as cut:
             await trio.to_thread.run_sync(files.store_settings, await read_settings())
             copier = RecordCopier(run, files, cut)
@@ -180,7 +190,7 @@ class RecordCopier:
         self.cut = cut
         self.is_cut = bool(cut.id)
         """Whether all pages so far were read as of the cut."""
-        self.is_degraded = False
+        self.is_degraded = cut is DAMAGED
         """See `Manifest.degraded`."""
         self._read: dict[int, bytes | None] = {}
         """The position reached in each range: `Receipt.read`, merged over all completed files."""
@@ -199,8 +209,9 @@ class RecordCopier:
         """Return a manifest with this format number for the files that have been written."""
         run, files = self._run, self._files
         damage = await find_damage(self._requests, run.scope.prefixes[0], wait_s=run.wait_s)
-        problem = "the store is damaged" if damage else self._cut_problem()
-        token_bound = await read_token_bound(self._requests, wait_s=run.wait_s)
+        problem = DAMAGED.problem if damage else self._cut_problem()
+        wait_s = DAMAGED_WAIT_S if damage else run.wait_s
+        token_bound = await read_token_bound(self._requests, wait_s=wait_s)
         time = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self.cut.time_ms)
         return Manifest(
             version,

@@ -162,7 +162,7 @@ def test_a_damaged_change_log_expires_its_cursors(healthy, data):
 
 @pytest.mark.parametrize("options", [(), ("--incremental",)])
 def test_the_backup_of_a_damaged_store_fails_and_deletes_nothing(data, cli, tmp_path, options):
-    backup = ("backup", tmp_path / "nightly", "--keep", 1, "--timeout", 1)
+    backup = ("backup", tmp_path / "nightly", "--keep", 1, "--timeout", 3600)  # It must not wait.
     status, good = cli(*backup)
     assert (status, good["damage"]) == (0, [])
     lose_rows(data, LOST_RECORD)
