@@ -81,7 +81,12 @@ class Salvaged(NamedTuple):
 
 
 def salvage(
-    damaged: Path, new: Path, random_: random.Random, on_progress: Callable[[float], None]
+    damaged: Path,
+    new: Path,
+    random_: random.Random,
+    on_progress: Callable[[float], None],
+    *,
+    copies_unlisted: bool = False,
 ) -> Salvaged:
     """Create the data directory ``new`` from the directory ``damaged``, which is only read.
 
@@ -93,7 +98,9 @@ def salvage(
     damaged = store.parent
     identity = _check_directories(damaged, new)
     prepare_directory(new)
-    rows = copy_rows(store, new / DATABASE_FILE, _merged, on_progress)
+    rows = copy_rows(
+        store, new / DATABASE_FILE, _merged, on_progress, copies_unlisted=copies_unlisted
+    )
     with closing(SqliteTables(new / DATABASE_FILE)) as tables:
         state = tables.get(Space.META, 0, KEY)
         is_new_cluster = state is None and (identity is None or bool(identity.cluster_id))

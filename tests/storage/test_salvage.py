@@ -15,6 +15,7 @@ from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.commit_log import segment_paths
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
+from dynamo_py.storage.salvage.pages import INDEX_INTERIOR, INDEX_LEAF
 from dynamo_py.storage.salvage.rows import copy_rows
 
 PARTITIONS = range(-1, 3)
@@ -68,11 +69,11 @@ def store(healthy, tmp_path):
     return shutil.copy(healthy[0], tmp_path / "store")
 
 
-def salvaged(store, merge=max):
+def salvaged(store, merge=max, **options):
     """Return the result of salvaging a store, and the rows of the copy."""
     shutil.rmtree(directory := store.parent / "new", ignore_errors=True)
     directory.mkdir()
-    result = copy_rows(store, directory / "store", merge, lambda share: None)
+    result = copy_rows(store, directory / "store", merge, lambda share: None, **options)
     with closing(LoggedEngine(directory / "store", "none")) as engine:
         engine._check()
         return result, rows_in(engine)
@@ -184,3 +185,19 @@ def test_two_versions_of_a_record_are_merged(tmp_path):
     result, found = salvaged(store, lambda *values: b"merged")
     assert (result.differs, result.is_complete) == (True, False)
     assert b"merged" in found.values()
+
+
+@pytest.mark.slow
+def test_the_records_of_a_page_without_its_list_are_copied_only_on_request(healthy, store):
+    content, gained = store.read_bytes(), 0
+    records = {each for each in healthy[1] if each[0] is Space.RECORDS}
+    for start in range(2 * PAGE_BYTES, len(content), PAGE_BYTES):
+        if content[start] in (INDEX_LEAF, INDEX_INTERIOR):
+            store.write_bytes(content[:start] + bytes(12) + content[start + 12 :])
+            listed = salvaged(store)[1]
+            result, found = salvaged(store, copies_unlisted=True)
+            assert listed.items() <= found.items()
+            assert records <= found.keys()
+            assert found == healthy[1] or not result.is_complete
+            gained += len(found) - len(listed)
+    assert gained >= len(records)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import NamedTuple, TypeAlias
 
@@ -26,6 +27,9 @@ _LAYOUTS = {
     TABLE_LEAF: (TABLE_LEAF,),
     TABLE_INTERIOR: (TABLE_LEAF,),
 }
+_ROW_HEADER = re.compile(rb"[\x05-\x0a](?=[\x01\x02\x08\x09])")
+"""Matches the start of a record's columns: the size of their header, and the partition's type."""
+_SIZE_BYTES_MAX = 4
 
 Column: TypeAlias = int | bytes | None
 
@@ -54,6 +58,23 @@ def rows_of(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column]]]:
         yield from rows
         if len(rows) == len(cells):
             return
+
+
+def has_broken_list(page: bytes, cells: set[Cell]) -> bool:
+    """Return whether a page may have more rows than the ``cells`` that `rows_of` has found."""
+    return page[0] not in _LAYOUTS or (
+        page[0] in (INDEX_LEAF, INDEX_INTERIOR) and len(cells) != int.from_bytes(page[3:5])
+    )
+
+
+def search_rows(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column]]]:
+    """Like `rows_of`, but ignore the page's list. This finds the remains of old rows too."""
+    page = file.read(number)
+    for header in _ROW_HEADER.finditer(page):
+        for offset in range(max(0, header.start() - _SIZE_BYTES_MAX), header.start()):
+            cell = Cell(number, offset, has_row_id=False)
+            if columns := read_row(file, page, cell):
+                yield cell, columns
 
 
 def read_row(file: PageFile, page: bytes, cell: Cell) -> list[Column]:

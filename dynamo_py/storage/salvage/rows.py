@@ -2,6 +2,7 @@
 
     _copy_pages   Copy each row of the pages in use whose checksum is valid.
     _copy_large   Copy the rows that refer to a large value, whose place is known only now.
+    _search_page  On request, search the pages whose list of rows is broken for missing records.
     _replay_log   Apply the intact batches of the commit log.
 
 A row's checksum includes its space, so it also identifies the row's table. No step needs the schema
@@ -12,8 +13,9 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
+from functools import reduce
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
@@ -25,7 +27,14 @@ from dynamo_py.storage.engines.commit_log import CommitLog, segment_paths
 from dynamo_py.storage.engines.sqlite import CHANGES_PER_STATEMENT_MAX, SqliteTables, checksum
 from dynamo_py.storage.engines.sqlite_file import BATCHES
 from dynamo_py.storage.engines.sums import FOREIGN_WRITES, LOST_BATCHES, NO_SPACE
-from dynamo_py.storage.salvage.cells import Cell, Column, read_row, rows_of
+from dynamo_py.storage.salvage.cells import (
+    Cell,
+    Column,
+    has_broken_list,
+    read_row,
+    rows_of,
+    search_rows,
+)
 from dynamo_py.storage.salvage.pages import PageFile, pages_in_use, read_sectors
 
 UNSYNCED_WRITES_MAX = 256
@@ -53,6 +62,8 @@ class CopiedRows(NamedTuple):
     lost_batches: int
     differs: bool
     """Whether the rows do not match the recorded sums, or some row was found in two versions."""
+    broken_lists: int
+    """The number of pages whose list of rows is broken."""
 
     @property
     def is_complete(self) -> bool:
@@ -64,22 +75,32 @@ class CopiedRows(NamedTuple):
 
 
 def copy_rows(
-    damaged: Path, new: Path, merge: MergeRecords, on_progress: Callable[[float], None]
+    damaged: Path,
+    new: Path,
+    merge: MergeRecords,
+    on_progress: Callable[[float], None],
+    *,
+    copies_unlisted: bool = False,
 ) -> CopiedRows:
     """Create the store ``new`` from the intact rows of the store ``damaged``, which is only read.
 
     ``merge`` combines two versions of a record. ``on_progress`` receives the share of the pages
-    that has been read. Raises `StorageError` or `OSError`.
+    that has been read. With ``copies_unlisted``, a missing record is also taken from a page that
+    no longer lists it, although it may be outdated. Raises `StorageError` or `OSError`.
     """
     with closing(PageFile(damaged)) as file, closing(SqliteTables(new)) as tables:
-        return _Copier(file, tables, merge).run(damaged, new, on_progress)
+        return _Copier(file, tables, merge, copies_unlisted).run(damaged, new, on_progress)
 
 
 class _Copier:
     """One run of `copy_rows`."""
 
-    def __init__(self, file: PageFile, tables: SqliteTables, merge: MergeRecords) -> None:
+    def __init__(
+        self, file: PageFile, tables: SqliteTables, merge: MergeRecords, copies_unlisted: bool
+    ) -> None:
         self._file, self._tables, self._merge = file, tables, merge
+        self._copies_unlisted = copies_unlisted
+        self._broken_pages: list[int] = []
         self._totals: dict[int, RowCount] = {}
         self._sums: dict[tuple[int, int], tuple[int, int]] = {}
         self._large_values: defaultdict[int, list[Cell]] = defaultdict(list)
@@ -92,12 +113,15 @@ class _Copier:
         """Run all steps."""
         self._copy_pages(on_progress)
         self._copy_large()
+        if self._copies_unlisted and not self._match_sums(default=False):
+            for number in self._broken_pages:
+                self._search_page(number)
         copied = {space: RowCount(*self._tables.total(space)) for space in Space}
         expected = {space: self._totals[space] for space in Space if space in self._totals}
         differs = self._has_two_versions or not self._match_sums(copied == expected)
         batches, lost_batches = self._replay_log(damaged, new)
         lost_batches += self._sums.get((NO_SPACE, LOST_BATCHES), (0, 0))[0]
-        return CopiedRows(copied, expected, batches, lost_batches, differs)
+        return CopiedRows(copied, expected, batches, lost_batches, differs, len(self._broken_pages))
 
     def _match_sums(self, default: bool) -> bool:
         """Return whether the copy matches the recorded sums, or ``default`` if there are none."""
@@ -108,9 +132,29 @@ class _Copier:
 
     def _copy_pages(self, on_progress: Callable[[float], None]) -> None:
         for number in pages_in_use(self._file):
-            rows = (self._examine(*found) for found in rows_of(self._file, number))
+            cells = dict(rows_of(self._file, number))
+            rows = (self._examine(*found) for found in cells.items())
             self._add([row for row in rows if row is not None])
+            if has_broken_list(self._file.read(number), set(cells)):
+                self._broken_pages.append(number)
             on_progress(number / self._file.count)
+
+    def _search_page(self, number: int) -> None:
+        """Copy only records, because old metadata, such as a former ring, is worse than none."""
+        versions: defaultdict[tuple[int, bytes], list[bytes]] = defaultdict(list)
+        for _, columns in search_rows(self._file, number):
+            match columns:
+                case [int(partition), bytes(key), bytes() | int() as stored, int(stored_sum)]:
+                    for value in [stored] if isinstance(stored, bytes) else self._large(stored):
+                        if checksum(Space.RECORDS, partition, key, value) == stored_sum:
+                            versions[partition, key].append(value)
+        self._write(
+            [
+                RowChange(Space.RECORDS, partition, key, reduce(self._merge, values))
+                for (partition, key), values in versions.items()
+                if not self._tables.stored_among(Space.RECORDS, partition, [key])
+            ]
+        )
 
     def _examine(self, cell: Cell, columns: list[Column]) -> RowChange | None:
         """Return the cell's row if it is intact and complete, and note the other useful cells."""
@@ -129,11 +173,17 @@ class _Copier:
 
     def _copy_large(self) -> None:
         for partition, key, value_id, stored_sum in self._references:
-            for cell in self._large_values.get(value_id, ()):
-                match read_row(self._file, self._file.read(cell.page), cell):
-                    case [_, bytes(value)] if row := _verified(partition, key, value, stored_sum):
-                        self._tables.allows_large_table = True
-                        self._add([row])
+            for value in self._large(value_id):
+                if row := _verified(partition, key, value, stored_sum):
+                    self._tables.allows_large_table = True
+                    self._add([row])
+
+    def _large(self, value_id: int) -> Iterator[bytes]:
+        """Yield the large values with this id. There can be several after a lost page write."""
+        for cell in self._large_values.get(value_id, ()):
+            match read_row(self._file, self._file.read(cell.page), cell):
+                case [_, bytes(value)]:
+                    yield value
 
     def _add(self, rows: Sequence[RowChange]) -> None:
         """Store rows, which may already have been found on another page."""

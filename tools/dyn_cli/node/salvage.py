@@ -11,7 +11,7 @@ import click
 from dyn_cli.framework.command import command
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.framework.options import Settings
-from dyn_cli.framework.output import Answer
+from dyn_cli.framework.output import Answer, note
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.node import salvage as salvaging
 from dynamo_py.storage.engine import Space
@@ -23,16 +23,27 @@ _NOUNS = {Space.RECORDS: "records", Space.HINTS: "hints", Space.META: "metadata 
 @command("salvage")
 @click.argument("damaged_dir", type=_DIRECTORY)
 @click.argument("new_dir", type=_DIRECTORY)
-def salvage(settings: Settings, damaged_dir: Path, new_dir: Path) -> Answer:
+@click.option(
+    "--unlisted",
+    is_flag=True,
+    help="Also copy records that a damaged page no longer lists. They may be old or deleted.",
+)
+def salvage(settings: Settings, damaged_dir: Path, new_dir: Path, unlisted: bool) -> Answer:
     """Copy the intact rows of a damaged store into a new directory.
 
     Stop the node first. DAMAGED_DIR is not changed. Exits with 1 if any row is lost.
     """
     with progress_line("reading") as show:
         result = salvaging.salvage(
-            damaged_dir, new_dir, random.SystemRandom(), lambda share: show(f"{share:.0%} read")
+            damaged_dir,
+            new_dir,
+            random.SystemRandom(),
+            lambda share: show(f"{share:.0%} read"),
+            copies_unlisted=unlisted,
         )
     rows = result.rows
+    if rows.broken_lists and not (unlisted or result.is_complete):
+        note("a page has lost its list of rows: --unlisted may find more records, also old ones")
     document = {
         "is_complete": result.is_complete,
         "tables": {

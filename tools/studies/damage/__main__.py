@@ -21,7 +21,8 @@ LIMITS = {
         "missed": "wrong or failed reads, although the scrub found nothing",
         "silent": "silently wrong reads after the scrub at the start",
         "backup": "incomplete or old backups that exited with 0",
-        "lost": "intact keys that salvage lost",
+        "lost": "intact, listed keys that salvage lost",
+        "unfound": "intact keys that salvage --unlisted lost",
         "unreported": "incomplete salvages that exited with 0",
         "bug": "unexpected errors of a single node",
     },
@@ -37,6 +38,7 @@ COUNTS = {
     "stale": "lost page writes that made a read silently wrong before any scrub",
     "unnoticed": "other damages that did so",
     "unlisted": "keys that salvage lost together with their page's list of rows",
+    "revived": "outdated records that salvage --unlisted brought back",
     "replaced": "stores that were replaced",
 }
 

@@ -107,7 +107,13 @@ class SingleTrials:
             "bug": ExitStatus.INTERNAL_ERROR in (scrubbed, saved, salvaged),
         }
         found = Counter(name for name, is_true in observed.items() if is_true)
-        return str(what), found + Counter(self._needless_losses(records, damaged, what))
+        found += Counter(self._needless_losses(records, damaged, what))
+        if found["unlisted"]:
+            status_of("salvage", "--unlisted", damaged, directory / "searched")
+            more = _records_of(directory / "searched")
+            found["unfound"] = len(list(self._needless_losses(more, damaged, what)))
+            found["revived"] = len(more.items() - records.items() - self._records.items())
+        return str(what), +found
 
     def _is_silently_wrong(self, reads: Reads) -> bool:
         trusted = reads.results.keys() - reads.degraded
