@@ -73,10 +73,11 @@ class LinkMeter:
         """Discard the results of the latest probe."""
         self._round_trips_s, self._silent = {}, {}
 
-    async def probe(self) -> None:
-        """Ping all members for at most `PING_S`, because gossip may not know that one is back."""
+    async def probe(self, is_regional: bool) -> None:
+        """Ping the members, also those that are down: gossip may not know yet that one is back."""
         view = self._view()
-        others = [seen for node, seen in view.nodes.items() if node != view.me]
+        members = view.local_nodes if is_regional else view.nodes
+        others = [seen for node, seen in members.items() if node != view.me]
         found: dict[bytes, float] = {}
 
         async def ping(seen: NodeView) -> None:

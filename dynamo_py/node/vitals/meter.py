@@ -67,7 +67,7 @@ class VitalsMeter:
         self._started_s = self._progressed_s = clock.monotonic()
         self._work_left: tuple[object, ...] = ()
         self._probed_s = -math.inf
-        self._is_probing = False
+        self._is_probing = self._is_regional = False
         self._probe_wanted = Signal()
         self._lag_s = 0.0
 
@@ -86,7 +86,7 @@ class VitalsMeter:
             await self._probe_wanted.wait()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._disk.probe)
-                nursery.start_soon(self._links.probe)
+                nursery.start_soon(self._links.probe, self._is_regional)
                 self._lag_s = await _event_loop_lag_s()
             self._is_probing = False
 
@@ -131,7 +131,7 @@ class VitalsMeter:
             self._lag_s = 0.0
         is_due = asked.probe_age_ms is not None and age_s * 1000 >= asked.probe_age_ms
         if is_due and not self._is_probing:
-            self._is_probing, self._probed_s = True, now_s
+            self._is_probing, self._is_regional, self._probed_s = True, asked.is_regional, now_s
             self._probe_wanted.set()
         self._note_progress()
         return Vitals([self._with_security(self._report())])

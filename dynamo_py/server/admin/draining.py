@@ -13,7 +13,6 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 
 import trio
 
@@ -105,7 +104,10 @@ class Draining:
         if reason := why_needed(view, stats, []):
             return reason
         answering = replace(view, up=frozenset(node for node, found in stats.items() if found))
-        vitals = await probed(partial(self._vitals, answering), PROBE_S)
+        vitals = await probed(
+            lambda asked: self._vitals(answering, GetVitals(asked.probe_age_ms, is_regional=True)),
+            PROBE_S,
+        )
         # Ask again, because a disk that hangs in the probe can silence its whole node.
         return why_needed(view, await self._stats(answering), vitals)
 

@@ -136,6 +136,8 @@ class GetVitals(Request[Vitals], frozen=True):
     """If set, a node starts a probe unless it has started one within this time."""
     is_local: bool = False
     """Whether only the receiving node reports. That is implied if the sender is another node."""
+    is_regional: bool = False
+    """Whether a probe leaves out the members of other regions, whose links may be slow or cut."""
 
 
 @request(218, changes_state=True, needs=READ_ALL, nodes_ask=True, since=4)
