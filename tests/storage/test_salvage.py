@@ -170,7 +170,28 @@ def test_a_damaged_batch_of_the_log_is_counted_and_the_others_are_applied(health
     assert found == healthy[1] | {(Space.RECORDS, 0, each.key): b"v" for each in batches}
 
 
-def test_two_versions_of_a_record_are_merged(tmp_path):
+def break_lists_of_records(store):
+    content = bytearray(store.read_bytes())
+    for start in range(0, len(content), PAGE_BYTES):
+        if b"key-" in content[start : start + PAGE_BYTES]:
+            content[start : start + 8] = bytes(8)
+    store.write_bytes(content)
+
+
+def test_unlisted_records_count_as_complete_only_if_the_sums_confirm_them(tmp_path):
+    with closing(LoggedEngine(store := tmp_path / "store", "none")) as engine:
+        engine.apply([RowChange(Space.RECORDS, 0, b"key-1", b"v")])
+        checkpoint(engine)
+    with closing(sqlite3.connect(without_sums := shutil.copy(store, tmp_path / "old"))) as old, old:
+        old.execute("DELETE FROM sums")
+    for each in (store, without_sums):
+        break_lists_of_records(each)
+        result, found = salvaged(each, copies_unlisted=True)
+        assert (len(found), result.is_complete) == (1, each is store)
+
+
+@pytest.mark.parametrize("are_unlisted", [False, True])
+def test_two_versions_of_a_record_are_merged(tmp_path, are_unlisted):
     store, keys = tmp_path / "store", [b"key-%03d" % number for number in range(100)]
     versions = []
     for value in (b"a" * 100, b"b" * 400):  # Longer values move most rows to new pages.
@@ -182,7 +203,11 @@ def test_two_versions_of_a_record_are_merged(tmp_path):
     start = old.rindex(keys[1]) // PAGE_BYTES * PAGE_BYTES
     end = start + PAGE_BYTES
     store.write_bytes(new[:start] + old[start:end] + new[end:])
-    result, found = salvaged(store, lambda *values: b"merged")
+    if are_unlisted:
+        listed = salvaged(store)[1]
+        break_lists_of_records(store)
+        assert salvaged(store, copies_unlisted=True)[1].items() >= listed.items()
+    result, found = salvaged(store, lambda *values: b"merged", copies_unlisted=are_unlisted)
     assert (result.differs, result.is_complete) == (True, False)
     assert b"merged" in found.values()
 

@@ -101,6 +101,8 @@ class _Copier:
         self._file, self._tables, self._merge = file, tables, merge
         self._copies_unlisted = copies_unlisted
         self._broken_pages: list[int] = []
+        self._unlisted: set[tuple[int, bytes]] = set()
+        """The partition and key of each record that only a search has found."""
         self._totals: dict[int, RowCount] = {}
         self._sums: dict[tuple[int, int], tuple[int, int]] = {}
         self._large_values: defaultdict[int, list[Cell]] = defaultdict(list)
@@ -118,7 +120,9 @@ class _Copier:
                 self._search_page(number)
         copied = {space: RowCount(*self._tables.total(space)) for space in Space}
         expected = {space: self._totals[space] for space in Space if space in self._totals}
-        differs = self._has_two_versions or not self._match_sums(copied == expected)
+        # The totals cannot tell a lost record from the remains of an old one with the same size.
+        match_totals = copied == expected and not self._unlisted
+        differs = self._has_two_versions or not self._match_sums(match_totals)
         batches, lost_batches = self._replay_log(damaged, new)
         lost_batches += self._sums.get((NO_SPACE, LOST_BATCHES), (0, 0))[0]
         return CopiedRows(copied, expected, batches, lost_batches, differs, len(self._broken_pages))
@@ -148,13 +152,15 @@ class _Copier:
                     for value in [stored] if isinstance(stored, bytes) else self._large(stored):
                         if checksum(Space.RECORDS, partition, key, value) == stored_sum:
                             versions[partition, key].append(value)
-        self._write(
-            [
-                RowChange(Space.RECORDS, partition, key, reduce(self._merge, values))
-                for (partition, key), values in versions.items()
-                if not self._tables.stored_among(Space.RECORDS, partition, [key])
-            ]
-        )
+        changes = []
+        for address, values in versions.items():
+            held = self._tables.get(Space.RECORDS, *address)
+            # An earlier page may have had only the remains of a row that has moved to this page.
+            if held is None or address in self._unlisted:
+                self._unlisted.add(address)
+                merged = reduce(self._merge, values if held is None else [held, *values])
+                changes.append(RowChange(Space.RECORDS, *address, merged))
+        self._write(changes)
 
     def _examine(self, cell: Cell, columns: list[Column]) -> RowChange | None:
         """Return the cell's row if it is intact and complete, and note the other useful cells."""
