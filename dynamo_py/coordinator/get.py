@@ -273,6 +273,8 @@ class GetGroup(Group):
         primaries = sum(node in self._primaries for node in answered)
         if len(answered) < self._needs.answers or primaries < self._needs.primaries:
             return self._not_met(answered, at)  # Some of this key's records are damaged.
+        if self._is_lost(at) and not any(each.record for each in answered.values()):
+            return self._not_met(answered, at)  # A fallback's miss says nothing about the key.
         voters = [n for n in self._primaries if n in answered and answered[n].complete]
         is_degraded = len(voters) < self._needs.answers or self._has_pending_hints(voters)
         names = [self._view.name_of(node) for node in answered]
@@ -282,8 +284,12 @@ class GetGroup(Group):
         """Return whether any of ``nodes`` is missing writes that other nodes hold as hints."""
         return not self._view.hinted.isdisjoint(nodes)
 
+    def _is_lost(self, at: int) -> bool:
+        """Return whether every primary has reported that its record of a key is damaged."""
+        return all(self._records.get(node, [])[at : at + 1] == [None] for node in self._primaries)
+
     def _not_met(self, answered: Collection[bytes], at: int) -> DynamoError:
-        if all(self._records.get(node, [])[at : at + 1] == [None] for node in self._primaries):
+        if self._is_lost(at):
             return Damaged(
                 "every replica of this key is damaged on disk: replace it with a put that has no"
                 " context, or run `dyn-cli scrub` if that fails",

@@ -55,7 +55,7 @@ from dynamo_py.coordinator.replicas.quorum import (
 )
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.coordinator.strong_expiry import GetAll, decide_expiries
-from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
+from dynamo_py.errors import Damaged, DynamoError, InvalidRequest, QuorumNotMet
 from dynamo_py.runtime.environment import Clock, Phases
 from dynamo_py.storage.engine import KeyRange, RowPage
 from dynamo_py.storage.overlay import cut as cut_page
@@ -128,6 +128,7 @@ class _Pages:
         self._required = required
         self._wait_s = wait_s
         route = view.route(message.partition)
+        self._has_one_replica = len(route.primaries) == 1
         self._to_ask = list(hedging.order(view, route, required, monotonic()))
         if message.cut:  # A cut waits for every node that it asks.
             self._to_ask = [node for node in self._to_ask if view.is_up(node)]
@@ -168,6 +169,8 @@ class _Pages:
         self._latencies.end(node, began, self._monotonic(), is_answered=is_answered)
         self._waiting -= 1
         self.placement_changed |= isinstance(reply, OtherPlacement)
+        if isinstance(reply, Damaged) and self._has_one_replica:
+            reply = Page([], None, [], False)  # No retry can help, so the scan becomes degraded.
         if isinstance(reply, Page):
             self.by_node[node] = reply
             is_hinted = node in self._view.nodes_with_pending_hints(self._message.prefix)

@@ -252,10 +252,8 @@ class ReplicaRequests:
             return other
         try:
             return self._stored_page(get)
-        except DamagedStore:
-            if len(self._view().nodes) > 1:
-                raise  # A node that copies this replica must not take the page for its end.
-            return Page([], None, [], False)  # No retry can help, so the scan becomes degraded.
+        except DamagedStore as error:
+            raise Damaged(error.message) from None  # Other nodes would see a plain `StorageError`.
 
     def _stored_page(self, get: GetPage) -> Message:
         if get.cut:
