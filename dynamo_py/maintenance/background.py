@@ -196,6 +196,7 @@ class Background:
             self.anti_entropy,
             in_sync_replicas,
             is_empty=self._may_skip_transfers,
+            check_may_move=self.scrubber.damage.check_may_move,
             on_replaced=self._on_replaced,
         )
         logs = self._departing_logs

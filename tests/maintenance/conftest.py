@@ -270,6 +270,7 @@ class Owner:
             cast(Any, anti_entropy),
             self.in_sync_replicas,
             is_empty=lambda: self.is_empty,
+            check_may_move=lambda: None,
             on_replaced=self.replaced.append,
         )
 

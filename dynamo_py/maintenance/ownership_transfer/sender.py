@@ -100,10 +100,12 @@ class TransferSender:
         in_sync_replicas: InSyncReplicas,
         *,
         is_empty: Callable[[], bool],
+        check_may_move: Callable[[], None],
         on_replaced: Callable[[int], None],
     ) -> None:
         """``is_empty`` returns whether this node has nothing that needs a transfer.
 
+        ``check_may_move`` raises a `DynamoError` if this node's data must not get new primaries.
         ``on_replaced`` is called with a partition when another node has replaced this node as its
         primary, and has received all of this node's data for it.
         """
@@ -115,6 +117,7 @@ class TransferSender:
         self._in_sync_replicas = in_sync_replicas
         self._mirror = anti_entropy.replica.mirror
         self._is_empty = is_empty
+        self.check_may_move = check_may_move
         self._on_replaced = on_replaced
         self._transfer_lock = trio.Lock()
         self._copied: dict[int, _Copied] = {}
@@ -159,6 +162,12 @@ class TransferSender:
         self.tokens_left = len(tokens)
         self._blocked = {token: why for token, why in self._blocked.items() if token in tokens}
         if not tokens or target is None:
+            return
+        try:
+            self.check_may_move()
+        except DynamoError as error:
+            for token in tokens:
+                self._record_blocked(token, error)
             return
         if self._is_empty() and not self._in_sync_replicas.incomplete():
             me = self._membership.view.me
@@ -330,6 +339,7 @@ class TransferSender:
                 raise NodeUnavailable("the ring is changing")
             if any(self._in_sync_replicas.sources(request.partition) for _, request in requests):
                 raise NodeUnavailable("its own copy is not complete yet")
+            self.check_may_move()  # The copying may have revealed damage.
             session.is_committing = True
             await self._store(entries)
         for _, request in requests:

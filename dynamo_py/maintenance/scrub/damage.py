@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable
 
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import Damaged
 from dynamo_py.maintenance.index_builder import IndexBuilder
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.change_log.rows import CHANGES
@@ -127,6 +128,14 @@ class KnownDamage:
 
     def _has_other_replicas(self) -> bool:
         return len(self._view().route(0).primaries) > 1
+
+    def check_may_move(self) -> None:
+        """Raise `Damaged` if a copy of this node's records would hide that some are lost."""
+        has_loss = self._copies.replica.unreliable or any(
+            part.space == Space.RECORDS for part in self.parts
+        )
+        if has_loss and not (self._has_other_replicas() or self._view().remote):
+            raise Damaged("it has the only replica of damaged data: run `dyn-cli salvage` first")
 
     def start_remedy(self, part: StorePart) -> bool:
         """Start to replace the rows of a damaged part. Return False if that is not possible."""
