@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from dynamo_py.errors import DiskFull, StorageError, SyncFailed, without_frames
+from dynamo_py.errors import Damaged, DiskFull, StorageError, SyncFailed, without_frames
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.engine import DamagedStore, DiskSpace, Engine, RowChange, Space
@@ -39,6 +39,10 @@ HUNG_S = 5.0
 log = get_logger(__name__)
 
 
+class _DamagedOnlyStore(DamagedStore, Damaged):
+    """The store is malformed, and no other node could accept a retry. Clients receive `Damaged`."""
+
+
 class DiskHealth:
     """Decides which writes to accept while an engine's disk is full or failing.
 
@@ -59,6 +63,8 @@ class DiskHealth:
         self._now = now
         self._is_delete = is_delete
         self._start_checkpoint = start_checkpoint
+        self.is_only_node = False
+        """Whether the cluster has no other node that could accept a rejected write."""
         self.refusal: StorageError | None = None
         """The error with which writes are rejected, or None if they are accepted."""
         self._takes_deletes = False
@@ -106,6 +112,8 @@ class DiskHealth:
 
     def refuse(self, error: StorageError) -> None:
         """Reject writes with ``error`` until a test write (`probe`) succeeds."""
+        if self.is_only_node and type(error) is DamagedStore:
+            error = _DamagedOnlyStore(f"{error.message}; run `dyn-cli salvage` or restore a backup")
         # A failed fsync is permanent, even if a checkpoint later fails for another reason.
         if not isinstance(self.refusal, SyncFailed):
             self.refusal = without_frames(error)

@@ -90,7 +90,8 @@ class Scrubber:
             self._suspect(StorePart(space, partition))
 
     def on_view(self, view: ClusterView) -> None:
-        """Make reads verify their misses as long as there are no other replicas."""
+        """Tell the store whether other nodes can make up for its damage."""
+        self._store.disk.is_only_node = len(view.nodes) == 1
         if self._tables is not None:
             self._tables.set_only_replica(is_only=len(view.route(0).primaries) <= 1)
 
