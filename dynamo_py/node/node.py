@@ -311,7 +311,7 @@ class Node:
                 "the damaged store was set aside, but no other node has its data: run"
                 f" `dyn-cli salvage {path} NEW_DIR`, and start the node on NEW_DIR. To start"
                 f" without the data, move {path}* elsewhere"
-            )
+            ) from DamagedStore(f"{path} is damaged")
 
     async def _start_scrubs(self) -> None:
         scrubber = self.background.scrubber

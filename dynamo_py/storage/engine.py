@@ -23,7 +23,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 import msgspec
 
-from dynamo_py.errors import StorageError
+from dynamo_py.errors import Damaged, StorageError
 
 SCAN_BYTES_MAX = 4 * 1024 * 1024
 """Total size of values at which a page of a scan ends, even if its row limit is not reached."""
@@ -41,6 +41,11 @@ class DamagedStore(StorageError):
 
     If this is raised while the engine is being opened, the files are left unchanged.
     """
+
+
+def is_caused_by_damage(error: Exception) -> bool:
+    """Return whether an error from the start of a node means that its store is damaged."""
+    return any(isinstance(each, Damaged | DamagedStore) for each in (error, error.__cause__))
 
 
 class Space(IntEnum):

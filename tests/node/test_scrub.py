@@ -16,6 +16,7 @@ from damaged_stores import lose_rows, move_log_into_tables, replace_bytes
 from dyn_cli.main import run
 from dynamo_py import CursorExpired, Damaged, WrongState
 from dynamo_py.client.scrubbing import scrub
+from dynamo_py.cluster.state import KEY as STATE_KEY
 from dynamo_py.maintenance.scrub import scrubber
 from dynamo_py.node.salvage import salvage
 from dynamo_py.storage.engine import DamagedStore
@@ -248,3 +249,30 @@ async def test_an_error_in_its_program_does_not_set_an_embedded_store_aside(data
         async with dynamo_py.open_node(data, peer_listen="127.0.0.1:0"):
             raise DamagedStore("another store is damaged")
     assert (data / "store.sqlite3").exists()
+
+
+@pytest.mark.parametrize("kind", [WrongState, dynamo_py.StorageError])
+def test_a_store_without_its_cluster_state_counts_as_damaged(data, cli, kind):
+    if kind is WrongState:
+        lose_rows(data, "meta")
+    else:
+        with closing(sqlite3.connect(data / "store.sqlite3")) as connection, connection:
+            connection.execute("UPDATE meta SET value = x'00' WHERE key = ?", [STATE_KEY])
+    with pytest.raises(kind) as error, open_node(data):
+        pass
+    assert error.type is kind
+    for command in ("scrub", "doctor"):
+        status, report = cli(command)
+        assert (status, "salvage" in str(report)) == (1, True), report
+
+
+async def test_the_writes_that_a_malformed_single_store_rejects_advise_no_retry(make_cluster):
+    cluster = make_cluster(partitions=4)
+    await cluster.start_many(1)
+    async with cluster.store_at("n1") as store:
+        cluster["n1"].committer.disk.refuse(DamagedStore("a checkpoint has met a malformed page"))
+        for name in ("b", "strong/b"):
+            with pytest.raises(Damaged, match="salvage"):
+                await store.bucket(name).put("k", b"v")
+        with pytest.raises(Damaged, match="salvage"):
+            await store.admin.set_bucket("b", codec="json")

@@ -88,7 +88,7 @@ async def initial_cluster_state(
             raise WrongState(
                 f"{config.data_dir} belongs to a cluster, but its records are lost: start the"
                 f" node with the peer address of another node as seed{_OR_SALVAGE}"
-            )
+            ) from Damaged("the stored state of the cluster is missing")
         # Store the state before marking the directory as belonging to the cluster. A node that is
         # stopped between the two steps then continues with this state. In the opposite order, it
         # would conclude that its state was lost.

@@ -50,14 +50,17 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object]]
     from dynamo_py.diagnosis.bundle import inputs_of
     from dynamo_py.diagnosis.examination import examine
     from dynamo_py.diagnosis.summary import summarize
-    from dynamo_py.storage.engine import DamagedStore
+    from dynamo_py.errors import DynamoError
+    from dynamo_py.storage.engine import is_caused_by_damage
 
     timeout_s = settings.timeout_s or REPORT_S
     try:
         found = with_store_in_trio(
             settings, lambda store: examine(store.low_level.requests, timeout_s), timeout_s=None
         )
-    except DamagedStore as error:
+    except DynamoError as error:
+        if settings.data is None or not is_caused_by_damage(error):
+            raise
         culprit = f"store in {settings.data}"
         remedy = f"restore a backup, or run {words.command('salvage', str(settings.data), 'NEW')}"
         finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, error.message, remedy)

@@ -13,7 +13,8 @@ from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 from dyn_cli.framework.output import Answer, counted
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.client import scrubbing
-from dynamo_py.storage.engine import DamagedStore
+from dynamo_py.errors import DynamoError
+from dynamo_py.storage.engine import is_caused_by_damage
 from dynamo_py.wire.client.scrub import NodeScrub, ScrubReport
 
 
@@ -37,7 +38,9 @@ def scrub(settings: Settings, node: str | None) -> Answer:
                 ),
                 timeout_s=None,
             )
-        except DamagedStore as error:
+        except DynamoError as error:
+            if settings.data is None or not is_caused_by_damage(error):
+                raise
             found = NodeScrub(str(settings.data), 0, True, 0, 0, [error.message], [], "")
             report = ScrubReport([found], [], [])
     is_damaged = any(each.damage or each.repaired for each in report.nodes)
