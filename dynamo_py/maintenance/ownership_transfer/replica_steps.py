@@ -110,8 +110,8 @@ class StepPreparation:
             return "has tokens to give away"
         if target.replicas > current.replicas:
             self._sender.check_may_move()
-            if left := self._copy_ahead(view):
-                return left
+        if target.replicas > current.replicas and (left := self._copy_ahead(view)):
+            return left
         if target.replicas < current.replicas and (left := await self._copy_logs(view)):
             return left
         return "has surplus replicas to remove" if await self._cleanup.has_surplus() else ""
