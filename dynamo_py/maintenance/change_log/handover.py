@@ -59,6 +59,10 @@ class OlderLogs(Protocol):
         """Add the older entries of ``source``, and return the resulting coverage."""
         ...
 
+    def note_takeover(self, partition: int, giver: bytes) -> None:
+        """Record that the partition's log has just received the downtimes of ``giver``."""
+        ...
+
     async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
         """Prepare to displace a primary other than ``giver``, with its entries if ``may_copy``."""
         ...
@@ -150,7 +154,8 @@ class LogHandover:
         latest_start = await self._fetch(partition, copied, trio.lowlevel.checkpoint)
         start = min(copied.start, own.start)
         gaps = as_gaps((*copied.gaps, *own.gaps), start)
-        await self._replace(partition, own, Coverage(start, own.start, copied.downtimes, gaps))
+        coverage = Coverage(start, own.start, copied.downtimes, gaps)
+        await self._replace(partition, copied.giver, own, coverage)
         if latest_start < start:  # The giver has extended its log since the copy began.
             await self._older.inherit(partition, copied.giver)
 
@@ -165,12 +170,15 @@ class LogHandover:
         replaced = overlaps(own.downtimes, copied.gaps)
         gaps = as_gaps((*overlaps(own.gaps, theirs), *replaced), own.start)
         now = self._log.clock.now()
-        await self._replace(partition, own, Coverage(own.start, now, downtimes, gaps))
+        await self._replace(partition, giver, own, Coverage(own.start, now, downtimes, gaps))
 
-    async def _replace(self, partition: int, own: Coverage, coverage: Coverage) -> None:
+    async def _replace(
+        self, partition: int, giver: bytes, own: Coverage, coverage: Coverage
+    ) -> None:
         if self._log.coverage.get(partition) is not own:
             raise NodeUnavailable("the change log has been restarted meanwhile")
         self._log.cover(partition, coverage)
+        self._older.note_takeover(partition, giver)
         await flush(self._log)
 
     def _is_primary(self, partition: int) -> bool:

@@ -26,6 +26,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -61,6 +62,16 @@ GAIN_MIN = 0.1
 logs at different times, so the starts nearly always differ slightly."""
 
 
+class _Takeover(NamedTuple):
+    """A log that this node has taken over in a transfer, before it has become a primary."""
+
+    taken_over: int
+    """The log's `Coverage.taken_over`, which shows whether it has been replaced since."""
+    giver: bytes
+    logs: dict[bytes, LogEntries]
+    """The logs of the other primaries that have answered so far, without their entries."""
+
+
 class DepartingLogs:
     """Extends this node's change logs with the logs of departing primaries."""
 
@@ -72,9 +83,7 @@ class DepartingLogs:
         """The own coverage after each successful `extend`, by partition and source."""
         self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
         """One lock per partition, because each attempt clears the entries of the others."""
-        self._displaceable: dict[int, tuple[int, dict[bytes, LogEntries]]] = {}
-        """For each partition in transfer, its `Coverage.taken_over` and the other primaries' logs,
-        without their entries."""
+        self._displaceable: dict[int, _Takeover] = {}
 
     def reset(self) -> None:
         """Compare all logs again, because the step or the placement has changed."""
@@ -137,6 +146,11 @@ class DepartingLogs:
             return own
         return Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes), gaps)
 
+    def note_takeover(self, partition: int, giver: bytes) -> None:
+        """Record that the partition's log has just received the downtimes of ``giver``."""
+        taken_over = self._log.coverage[partition].taken_over
+        self._displaceable[partition] = _Takeover(taken_over, giver, {})
+
     async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
         """Note the other primaries' downtimes, and copy their clearly longer logs if ``may_copy``.
 
@@ -147,8 +161,8 @@ class DepartingLogs:
         if own is None:
             return
         others = set(view.preference_list(partition).primaries) - {giver, view.me}
-        logs: dict[bytes, LogEntries] = {}
-        self._displaceable[partition] = own.taken_over, logs
+        self.note_takeover(partition, giver)
+        logs = self._displaceable[partition].logs
         now = self._log.clock.now()
         with trio.move_on_after(TRANSFER_S_MAX):
             for node in sorted(others & view.up):
@@ -168,18 +182,24 @@ class DepartingLogs:
         """
         view = self._anti_entropy.view()
         for partition in sorted(view.placement.partitions_of(view.me) & self._displaceable.keys()):
-            taken_over, logs = self._displaceable.pop(partition)
+            taken_over, giver, logs = self._displaceable.pop(partition)
             own = self._log.coverage.get(partition)
             was, now = (
                 set(each.preference_list(partition).primaries) for each in (before, view.placement)
             )
             # If several nodes join together, each stands in for a different primary.
             displaced = dict(zip(sorted(now - was), sorted(was - now), strict=False))
-            theirs = logs.get(displaced.get(view.me, b""))
-            if own and theirs and own.taken_over == taken_over:
+            if own is None or own.taken_over != taken_over or view.me not in displaced:
+                continue
+            if theirs := logs.get(displaced[view.me]):
                 downtimes = (*overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
                 gaps = as_gaps((*own.gaps, *overlaps(own.downtimes, theirs.gaps)), own.start)
                 self._log.cover(partition, own._replace(downtimes=downtimes, gaps=gaps))
+            elif own.downtimes and giver in now:
+                # The displaced primary seemed to be down, or has not answered in time. It later
+                # offers its former log, which fills these gaps and brings its own downtimes.
+                gaps = as_gaps((*own.gaps, *own.downtimes), own.start)
+                self._log.cover(partition, own._replace(downtimes=(), gaps=gaps))
 
     async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
         peers, view = self._anti_entropy.peers, self._anti_entropy.view()
