@@ -192,6 +192,8 @@ class DepartingLogs:
             if own is None or own.taken_over != taken_over or view.me not in displaced:
                 continue
             if theirs := logs.get(displaced[view.me]):
+                # That node's clock may be ahead, and this node must not serve within its downtimes.
+                self._log.clock.observe(max((end for _, end in theirs.downtimes), default=0))
                 downtimes = (*overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
                 gaps = as_gaps((*own.gaps, *overlaps(own.downtimes, theirs.gaps)), own.start)
                 self._log.cover(partition, own._replace(downtimes=downtimes, gaps=gaps))
