@@ -56,8 +56,8 @@ def test_a_connection_to_a_node_that_is_ending_is_closed(tmp_path, monkeypatch):
     open_storage, late = embedded.open_storage, []
 
     @contextmanager
-    def storage_that_is_closed_last(*arguments):
-        with open_storage(*arguments) as storage:
+    def storage_that_is_closed_last(*arguments, **options):
+        with open_storage(*arguments, **options) as storage:
             yield storage
         late.append(node.connect("", 1.0))
 
