@@ -20,8 +20,8 @@ from studies.objectives import Objective, print_progress
 SET_UP_S = 300.0
 POLL_S = 5.0
 """Minimum interval between the starts of two runs of `doctor`."""
-EFFECT_S = 30.0
-"""Maximum time to wait for the proof that a fault is in effect."""
+EFFECT_S = 120.0
+"""Maximum time to wait for the proof that a fault is in effect. Tombstones are due after 60 s."""
 INCIDENTS_PER_MISS = 12
 """One miss is acceptable for each full dozen of incidents, so 22 of 24 must be named."""
 NAMED, MISSED, NOT_RUN = "named", "MISSED", "not run"
