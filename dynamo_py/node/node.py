@@ -319,6 +319,7 @@ class Node:
             *(self._storage, self.committer, scrubber, self.in_sync_replicas),
             self.background.anti_entropy,
             self.proposals.holds_any,
+            self.environment.offload,
         )
         await scrubber.start(self._replaced_store)
 

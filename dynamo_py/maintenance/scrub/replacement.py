@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -27,6 +28,7 @@ from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.scrub.scrubber import Scrubber
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import DamagedStore, DiskSpace, Space
 from dynamo_py.storage.node_storage import NodeStorage
@@ -55,8 +57,9 @@ class StoreReplacement:
         in_sync_replicas: InSyncReplicas,
         anti_entropy: AntiEntropy,
         has_proposals: Callable[[int], bool],
+        offload: Offload,
     ) -> None:
-        self._storage, self._store = storage, store
+        self._storage, self._store, self._offload = storage, store, offload
         self._scrubber, self._damage = scrubber, scrubber.damage
         self._replicas = in_sync_replicas
         self._anti_entropy = anti_entropy
@@ -71,9 +74,8 @@ class StoreReplacement:
             view = self._view()
             has_others = len(view.route(0).primaries) > OTHERS_MIN
             self._damage.is_replaceable = has_others
-            with suppress(StorageError):  # `_check_disk` reports this if it matters.
-                if view.peer_addresses or not has_others:
-                    self._storage.keep_peers(view.peer_addresses.values() if has_others else ())
+            if view.peer_addresses or not has_others:
+                await self._keep_peers(sorted(view.peer_addresses.values()) if has_others else [])
             try:
                 if has_others and self._damage.parts and await self._prepare():
                     return
@@ -83,6 +85,12 @@ class StoreReplacement:
                     log.warning("the damaged store cannot be replaced yet", reason=error.message)
                 self._damage.obstacle = error.message
             await trio.sleep(CHECK_S)
+
+    async def _keep_peers(self, addresses: list[str]) -> None:
+        """Store changed addresses in a thread, so that a hung disk does not silence the node."""
+        if tuple(addresses) != self._storage.peers:
+            with suppress(StorageError):  # `_check_disk` reports this if it matters.
+                await self._offload(partial(self._storage.keep_peers, addresses))
 
     async def _prepare(self) -> bool:
         """Run all steps. Return False if the damage has gone, and raise an obstacle as an error."""
