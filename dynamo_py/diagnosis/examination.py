@@ -84,6 +84,11 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
 
     with suppress(*_UNANSWERED):
         status = await ask(GetStatus())
+    if damaged := {node.name for node in status.nodes if node.is_damaged}:
+        # The examination's own reads may have found the damage after the probes had ended.
+        with suppress(*_UNANSWERED):
+            latest = {n.node: n for n in (await ask(GetVitals())).nodes if n.node in damaged}
+            vitals = [latest.get(each.node, each) for each in vitals]
     return await situation_with(status, vitals, ask)
 
 

@@ -19,6 +19,8 @@ from dynamo_py.diagnosis.findings import Severity
 from dynamo_py.errors import DynamoError, ProtocolError, WrongState
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.server.admin.administration import Administration
+from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engines.scrub import Integrity, StorePart
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.vitals import RecordBackup
 
@@ -289,3 +291,17 @@ def test_nodes_that_freeze_during_the_examination_leave_it_incomplete():
             assert (await findings(sim))[0].code == "not_examined"
 
     simulation(nodes=3, partitions=8).run(main)
+
+
+def test_damage_that_is_found_after_the_probes_is_reported():
+    async def main(sim):
+        async def find_damage():
+            await trio.sleep(1)
+            part = StorePart(Space.RECORDS, 0)
+            sim.nodes[1].background.scrubber.damage.set(part, Integrity.BAD_ROWS, run=0)
+
+        async with background() as nursery:
+            nursery.start_soon(find_damage)
+            assert await warnings(sim) == [("damage", "disk of n1")]
+
+    simulation(nodes=1, partitions=8).run(main)
