@@ -273,7 +273,8 @@ class GetGroup(Group):
         primaries = sum(node in self._primaries for node in answered)
         if len(answered) < self._needs.answers or primaries < self._needs.primaries:
             return self._not_met(answered, at)  # Some of this key's records are damaged.
-        if self._is_lost(at) and not any(each.record for each in answered.values()):
+        is_lost = self._is_lost(at) and not self._view.remote  # Another region can refill it.
+        if is_lost and not any(each.record for each in answered.values()):
             return self._not_met(answered, at)  # A fallback's miss says nothing about the key.
         voters = [n for n in self._primaries if n in answered and answered[n].complete]
         is_degraded = len(voters) < self._needs.answers or self._has_pending_hints(voters)
