@@ -223,5 +223,6 @@ def scan_rows(
     while start is not None:
         page = store.scan(Space.META, CHANGES, start, page_rows, within)
         rows = [*page.rows, *((key, None) for key in page.damaged_keys)]
-        yield from sorted(rows, reverse=within.is_reversed)
+        # A damaged key can equal an intact one, and their values cannot be compared.
+        yield from sorted(rows, key=lambda row: row[0], reverse=within.is_reversed)
         start = page.next_start
