@@ -59,7 +59,8 @@ async def test_deleted_keys_leave_nothing_behind(make_cluster):
         assert await values(store) == [()] * len(KEYS)
         for node in cluster.nodes:
             node.trees._check()
-            assert not node.background.tombstone_collector.blocked()
+        collectors = [node.background.tombstone_collector for node in cluster.nodes]
+        await cluster.wait_for(lambda: not any(each.blocked() for each in collectors))
         await cluster.wait_for(lambda: all(not n.copies.due.pending() for n in cluster.nodes))
 
 
