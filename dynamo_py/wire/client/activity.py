@@ -79,7 +79,7 @@ class ClientLoad(NamedTuple):
     queued_ms: Counter
     """The total time for which pages have waited for their turn."""
     background: Counter
-    """The number of ``scans`` that ran as throttled background work, as those of a backup do."""
+    """The number of ``scans`` that ran as throttled background work, for example for a backup."""
 
 
 class KeyClient(NamedTuple):
