@@ -147,9 +147,9 @@ last column is the row's share of the sum of checksums."""
 # SQLite tests the range again for each row that it visits, and would silently skip a zeroed row.
 _NEIGHBOUR = f"""
     SELECT * FROM (
-        SELECT partition, key, CASE WHEN {_VALUE_BYTES} > ?3 THEN 0 ELSE {_VALUE} END, checksum
+        SELECT partition, key, CASE WHEN {_VALUE_BYTES} > ? THEN 0 ELSE {_VALUE} END, checksum
         FROM {{table}} WHERE (typeof(partition) = 'integer' AND typeof(key) = 'blob' OR stray())
-        AND (partition, key) %s (?1, ?2) ORDER BY partition %s, key %s LIMIT 1
+        AND (partition, key) %s (?, ?) ORDER BY partition %s, key %s LIMIT 1
     )
 """
 _NEIGHBOURS = _for_each_space(
@@ -379,7 +379,8 @@ class SqliteTables:
         """
         is_suspect = space is Space.RECORDS and partition in self.suspect_partitions
         size_max = math.inf if is_suspect else NEIGHBOUR_BYTES_MAX
-        rows = self._reader.rows(_NEIGHBOURS[space], (partition, key, size_max))
+        # Early releases of Python 3.12 warn about numbered parameters, so each side gets its own.
+        rows = self._reader.rows(_NEIGHBOURS[space], (size_max, partition, key) * 2)
         if self._reader.met_stray.is_set():
             self._reader.met_stray.clear()
             raise marked_damage(self._path, "a row has no key")
