@@ -27,6 +27,7 @@ from dynamo_py.storage.engines.sqlite import (
     ROWS_AFTER,
     SqliteTables,
     checksum,
+    has_flipped_key,
     is_intact_row,
 )
 from dynamo_py.storage.engines.sqlite_file import (
@@ -65,7 +66,7 @@ class Integrity(IntEnum):
     DIFFERS = 2
     """Rows are missing, old or superfluous, and it is not known which."""
     MALFORMED = 3
-    """A page cannot be read, or its rows are out of order. Writing cannot repair this."""
+    """A page cannot be read, or a key is damaged. Writing cannot repair this."""
 
 
 class PartState(NamedTuple):
@@ -217,23 +218,37 @@ class TableScrub:
         if self._scan is None or self._scan.part != part:
             self._scan = _Scan(part)
         scan, space = self._scan, Space(part.space)
+        previous_key = scan.last_key
         for row in reader.execute(ROWS_AFTER[space], (part.partition, scan.last_key)):
-            _, key, value, _, stored_sum = row
+            partition, key, value, _, stored_sum = row
+            if partition != part.partition or type(key) is not bytes or key <= previous_key:
+                return self._misplaced(part)
+            previous_key = key
             self.rows_read += 1
             scan.rows += 1
             scan.checksums += stored_sum
             if not is_intact_row(space, row):
                 scan.bad_rows += not self._tables.is_replaced((space, part.partition, key))
-                if type(key) is type(value) is bytes:
+                if type(value) is bytes:
+                    if space is Space.RECORDS and has_flipped_key(space, row):
+                        return self._misplaced(part)
                     scan.excess += stored_sum - checksum(space, part.partition, key, value)
                 continue
-            if key <= scan.last_key or row[0] != part.partition:
-                return Integrity.MALFORMED
             scan.last_key = key
             self._left -= 1 + len(value) // ROW_BYTES
             if self._left <= 0:
                 return None
         return self._compare(reader, scan)
+
+    def _misplaced(self, part: StorePart) -> Integrity:
+        """Return the verdict about a part in which a row is out of order, or has a wrong key.
+
+        Checking the neighbours of a miss is not enough there. Later writes can land next to that
+        row, and a search that it has misled then ends between two intact rows.
+        """
+        self._surplus.pop(part, None)
+        # A malformed index or change log stays in use, because its unreadable pages raise errors.
+        return Integrity.DIFFERS if part.space == Space.META else Integrity.MALFORMED
 
     def _compare(self, reader: sqlite3.Connection, scan: _Scan) -> Integrity:
         query = f"SELECT coalesce(rows | 0, 0), coalesce(checksums | 0, 0) FROM sums {_OF_PART}"

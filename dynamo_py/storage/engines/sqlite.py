@@ -27,9 +27,9 @@ import math
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
+from functools import cache, reduce
 from itertools import chain, groupby
-from operator import attrgetter, itemgetter, lt
+from operator import attrgetter, itemgetter, lt, xor
 from pathlib import Path
 from struct import Struct
 from typing import Any, NamedTuple, TypeGuard
@@ -937,6 +937,21 @@ def is_intact_row(space: Space, row: Row) -> bool:
     partition, key, value, stored_checksum, _ = row
     is_typed = type(partition) is int and type(key) is bytes
     return is_typed and _is_intact(value, space, partition, key, stored_checksum)
+
+
+def has_flipped_key(space: Space, row: Row) -> bool:
+    """Return whether a row would pass its checksum if one bit of its key were flipped."""
+    partition, key, value, stored_checksum, _ = row
+    # A CRC is affine in its start value, so 33 passes over the value serve all candidates.
+    base = crc32(value)
+    effects = [crc32(value, 1 << bit) ^ base for bit in range(32)]
+    number = int.from_bytes(key)
+    for flipped in range(8 * len(key)):
+        start = checksum(space, partition, (number ^ 1 << flipped).to_bytes(len(key)), b"")
+        applied = (effect for bit, effect in enumerate(effects) if start >> bit & 1)
+        if reduce(xor, applied, base) == stored_checksum:
+            return True
+    return False
 
 
 def _checked_value(space: Space, partition: int, key: bytes, row: Row) -> bytes:

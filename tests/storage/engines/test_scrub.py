@@ -245,3 +245,22 @@ def test_the_sums_of_the_largest_step_fit_into_one_statement(path):
         for value in (b"old", b"new"):
             engine._tables.apply([RowChange(Space.META, at, b"k", value) for at in range(4096)])
         engine._check()
+
+
+@pytest.mark.parametrize("at", [-1, 3, 5, 6], ids=["partition", "dash", "tens", "units"])
+@pytest.mark.parametrize("bit", [0, 2, 7])
+def test_writes_next_to_a_damaged_key_do_not_hide_it_from_both_reads_and_the_scrub(path, at, bit):
+    part, keys = StorePart(Space.RECORDS, 2), [b"key-%03d" % number for number in range(200)]
+
+    def write(engine, some_keys):
+        engine.apply([RowChange(Space.RECORDS, 2, key, b"v") for key in some_keys])
+        checkpoint(engine)
+
+    with opened(path) as engine:
+        write(engine, keys[::10])
+    content = bytearray(path.read_bytes())
+    content[content.index(b"key-090") + at] ^= 1 << bit
+    path.write_bytes(content)
+    with opened(path) as engine:
+        write(engine, [key + b"+" for key in keys])
+        assert damage_of(engine)[part] in (Integrity.DIFFERS, Integrity.MALFORMED)
