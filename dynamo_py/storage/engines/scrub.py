@@ -231,6 +231,9 @@ class TableScrub:
                 scan.bad_rows += not self._tables.is_replaced((space, part.partition, key))
                 if type(value) is bytes:
                     if space is Space.RECORDS and has_flipped_key(space, row):
+                        # Keep evidence, because a write of the wrong key would replace this row.
+                        with suppress(StorageError):
+                            self._tables.execute([(adding(1), (*part, 0, 1))])
                         return self._misplaced(part)
                     scan.excess += stored_sum - checksum(space, part.partition, key, value)
                 continue

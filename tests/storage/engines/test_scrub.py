@@ -264,3 +264,12 @@ def test_writes_next_to_a_damaged_key_do_not_hide_it_from_both_reads_and_the_scr
     with opened(path) as engine:
         write(engine, [key + b"+" for key in keys])
         assert damage_of(engine)[part] in (Integrity.DIFFERS, Integrity.MALFORMED)
+
+
+def test_a_lost_key_stays_known_after_a_write_has_replaced_its_damaged_row(path):
+    path.write_bytes(fill(path).replace(b"key-399", b"key-799"))
+    with opened(path) as engine:
+        assert damage_of(engine) == {SECOND: Integrity.MALFORMED}
+        engine.apply([RowChange(Space.RECORDS, 1, b"key-799", b"new")])
+        checkpoint(engine)
+        assert damage_of(engine) == {SECOND: Integrity.DIFFERS}
