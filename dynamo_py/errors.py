@@ -425,9 +425,18 @@ class StorageError(DynamoError):
 
 
 class Damaged(StorageError):
-    """A stored record failed its checksum."""
+    """Stored data is damaged or lost, for example because a record failed its checksum."""
 
     retryable = False
+
+
+def only_replica_damaged(subject: str, *, outcome: Outcome = "not_applied") -> Damaged:
+    """Return the error for damage that no node can repair. ``subject`` names the affected data."""
+    return Damaged(
+        f"the only replica of {subject} is damaged on disk: run `dyn-cli salvage`, or restore a"
+        " backup",
+        outcome=outcome,
+    )
 
 
 class DiskFull(StorageError):

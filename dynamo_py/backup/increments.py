@@ -61,7 +61,7 @@ from dynamo_py.causality import EMPTY, decode_record
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import RecordPages
-from dynamo_py.errors import CursorExpired
+from dynamo_py.errors import CursorExpired, Damaged
 from dynamo_py.wire.client.changes import Backlog, ChangePage
 from dynamo_py.wire.keys import split_routing_key
 
@@ -116,9 +116,10 @@ async def take_increment(
                 await copier.write(changes.read)
             for bucket in positions.keys() & changes.backlogs.keys():
                 positions[bucket] = with_backlog(positions[bucket], changes.backlogs[bucket])
-            if changes.copied and not reason:
-                reason = "the change logs do not reach back to the previous backup"
             manifest = await copier.manifest(CHAIN_FORMAT, description.began, positions)
+            if changes.copied and not reason:
+                too_short = "the change logs do not reach back to the previous backup"
+                reason = DAMAGED.problem if manifest.damage else too_short
             manifest.lag = lag
             manifest.increment = Increment(
                 chain.last.digest, requests.partitions, changes.copied, reason
@@ -219,7 +220,7 @@ class _ChangeReader:
         for index, (bucket, prefix) in enumerate(prefixes.items()):
             to_copy = partitions
             if bucket in self._previous:
-                with suppress(CursorExpired):
+                with suppress(CursorExpired, Damaged):
                     to_copy = await self._sweep(bucket, prefix, save)
             if to_copy:
                 self.copied[bucket] = sorted(to_copy)

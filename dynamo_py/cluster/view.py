@@ -362,6 +362,10 @@ class ClusterView:
         """
         return frozenset() if is_strong(prefix) else self.hinted
 
+    def has_one_replica(self, partition: int) -> bool:
+        """Return whether no second replica, in any region, could repair a damaged partition."""
+        return not self.remote and len(self.route(partition).primaries) == 1
+
     def is_up(self, node: bytes) -> bool:
         """Return True unless ``node`` is believed to be down. This node itself is always up."""
         return node in self.up

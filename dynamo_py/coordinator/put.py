@@ -41,10 +41,11 @@ from dynamo_py.coordinator.replicas.quorum import (
 )
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.coordinator.slow_requests import Timeline
-from dynamo_py.errors import DynamoError, QuorumNotMet, StorageError
+from dynamo_py.errors import DynamoError, QuorumNotMet, StorageError, only_replica_damaged
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.runtime.process_limits import refusal_of
+from dynamo_py.storage.engine import DamagedStore
 from dynamo_py.wire.client.values import Hinted, Quorum, Stored
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import (
@@ -205,6 +206,7 @@ class PutGroup(Group):
         """The regions whose majority is still required, each with whether it has failed."""
         self._is_committing = True
         """Whether this node's own commit is still running."""
+        self._commit_error: StorageError | None = None
         self._puts: list[ReplicaPut] = []
         self._written: list[Written] = []
         self._numbers: list[int] = []
@@ -260,7 +262,7 @@ class PutGroup(Group):
 
     def on_own_commit(self, error: StorageError | None) -> None:
         """Count this node's own commit of the records, which has succeeded or failed."""
-        self._is_committing = False
+        self._is_committing, self._commit_error = False, error
         is_voting = self._is_voting
         non_voting = [at for at, put in enumerate(self._puts) if not is_voting(put.partition)]
         self._on_reply(self._own_slot, self._view.me, error or ReplicaAcks(True, non_voting))
@@ -326,7 +328,10 @@ class PutGroup(Group):
             ]
         if self._placement_changed:
             return [PlacementChanged() for _ in self._puts]
-        down = missing_nodes(self._view, self._puts[0].partition, tally.needs)
+        partition = self._puts[0].partition
+        if isinstance(self._commit_error, DamagedStore) and self._view.has_one_replica(partition):
+            return [only_replica_damaged("this key", outcome="unknown") for _ in self._puts]
+        down = missing_nodes(self._view, partition, tally.needs)
         return [
             QuorumNotMet(
                 f"{tally.shortfall} have taken the write{because_of(down)};"

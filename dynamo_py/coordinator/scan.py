@@ -170,7 +170,8 @@ class _Pages:
         self._waiting -= 1
         self.placement_changed |= isinstance(reply, OtherPlacement)
         if isinstance(reply, Damaged) and self._has_one_replica:
-            reply = Page([], None, [], False)  # No retry can help, so the scan becomes degraded.
+            # No retry can help, so the scan becomes degraded.
+            reply = Page([], None, [], False, has_loss=True)
         if isinstance(reply, Page):
             self.by_node[node] = reply
             is_hinted = node in self._view.nodes_with_pending_hints(self._message.prefix)
@@ -229,16 +230,17 @@ class ScanCoordinator:
         received = scan.start if scan.cut else b""
         halfway_s = (self._monotonic() + deadline) / 2
         page = await self._page(view, scan, scan.limit, deadline, received)
-        is_degraded = page.degraded
+        is_degraded, is_damaged = page.degraded, page.is_damaged
         for _ in range(EMPTY_PAGES_MAX):
             if page.keys or page.next_start is None or self._monotonic() >= halfway_s:
                 break
             scan = msgspec.structs.replace(scan, start=page.next_start)
             page = await self._page(view, scan, READ_AHEAD_ROWS, deadline, received)
             is_degraded |= page.degraded
+            is_damaged |= page.is_damaged
             if current_work().are_others_waiting():
                 break
-        return msgspec.structs.replace(page, degraded=is_degraded)
+        return msgspec.structs.replace(page, degraded=is_degraded, is_damaged=is_damaged)
 
     async def _page(
         self, view: ClusterView, scan: Scan, rows: int, deadline: float, received: bytes
@@ -278,9 +280,12 @@ class ScanCoordinator:
             found = self._seen_by_readers(view, found, now_ms)
         if scan.until:
             found = (row for row in found if row.record.timestamp() <= scan.until)
-        return self._build_page(
+        built = self._build_page(
             scan, found, _end_of(pages, scan.reverse), has_one_winner, is_degraded, now_ms
         )
+        if is_degraded and any(page.has_loss or page.damaged for page in pages):
+            return msgspec.structs.replace(built, is_damaged=view.has_one_replica(scan.partition))
+        return built
 
     async def _wait_for_background_page(self, pace: Pace, rows: int) -> int:
         """Wait until a page of background work may be read, and return its number of records."""

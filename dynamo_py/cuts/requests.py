@@ -11,7 +11,7 @@ from typing import Any
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.cuts import decode_cut_id
 from dynamo_py.cuts.gate import ReplyGate
-from dynamo_py.errors import StorageError
+from dynamo_py.errors import StorageError, only_replica_damaged
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.paging import ROWS_MAX, keys_of
 from dynamo_py.replica.snapshots import CutSnapshot, PartitionSnapshot
@@ -90,6 +90,11 @@ class SnapshotRequests:
         )
 
     def _probe(self, asked: ProbeSnapshot, reply: OnReply) -> None:
+        for partition in sorted(self._replica.unreliable):
+            if self._in_sync_replicas.is_held(partition) and self._view().has_one_replica(
+                partition
+            ):
+                raise only_replica_damaged(f"partition {partition}")
         partitions = () if self._is_hinted else self._in_sync_replicas.voting()
         reply(self._status(partitions, self._refusal(asked.user)))
 

@@ -112,7 +112,7 @@ class FeedCoordinator:
         self._coordinator = coordinator
 
     async def read(self, asked: ReadChanges, *, deadline: float) -> ChangePage:
-        """Return the next page. Raises `CursorExpired`, `QuorumNotMet` or `WrongState`."""
+        """Return a page. Raises `CursorExpired`, `Damaged`, `QuorumNotMet` or `WrongState`."""
         view = self._coordinator.view
         _check_region(view, asked.position)
         page = await (self._read_cut if asked.cut else self._read)(asked, deadline)

@@ -6,7 +6,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.errors import Damaged, DiskFull, InvalidRequest, NodeUnavailable
+from dynamo_py.errors import (
+    Damaged,
+    DiskFull,
+    InvalidRequest,
+    NodeUnavailable,
+    only_replica_damaged,
+)
 from dynamo_py.feed.listing import SORTED_ENTRIES, Listing
 from dynamo_py.feed.sweep import is_before
 from dynamo_py.feed.watches import LogWatches
@@ -15,7 +21,7 @@ from dynamo_py.replica.change_log.rows import OPEN, Coverage, is_within, left_at
 from dynamo_py.replica.snapshots import PartitionSnapshot
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
-from dynamo_py.storage.engine import FoundRecords, KeyAddress, with_prefix
+from dynamo_py.storage.engine import DamagedStore, FoundRecords, KeyAddress, with_prefix
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.client.changes import PAGE_BYTES_MAX, ExpireCursors
@@ -82,11 +88,19 @@ class LogRequests:
         if other := self._other_placement(asked.partitions):
             reply(other)
             return
+        is_malformed = isinstance(self._store.disk.refusal, DamagedStore)
+        for partition, _, _ in asked.partitions:
+            is_damaged = is_malformed or partition in self._replica.unreliable
+            if is_damaged and self._view().has_one_replica(partition):
+                raise only_replica_damaged(f"partition {partition}")
         if self._store.disk.why_broken:  # The batch that failed may reappear after a restart.
             raise NodeUnavailable("this node's disk has failed")
         if not asked.advances and asked.until > self._log.clock.now():
             raise NodeUnavailable("the position is ahead of this node's change log")
-        listed = self._changed_keys(asked)
+        try:
+            listed = self._changed_keys(asked)
+        except DamagedStore as error:  # Other nodes would see a plain `StorageError`.
+            raise Damaged(f"{error.message}; run `dyn-cli scrub`") from None
         self._log.promise(asked.until, lambda error: reply(error or listed))
 
     def _changed_keys(self, asked: ListChanges) -> ChangedKeys:

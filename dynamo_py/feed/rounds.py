@@ -12,7 +12,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import PlacementChanged
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import Damaged, DynamoError, with_final_outcome
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import OtherPlacement
@@ -42,7 +42,10 @@ class Rounds:
         return forked
 
     async def ask(self, requests: Mapping[bytes, Message], kind: type[M]) -> dict[bytes, M]:
-        """Send each node its request, and return the replies. Raises `PlacementChanged`."""
+        """Send each node its request, and return the replies.
+
+        Raises `PlacementChanged`, or `Damaged` if a node reports damage and has the only replica.
+        """
         view, wait_s = self.view, self._left_s() * ROUND_SHARE
         self.silent |= requests.keys() - view.up
         pending = requests.keys() - self.silent
@@ -71,4 +74,7 @@ class Rounds:
         pending.clear()
         if any(isinstance(reply, OtherPlacement) for reply in replies.values()):
             raise PlacementChanged(outcome="not_applied")
+        for reply in replies.values():
+            if isinstance(reply, Damaged) and view.has_one_replica(0):
+                raise with_final_outcome(reply, is_write=False)
         return {node: reply for node, reply in replies.items() if isinstance(reply, kind)}

@@ -296,7 +296,7 @@ class Committer(VisibleRows):
         # pending changes.
         if dropped or not is_known:
             self._on_failure(error)
-        call_back(dropped, error)
+        call_back(dropped, self.disk.explained(error))
 
     # --- work that needs a task -------------------------------------------------------------------
 

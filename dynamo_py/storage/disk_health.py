@@ -63,8 +63,8 @@ class DiskHealth:
         self._now = now
         self._is_delete = is_delete
         self._start_checkpoint = start_checkpoint
-        self.is_only_node = False
-        """Whether the cluster has no other node that could accept a rejected write."""
+        self.is_only_replica = False
+        """Whether no other node has a replica that could accept a rejected write."""
         self.refusal: StorageError | None = None
         """The error with which writes are rejected, or None if they are accepted."""
         self._takes_deletes = False
@@ -110,10 +110,15 @@ class DiskHealth:
             log.error("disk nearly full: writes are refused but for deletes; free some space on it")
             self.refuse(DiskFull("the disk is nearly full, so only deletes are taken"))
 
+    def explained(self, error: StorageError) -> StorageError:
+        """Return the error for the writes that fail because of an engine's ``error``."""
+        if self.is_only_replica and type(error) is DamagedStore:
+            return _DamagedOnlyStore(f"{error.message}; run `dyn-cli salvage` or restore a backup")
+        return error
+
     def refuse(self, error: StorageError) -> None:
         """Reject writes with ``error`` until a test write (`probe`) succeeds."""
-        if self.is_only_node and type(error) is DamagedStore:
-            error = _DamagedOnlyStore(f"{error.message}; run `dyn-cli salvage` or restore a backup")
+        error = self.explained(error)
         # A failed fsync is permanent, even if a checkpoint later fails for another reason.
         if not isinstance(self.refusal, SyncFailed):
             self.refusal = without_frames(error)

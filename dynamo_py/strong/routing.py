@@ -28,7 +28,7 @@ from dynamo_py.coordinator.forwarding import Forwarding
 from dynamo_py.coordinator.home import HomeForwarding
 from dynamo_py.coordinator.planning import BatchPlanner, GetOrPut, is_first_primary_up
 from dynamo_py.coordinator.retries import BallotNeeded, OtherCoordinator, Retry, RetryAlone
-from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable, with_final_outcome
+from dynamo_py.errors import DynamoError, NodeUnavailable, only_replica_damaged, with_final_outcome
 from dynamo_py.replica.replica import Replica
 from dynamo_py.strong.coordinator import StrongCoordinator
 from dynamo_py.wire.client.values import EVERYWHERE, Get, Put, Quorum, Stored, repeated
@@ -41,10 +41,6 @@ TRIES_MAX = 12
 change of the coordinator or the placement can take several tries."""
 SETTLE_TIMEOUT_S = 5.0
 """Timeout for resolving a key's proposal that was left undecided."""
-
-_LOST = (
-    "the only replica of this key is damaged on disk: run `dyn-cli salvage`, or restore a backup"
-)
 
 
 @dataclass(slots=True)
@@ -133,7 +129,8 @@ class StrongRouter:
             except DynamoError as error:
                 tries_left -= 1
                 if error.retryable and self._is_lost(message.key):
-                    raise journey.final(Damaged(_LOST, outcome=error.outcome)) from None
+                    lost = only_replica_damaged("this key", outcome=error.outcome)
+                    raise journey.final(lost) from None
                 if not (tries_left and journey.redirect(error)):
                     raise journey.final(error) from None
 
@@ -141,7 +138,7 @@ class StrongRouter:
         """Return whether this node has the only replica of a key, and that replica is damaged."""
         view = self._view()
         partition = view.partition_of(key)
-        is_alone = not view.remote and [*view.route(partition).primaries] == [view.me]
+        is_alone = view.has_one_replica(partition) and view.me in view.route(partition).primaries
         return is_alone and self._replica.is_damaged(partition, key)
 
     async def _try(self, journey: _Journey) -> Message:

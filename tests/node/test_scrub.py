@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 from contextlib import closing
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 import trio.testing
@@ -15,6 +16,7 @@ import dynamo_py
 from damaged_stores import lose_rows, move_log_into_tables, replace_bytes
 from dyn_cli.main import run
 from dynamo_py import CursorExpired, Damaged, WrongState
+from dynamo_py.backup.taking import BackupRun
 from dynamo_py.client.scrubbing import scrub
 from dynamo_py.cluster.state import KEY as STATE_KEY
 from dynamo_py.maintenance.scrub import scrubber
@@ -170,6 +172,33 @@ def test_the_backup_of_a_damaged_store_fails_and_deletes_nothing(data, cli, tmp_
     status, bad = cli(*backup, *options)
     assert (status, bad["degraded"], bad["deleted"]) == (1, True, [])
     assert "records of partition" in bad["damage"][0]
+
+
+@pytest.mark.parametrize("options", [(), ("--incremental",)])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_backup_does_not_wait_for_damage_that_was_unknown_at_its_start(
+    data, cli, tmp_path, monkeypatch, options, is_lost
+):
+    backup = ("backup", tmp_path / "backup", "--timeout", 3600, *options)
+    if options:
+        assert cli(*backup)[0] == 0
+        with open_node(data) as node:
+            node.store.bucket("b").overwrite("k07", {"text": "value-k07"})
+    if is_lost:  # The node finds the loss just after the backup has asked.
+        lose_rows(data, LOST_RECORD)
+        monkeypatch.setattr(BackupRun, "has_known_damage", AsyncMock(return_value=False))
+    else:
+        monkeypatch.setattr(scrubber, "STARTUP_ROWS_MAX", 0)
+        replace_bytes(data, b"value-k07", b"value-k0!")
+    for command in (backup, ("backup", tmp_path / "backup", "--check")):
+        status, report = cli(*command)
+        assert (status, report["keys"], bool(report["damage"])) == (1, len(KEYS) - 1, True)
+
+
+def test_the_export_of_a_damaged_store_writes_the_intact_keys_and_fails(data, cli, tmp_path):
+    lose_rows(data, LOST_RECORD)
+    status, report = cli("export", tmp_path / "b.jsonl", "--bucket", "b", "--timeout", 3600)
+    assert (status, report["keys"], report["degraded"]) == (1, len(KEYS) - 1, True)
 
 
 def test_a_scrub_that_keeps_failing_is_reported_as_not_done(cli, monkeypatch):

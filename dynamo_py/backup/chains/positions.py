@@ -11,7 +11,7 @@ from functools import partial
 from dynamo_py.backup.format import BackupError, LogPosition, Scope
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
-from dynamo_py.errors import CursorExpired, DynamoError, ProtocolError, WrongState
+from dynamo_py.errors import CursorExpired, Damaged, DynamoError, ProtocolError, WrongState
 from dynamo_py.wire.client.changes import Backlog, ChangePage, FeedPosition, ReadChanges
 from dynamo_py.wire.client.cluster import GetRing
 
@@ -59,6 +59,8 @@ async def current_positions(
                 position = (await read(prefix, position)).next
             start = LogPosition(position.since, region=position.region)
             positions[bucket] = with_backlog(start, position.backlog)
+    except Damaged:
+        return {}  # The intact keys are still worth saving.
     except DynamoError as error:
         if needs_logs and not error.retryable:
             raise

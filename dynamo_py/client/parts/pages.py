@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.scans.whole_buckets import RECORDS_PAGE_KEYS, RecordPages
-from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.errors import DynamoError, WrongState, only_replica_damaged
 from dynamo_py.wire.client.values import ScanPage
 
 AHEAD_PARTITIONS_MAX = 7
@@ -20,9 +20,11 @@ AHEAD_BYTES = 8 * 1024 * 1024
 async def complete_page(
     requests: Requests, partition: int, prefix: bytes, start: bytes, wait_s: float
 ) -> ScanPage:
-    """Read a page at low priority. Raises `WrongState` instead of returning a degraded page."""
+    """Read a page at low priority. Raises `Damaged` or `WrongState` if it is degraded."""
     # Each page has its own timeout, so that the caller's time between pages does not count.
     page = await RecordPages(requests, wait_s=wait_s).read(partition, prefix, start)
+    if page.is_damaged:
+        raise only_replica_damaged(f"partition {partition}")
     if page.degraded:
         raise WrongState(
             f"partition {partition} has had no majority of in-sync replicas for {wait_s:g} s,"

@@ -14,7 +14,13 @@ import msgspec
 from dynamo_py.client.routing.everywhere import PREFIX_S, confirm_prefix
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scans.partition_walk import OnProgress, PartitionWalk, WalkedRange
-from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WrongState
+from dynamo_py.errors import (
+    ConditionFailed,
+    DynamoError,
+    QuorumNotMet,
+    WrongState,
+    only_replica_damaged,
+)
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import CountKeys, is_strong
 
@@ -47,7 +53,7 @@ class BucketSizes(msgspec.Struct):
 
     by_bucket: dict[str, BucketSize] = msgspec.field(default_factory=dict)
     uncounted_partitions: int = 0
-    """The number of partitions that could not be counted because all of their nodes are down."""
+    """The number of partitions that could not be counted because no replica is up and in sync."""
 
 
 async def count_buckets(
@@ -106,7 +112,7 @@ class RecordPages:
         """Return the page of keys with ``prefix`` that follows ``start``.
 
         Retryable errors are retried until ``wait_s`` has passed. Other errors are raised
-        immediately.
+        immediately. A page of a damaged only replica is returned without waiting.
         """
         requests = self._requests
         while True:
@@ -128,7 +134,7 @@ class RecordPages:
                 if not error.retryable or self._is_over:
                     raise
             else:
-                if not page.degraded or self.is_degraded or self._is_over:
+                if not page.degraded or page.is_damaged or self.is_degraded or self._is_over:
                     records_in(page)
                     self.is_degraded |= page.degraded
                     self.is_cut &= page.is_cut
@@ -156,10 +162,12 @@ async def delete_keys(
     Each key is deleted with the context that the scan found, so a concurrent write survives. The
     call waits up to ``timeout_s`` seconds for outdated replicas to catch up. If they do not, it
     deletes the keys that it has found, and raises `QuorumNotMet` to report that other keys may
-    remain. If the bucket has ``w="everywhere"``, it then waits for the other regions.
+    remain. It does not wait for a damaged only replica, and raises `Damaged` instead. If the bucket
+    has ``w="everywhere"``, it then waits for the other regions.
     """
     walk = PartitionWalk(requests, [prefix], on_progress=on_progress, finishes_steps=True)
     incomplete: set[int] = set()
+    damaged: set[int] = set()
     waits_until_s: dict[int, float] = {}
 
     async def delete(part: WalkedRange, start: bytes) -> bytes | None:
@@ -185,6 +193,8 @@ async def delete_keys(
         walk.progress.keys += max(0, deleted - page.expired)
         if not page.degraded:
             del waits_until_s[partition]
+        elif page.is_damaged:
+            damaged.add(partition)
         elif not incomplete and requests.monotonic() < waits_until_s[partition]:
             await requests.pause(BEHIND_PAUSE_S)
             return start
@@ -193,6 +203,8 @@ async def delete_keys(
         return page.next_start
 
     await walk.run(delete)
+    if damaged:
+        raise only_replica_damaged(f"partition {min(damaged)}", outcome="unknown")
     if incomplete:
         raise QuorumNotMet(
             f"keys may be left in {len(incomplete)} of {requests.partitions} partitions, where too"

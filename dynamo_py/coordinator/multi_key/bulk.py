@@ -158,6 +158,7 @@ class BulkWriter:
             deleted=max(0, deleted),
             degraded=page.degraded,
             expired=max(0, -deleted),
+            is_damaged=page.is_damaged,
         )
 
     def _requests(

@@ -113,8 +113,11 @@ class KnownDamage:
         self._distrust()
 
     def _distrust(self) -> None:
-        unreliable = frozenset(p for each in self.parts.items() for p in self._unreliable(*each))
-        self._copies.replica.unreliable = unreliable
+        affected = {part: self._unreliable(part, verdict) for part, verdict in self.parts.items()}
+        unreliable = frozenset[int]().union(*affected.values())
+        # A node rebuilds its index and its change log without other replicas, so a retry can help.
+        lasting = (each for part, each in affected.items() if part not in (_INDEX, _CHANGE_LOG))
+        self._copies.replica.unreliable = frozenset[int]().union(*lasting)
         everything = range(self._view().ring.partitions)
         self._replicas.distrust(everything if self._is_all_distrusted else unreliable)
 
@@ -131,8 +134,9 @@ class KnownDamage:
 
     def check_may_move(self) -> None:
         """Raise `Damaged` if a copy of this node's records would hide that some are lost."""
-        has_loss = self._copies.replica.unreliable or any(
-            part.space == Space.RECORDS for part in self.parts
+        has_loss = any(
+            part.space == Space.RECORDS or self._unreliable(part, verdict)
+            for part, verdict in self.parts.items()
         )
         if has_loss and not (self._has_other_replicas() or self._view().remote):
             raise Damaged("it has the only replica of damaged data: run `dyn-cli salvage` first")

@@ -91,7 +91,7 @@ class Scrubber:
 
     def on_view(self, view: ClusterView) -> None:
         """Tell the store whether other nodes can make up for its damage."""
-        self._store.disk.is_only_node = len(view.nodes) == 1
+        self._store.disk.is_only_replica = view.has_one_replica(0)
         if self._tables is not None:
             self._tables.set_only_replica(is_only=len(view.route(0).primaries) <= 1)
 

@@ -20,11 +20,13 @@ from dynamo_py.coordinator.home import home_unavailable
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import (
+    Damaged,
     DynamoError,
     InvalidRequest,
     QuorumNotMet,
     WrongState,
     after_earlier_step,
+    only_replica_damaged,
 )
 from dynamo_py.maintenance.peer_calls import send
 from dynamo_py.maintenance.roll_call import RollCall
@@ -35,6 +37,7 @@ from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens, TokenBound
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.ballots import AskPromise, OtherBallot, Promised
+from dynamo_py.wire.peer.replicas import GetPage, Page
 
 UNFORCED_BITS_MAX = 52
 """Maximum bit length to which tokens can be raised without ``force``. This leaves half of the
@@ -149,6 +152,8 @@ class FencingRequests:
                     promised[node] = answer.ballot
         needed = majority(len(primaries))
         if len(promised) < needed:
+            if view.has_one_replica(partition) and await self._is_damaged(view, partition):
+                raise only_replica_damaged(f"partition {partition}")
             missing = sorted(view.name_of(node) for node in primaries if node not in promised)
             raise QuorumNotMet(
                 f"fencing tokens need a majority of every partition, but only {len(promised)} of"
@@ -159,6 +164,16 @@ class FencingRequests:
                 outcome="unknown" if ballot else "not_applied",
             )
         return _Promises(promised, needed)
+
+    async def _is_damaged(self, view: ClusterView, partition: int) -> bool:
+        """Return whether a partition's only replica reports a loss, which `Promised` cannot."""
+        [node] = view.route(partition).primaries
+        asked = GetPage(partition, view.placement.digest(partition), b"", _AFTER_ALL_KEYS, 1, True)
+        try:
+            page = await send(self._peers, view, node, asked, wait_s=ANSWER_S).wait()
+        except DynamoError as error:
+            return isinstance(error, Damaged)
+        return isinstance(page, Page) and page.has_loss
 
 
 async def _confirm(roll_call: RollCall, promised: dict[int, _Promises]) -> None:

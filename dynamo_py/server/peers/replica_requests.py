@@ -28,6 +28,7 @@ from dynamo_py.errors import (
     NodeUnavailable,
     StorageError,
     WrongState,
+    only_replica_damaged,
 )
 from dynamo_py.feed.requests import LogRequests
 from dynamo_py.net.links.link import OnReply
@@ -264,7 +265,9 @@ class ReplicaRequests:
         is_voting = self._in_sync_replicas.is_voting(get.partition) and not page.damaged_keys
         keys = keys_of(get).after(get.start).until(page.next_start)
         undecided = [(key, each.number) for key, each in self._proposed(keys, get.partition)]
-        return Page(list(page.rows), page.next_start, list(page.damaged_keys), is_voting, undecided)
+        rows, damaged = list(page.rows), list(page.damaged_keys)
+        has_loss = get.partition in self._replica.unreliable
+        return Page(rows, page.next_start, damaged, is_voting, undecided, has_loss=has_loss)
 
     def _proposed(self, keys: KeyRange, partition: int | None) -> list[tuple[bytes, Proposal]]:
         """Return the Paxos proposals for these strong keys that are not in the replica yet.
@@ -328,11 +331,16 @@ class ReplicaRequests:
     def _count(self, asked: CountKeys) -> Message:
         self._is_current(asked.partition, ANY_PLACEMENT)  # Raises if the partition is unknown.
         buckets = self._view().buckets
-        counted = count_keys(
-            self._replica,
-            asked,
-            has_one_winner=lambda key: is_last_write_wins(buckets.properties_of_key(key)),
-        )
+        try:
+            counted = count_keys(
+                self._replica,
+                asked,
+                has_one_winner=lambda key: is_last_write_wins(buckets.properties_of_key(key)),
+            )
+        except DamagedStore:
+            if self._view().has_one_replica(asked.partition):
+                raise only_replica_damaged(f"partition {asked.partition}") from None
+            raise
         is_voting = self._in_sync_replicas.is_voting(asked.partition)
         return msgspec.structs.replace(counted, complete=is_voting)
 

@@ -327,6 +327,9 @@ class ScanPage(Message, frozen=True):
     deleted_last: list[Counter] = []
     """The indexes in ``keys`` of the keys that do not exist under last-write-wins, because their
     newest write is a delete or has expired. A client that applies that rule itself skips them."""
+    is_damaged: bool = False
+    """Whether the page is ``degraded`` because the partition's only replica is damaged. Reading
+    the page again does not help."""
 
 
 @request(

@@ -156,7 +156,7 @@ class ReplicaGets(Request[ReplicaRecords], frozen=True):
     """The keys to read."""
 
 
-@message(46, fields_before=(4, 4, 5))
+@message(46, fields_before=(4, 4, 5, 6))
 class Page(Message, frozen=True):
     """The reply to `GetPage`."""
 
@@ -174,6 +174,8 @@ class Page(Message, frozen=True):
     proposal's number. Such a proposal may already have been chosen."""
     proposed: list[tuple[bytes, bytes]] = []
     """In a page of a cut, the proposals that were pending, as pairs of a key and a record."""
+    has_loss: bool = False
+    """Whether known damage may have lost records of the partition that ``damaged`` cannot list."""
 
 
 @node_request(45, changes_state=False, fields_before=(7, 7, 10))

@@ -26,7 +26,7 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
 
     ``saved_buckets`` are the buckets that have keys in any state of the backup's chain. The exit
     status is 1 if a bucket or prefix that the user named has no keys in any of those states, or if
-    the store is damaged.
+    the backup is degraded.
     """
     done = "saved"
     _note_if_no_cut(manifest)
@@ -39,8 +39,8 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
             )
         done = f"and {counted(manifest.deleted, 'delete')} saved in an increment"
     answer = _answer(manifest, manifest.keys, done, _run_fields(manifest))
-    if manifest.damage:
-        return answer._replace(status=ExitStatus.ANSWER_IS_NO)
+    if manifest.degraded:
+        return answer
     prefix = manifest.scope.prefix
     missing = [bucket for bucket in manifest.scope.buckets if bucket not in saved_buckets]
     if missing or (prefix and not saved_buckets):
@@ -149,7 +149,7 @@ def _run_fields(manifest: Manifest) -> dict[str, object]:
 
 
 def _answer(manifest: Manifest, keys: dict[str, int], done: str, more: dict[str, object]) -> Answer:
-    """Return a summary with the number of keys in each bucket."""
+    """Return a summary with the number of keys in each bucket, and status 1 if it is degraded."""
     total = sum(keys.values())
     if manifest.degraded:
         note(why_degraded(manifest))
@@ -165,4 +165,5 @@ def _answer(manifest: Manifest, keys: dict[str, int], done: str, more: dict[str,
             *([TextTable(("bucket", "keys"), list(keys.items()))] if keys else ()),
             f"{counted(total, 'key')} {done}, as of {time}",
         ),
+        ExitStatus.ANSWER_IS_NO if manifest.degraded else ExitStatus.DONE,
     )

@@ -100,7 +100,10 @@ def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) ->
         yield table if found else "no bucket has keys or properties"
         if sizes.uncounted_partitions:
             partitions = counted(sizes.uncounted_partitions, "partition")
-            note(f"the nodes that hold {partitions} are down: the keys there are not counted")
+            note(
+                f"the nodes that hold {partitions} are down, not in sync or damaged: the keys"
+                " there are not counted"
+            )
 
     uncounted = sizes.uncounted_partitions
     return Answer({"buckets": documents, "uncounted_partitions": uncounted}, text())

@@ -11,7 +11,7 @@ import click
 from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, lag_fields, note_lag
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
-from dyn_cli.framework.failures import AnswerIsNo, Refused
+from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, Refused
 from dyn_cli.framework.key_options import bucket_option, checked_bucket_if_any
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note
@@ -115,15 +115,18 @@ def export(
         )
         done = with_store(settings, exporter.run, timeout_s=None)
     note_lag(done.lag)
+    if done.is_damaged:
+        note("keys may be missing or outdated, because the store is damaged: run `dyn-cli scrub`")
+    elif done.degraded:
+        note(DEGRADED)
     if not done.keys:
         begin = f" that begin with {prefix}" if prefix else ""
         result = f"{file} is unchanged" if file.exists() else "there is no file"
         raise AnswerIsNo(f"bucket {bucket} has no keys{begin}: {result}")
-    if done.degraded:
-        note(DEGRADED)
     text = f"{counted(done.keys, 'key')} of bucket {bucket} written to {file}"
     document = {"file": str(file), "bucket": bucket, "keys": done.keys, "degraded": done.degraded}
-    return Answer(document | lag_fields(done.lag), (text,))
+    status = ExitStatus.ANSWER_IS_NO if done.is_damaged else ExitStatus.DONE
+    return Answer(document | lag_fields(done.lag), (text,), status)
 
 
 @command("import")

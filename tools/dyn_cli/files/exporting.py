@@ -64,6 +64,8 @@ class Exported(msgspec.Struct):
     """Whether the export may lack acknowledged writes, because too few replicas were up to date."""
     lag: RegionLag | None = None
     """The lag of the first run that was behind another region, or otherwise of the last run."""
+    is_damaged: bool = False
+    """Whether the export is degraded because an only replica is damaged."""
 
 
 class Exporter:
@@ -125,6 +127,7 @@ class Exporter:
         async def export_page(part: WalkedRange, start: bytes) -> bytes | None:
             page = await pages.read(part.partition, part.prefix, start)
             done.degraded |= page.degraded
+            done.is_damaged |= page.is_damaged
             self._add(part.number, page, codec)
             if requests.monotonic() >= self._next_checkpoint_s:
                 self._write()

@@ -115,6 +115,18 @@ def test_killed_nights_do_not_pile_up_and_a_running_one_is_spared(night, run, mo
         assert {night(2), good, running} == folders()
 
 
+def test_a_degraded_backup_fails_also_in_its_check_and_deletes_nothing(dyn_cli, run, monkeypatch):
+    read = taking.RecordPages.read
+
+    async def read_degraded(pages, *arguments):
+        pages.is_degraded = True
+        return await read(pages, *arguments)
+
+    monkeypatch.setattr(taking.RecordPages, "read", read_degraded)
+    assert [run(1).status, run(1).status] == [1, 1]
+    assert [dyn_cli("backup", each, "--check").status for each in folders()] == [1, 1]
+
+
 @pytest.mark.parametrize("defect", ["damaged", "degraded", "empty"])
 def test_a_backup_with_a_defect_does_not_count(night, defect):
     good, bad = night(), night()
