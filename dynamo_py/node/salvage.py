@@ -14,6 +14,8 @@ A damaged ``node.json`` is derived from the cluster state.
 
 from __future__ import annotations
 
+import errno
+import os
 import random
 import shutil
 from collections.abc import Callable
@@ -30,6 +32,7 @@ from dynamo_py.cluster.maps.members import REMOVED
 from dynamo_py.cluster.state import KEY, decode_row, state_row
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import WrongState
+from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.voting import status_row
 from dynamo_py.storage.directory import (
     DATABASE_FILE,
@@ -45,6 +48,7 @@ from dynamo_py.storage.directory import (
     read_identity,
     write_identity,
 )
+from dynamo_py.storage.durable_files import create_private, sync_file
 from dynamo_py.storage.engine import DamagedStore, Space
 from dynamo_py.storage.engines.sqlite import SqliteTables
 from dynamo_py.storage.process_lock import is_locked
@@ -63,6 +67,8 @@ _UNKNOWN = NodeIdentity(
 """The starting point for an identity that is lost."""
 _NOT_COPIED = (DATABASE_FILE, NODE_FILE, PEERS_FILE, LOCK_FILE, OWNER_LOCK_FILE, "owner.json")
 """The name prefixes of the files that are rebuilt, or that describe a running process."""
+
+log = get_logger(__name__)
 
 
 class Salvaged(NamedTuple):
@@ -115,11 +121,39 @@ def salvage(
         tables.sync(tables.sequence + (not result.is_complete))
     for path in damaged.iterdir():
         if path.is_file() and not path.name.startswith(_NOT_COPIED):
-            shutil.copy2(path, new / path.name)
+            _copy_file(path, new / path.name)
     if is_locked(damaged / LOCK_FILE):
         raise WrongState(f"a node has started on {damaged} meanwhile: stop it, and empty {new}")
     write_identity(new, identity)
+    for path in (new / DATABASE_FILE, new / NODE_FILE):
+        _keep_owner(path, (store if store.exists() else damaged).stat())
+    _keep_owner(new, damaged.stat())
     return result
+
+
+def _copy_file(source: Path, target: Path) -> None:
+    """Copy a file with its owner and mode. Leave it out if it has a bad sector."""
+    try:
+        create_private(target)
+        with source.open("rb") as old, target.open("wb") as new:
+            shutil.copyfileobj(old, new)
+            new.flush()
+            status = os.fstat(old.fileno())
+            os.fchmod(new.fileno(), status.st_mode & 0o777)
+            _keep_owner(target, status)
+            sync_file(new.fileno())
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        target.unlink(missing_ok=True)
+        log.warning("file not copied", file=str(source), reason=error.strerror)
+
+
+def _keep_owner(path: Path, original: os.stat_result) -> None:
+    """Give root's copy to the owner of the original, whose node could not open it otherwise."""
+    if os.geteuid() == 0:
+        with suppress(PermissionError):  # Some file systems have no owners.
+            os.lchown(path, original.st_uid, original.st_gid)
 
 
 def _store_at(path: Path) -> Path:

@@ -21,6 +21,7 @@ Invariants:
 
 from __future__ import annotations
 
+import errno
 import fnmatch
 import os
 import random
@@ -28,7 +29,7 @@ from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import msgspec
 
@@ -315,11 +316,21 @@ def _refuse_foreign_files(directory: Path, files: Files) -> None:
             f"the directory {directory} cannot be read ({error.strerror})"
         ) from error
     foreign = sorted(names - _NOT_FOREIGN)
+    if DATABASE_FILE in names and NODE_FILE not in names:
+        refuse_lost_identity(directory)
     if foreign and NODE_FILE not in names:
         raise WrongState(
             f"{directory} is not a data directory and not empty (it holds {foreign[0]!r}):"
             " choose another one"
         )
+
+
+def refuse_lost_identity(directory: Path) -> NoReturn:
+    """Raise `WrongState`, with damage as its cause, for a store without a ``node.json``."""
+    raise WrongState(
+        f"{directory} has a {DATABASE_FILE} but no {NODE_FILE}. If it is a data directory,"
+        f" `dyn-cli salvage {directory} NEW_DIR` creates that file again"
+    ) from DamagedStore(f"{NODE_FILE} is missing")
 
 
 def _lock(directory: Path, files: Files) -> Callable[[], None]:
@@ -362,6 +373,8 @@ def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity 
     except FileNotFoundError:
         return None
     except OSError as error:
+        if error.errno == errno.EIO:
+            raise _damaged_identity(directory, error.strerror) from error
         raise StorageError(f"{file} cannot be read ({error.strerror})") from error
     try:
         version = msgspec.json.decode(content, type=_Format).format
@@ -372,10 +385,14 @@ def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity 
             )
         return msgspec.json.decode(content, type=NodeIdentity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise DamagedStore(
-            f"{file} is damaged: {error}; it was left as it is. `dyn-cli salvage {directory}"
-            " NEW_DIR` creates it again"
-        ) from error
+        raise _damaged_identity(directory, error) from error
+
+
+def _damaged_identity(directory: Path, reason: object) -> DamagedStore:
+    return DamagedStore(
+        f"{directory / NODE_FILE} is damaged: {reason}; it was left as it is."
+        f" `dyn-cli salvage {directory} NEW_DIR` creates it again"
+    )
 
 
 def write_identity(directory: Path, identity: NodeIdentity, files: Files = SYSTEM_FILES) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import random
 import shutil
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -127,3 +130,47 @@ def test_directories_that_do_not_fit_are_refused(old, tmp_path):
     with open_node(old):
         assert "is in use" in attempt(old, tmp_path / "new")
     assert not (tmp_path / "new").exists()
+
+
+def make_unreadable(monkeypatch, path):
+    def open_unless_bad(self, *arguments, open_file=Path.open, **options):
+        if self == path:
+            raise OSError(errno.EIO, "Input/output error")
+        return open_file(self, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", open_unless_bad)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["node.json", "audit.log"])
+def test_a_bad_sector_in_another_file_costs_no_row(old, capsys, monkeypatch, name):
+    for each in ("audit.log", "notes"):
+        (old / each).write_bytes(b"text")
+    make_unreadable(monkeypatch, old / name)
+    status, report = salvaged(old, capsys)
+    copied = contents(old.with_name("new"))
+    assert (status, report["records"], copied["notes"]) == (0, KEYS, b"text")
+    assert ("audit.log" in copied) == (name != "audit.log")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unreadable", ["node.json", "*.log.*", None])
+def test_an_unreadable_or_missing_file_is_reported_as_damage(old, capsys, monkeypatch, unreadable):
+    if unreadable:
+        make_unreadable(monkeypatch, min(old.glob(unreadable)))
+    else:
+        (old / "node.json").unlink()
+    for command in ("scrub", "doctor"):
+        assert run(["--data", str(old), command]) == 1
+        assert "dyn-cli salvage" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
+def test_root_gives_the_new_directory_to_the_owner_of_the_damaged_one(old, capsys):
+    (old / "audit.log").touch()
+    for path in (old, *old.iterdir()):
+        os.chown(path, 1234, 1234)
+    salvaged(old, capsys)
+    new = old.with_name("new")
+    assert {path.stat().st_uid for path in (new, *new.iterdir())} == {1234}

@@ -15,7 +15,13 @@ from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.commit_log import segment_paths
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
-from dynamo_py.storage.salvage.pages import INDEX_INTERIOR, INDEX_LEAF
+from dynamo_py.storage.salvage.pages import (
+    INDEX_INTERIOR,
+    INDEX_LEAF,
+    SECTOR_BYTES,
+    TABLE_LEAF,
+    read_sectors,
+)
 from dynamo_py.storage.salvage.rows import copy_rows
 
 PARTITIONS = range(-1, 3)
@@ -226,3 +232,46 @@ def test_the_records_of_a_page_without_its_list_are_copied_only_on_request(healt
             assert found == healthy[1] or not result.is_complete
             gained += len(found) - len(listed)
     assert gained >= len(records)
+
+
+@pytest.mark.parametrize("page_bytes", [4096, 16384])
+def test_a_wrong_page_size_in_the_header_costs_no_row(healthy, store, page_bytes):
+    assert check_damage(store, healthy[1], store.read_bytes(), 16, page_bytes.to_bytes(2)) == 0
+
+
+def test_a_lowered_count_of_rows_costs_no_row(healthy, store):
+    content = bytearray(store.read_bytes())
+    for start in range(2 * PAGE_BYTES, len(content), PAGE_BYTES):
+        if content[start] in (INDEX_LEAF, INDEX_INTERIOR, TABLE_LEAF):
+            content[start + 4] //= 2
+    store.write_bytes(content)
+    result, found = salvaged(store)
+    assert (result.is_complete, found) == (True, healthy[1])
+
+
+def test_a_read_that_ends_before_a_bad_sector_continues_after_it(monkeypatch):
+    def pread(file, size_bytes, at):
+        if at // SECTOR_BYTES == 1:
+            raise OSError(errno.EIO, "Input/output error")
+        return b"x" * (min(size_bytes, SECTOR_BYTES - at) if at < SECTOR_BYTES else size_bytes)
+
+    monkeypatch.setattr(os, "pread", pread)
+    found = read_sectors(0, SECTOR_BYTES - 1, SECTOR_BYTES + 2)
+    assert found == b"x" + bytes(SECTOR_BYTES) + b"x"
+
+
+@pytest.mark.parametrize("bit", [8, 64])
+def test_a_raised_count_of_batches_discards_no_batch_of_the_log(store, bit):
+    with closing(LoggedEngine(store, "none")) as engine:
+        for number in range(6):
+            engine.apply([RowChange(Space.RECORDS, 0, b"late-%d" % number, b"v")])
+        rows = rows_in(engine)
+    with closing(sqlite3.connect(store)) as connection:
+        count, last = connection.execute("SELECT rows, bytes FROM totals").fetchone()
+    old, new = (bytes([4, 0, 1, 1, each, last]) for each in (count, count | bit))
+    content = store.read_bytes()
+    assert old in content
+    store.write_bytes(content.replace(old, new))
+    assert salvaged(store)[1] == rows
+    with closing(LoggedEngine(store, "none")) as engine:
+        assert rows_in(engine) == rows

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from dynamo_py.config import SETTINGS
@@ -9,7 +10,12 @@ from dynamo_py.embedded.settings import shared_config
 from dynamo_py.embedded.sharing.directory import SharedDirectory
 from dynamo_py.embedded.sharing.owner_file import read_owner
 from dynamo_py.errors import WrongState
-from dynamo_py.storage.directory import data_directory, read_identity
+from dynamo_py.storage.directory import (
+    DATABASE_FILE,
+    data_directory,
+    read_identity,
+    refuse_lost_identity,
+)
 
 _OF_PORTS = ("listen", "advertise", "peer_", "http", "security.")
 """The prefixes of the settings that concern ports. A guest opens no port."""
@@ -25,7 +31,10 @@ def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
     directory = Path(data_directory(str(directory))).absolute()
     if not directory.is_dir():
         raise WrongState(f"there is no directory {directory}. {_CREATE}")
+    has_tables = os.path.exists(directory / DATABASE_FILE)  # A new node creates them second.
     identity = read_identity(directory)
+    if identity is None and has_tables:
+        refuse_lost_identity(directory)
     if identity is None or identity.cluster_id is None:
         raise WrongState(f"{directory} holds no store: name the data_dir of open_node. {_CREATE}")
     settings = {

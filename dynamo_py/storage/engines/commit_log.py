@@ -158,12 +158,24 @@ class _Segment:
         sync_file(self.file)
         self.size_bytes = self.length_bytes = self.batches_count = 0
 
+    def _read(self) -> bytes:
+        try:
+            return self.path.read_bytes()
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            # Only the cause is `DamagedStore`, so that a passing error sets no store aside.
+            raise StorageError(
+                f"{self.path} could not be read ({error.strerror}): check its disk. If the error"
+                f" stays, copy the intact rows with `dyn-cli salvage {self.path.parent} NEW_DIR`"
+            ) from DamagedStore(str(error))
+
     def batches(self, after: int) -> Iterator[LoggedBatch]:
         """Yield the segment's valid batches in order, skipping damaged batches.
 
         After a damaged region, only batches with a number above ``after`` are accepted.
         """
-        content = self.path.read_bytes()
+        content = self._read()
         record = _record_at(content, 0)
         at = last = 0
         while True:

@@ -6,6 +6,9 @@ because they are changed in the same transaction as the rows, but are stored on 
 Earlier releases ignore the table, and so make it wrong. Every release changes the `BATCHES` row of
 ``totals`` when it opens the file. A trigger counts those changes, and only this release resets the
 count. If the count is not 0 when the file is opened, the sums are computed again.
+
+The `BATCHES` row has no checksum. If damage raised its number, recovery would discard batches of
+the commit log that are not in the tables. So ``sums`` has that number too, and the lower one holds.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ STORED_CHECKSUM = "(checksum & 0xFFFFFFFF)"
 NO_SPACE = 0
 """The ``space`` of the two rows that do not describe a partition."""
 FOREIGN_WRITES, LOST_BATCHES = 0, 1
-"""The ``partition`` of those rows. Their ``rows`` column is a count."""
+"""The ``partition`` of those rows. Their ``rows`` column is a count. The ``checksums`` column of
+the first is the number of the first batch that is not in the tables, or 0 if that is unknown."""
 
 _INSERT = "INSERT INTO sums (space, partition, rows, checksums)"
 _OR_ADD = (
@@ -29,7 +33,10 @@ _OR_ADD = (
 )
 _FOREIGN = f"space = {NO_SPACE} AND partition = {FOREIGN_WRITES}"
 
-CLAIM_WRITES = f"UPDATE sums SET rows = 0 WHERE {_FOREIGN}"
+CLAIM_WRITES = (
+    "UPDATE sums SET rows = 0,"
+    f" checksums = (SELECT rows / 2 + 1 FROM totals WHERE space = {BATCHES}) WHERE {_FOREIGN}"
+)
 """The statement that must follow each change of the `BATCHES` row, in the same transaction."""
 
 COUNT_CHANGE = f"""
@@ -67,5 +74,11 @@ def prepare_sums(writer: sqlite3.Connection) -> None:
                 f" FROM {table} WHERE partition NOT NULL GROUP BY partition {_OR_ADD}"
             )
         writer.execute(adding(2), (NO_SPACE, FOREIGN_WRITES, 0, 0, NO_SPACE, LOST_BATCHES, 0, 0))
-        writer.execute(CLAIM_WRITES)
+    else:
+        following = f"(SELECT checksums FROM sums WHERE {_FOREIGN} AND checksums > 0)"
+        writer.execute(
+            f"UPDATE totals SET rows = 2 * ({following} - 1)"
+            f" WHERE space = {BATCHES} AND rows / 2 >= {following}"
+        )
+    writer.execute(CLAIM_WRITES)
     writer.execute("COMMIT")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from dynamo_py.storage.salvage.pages import (
@@ -48,7 +49,7 @@ class Cell(NamedTuple):
 
 def rows_of(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column]]]:
     """Yield each cell of a page that can be decoded, with its columns. They may be garbage."""
-    page = file.read(number)
+    page = _with_whole_list(file.read(number))
     # The page's type may be damaged too. One bit distinguishes a leaf from an interior page.
     for kind in _LAYOUTS.get(page[0], (INDEX_LEAF, INDEX_INTERIOR, TABLE_LEAF)):
         is_interior = kind == INDEX_INTERIOR
@@ -58,6 +59,46 @@ def rows_of(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column]]]:
         yield from rows
         if len(rows) == len(cells):
             return
+
+
+def _with_whole_list(page: bytes) -> bytes:
+    """Return the page, with a higher number of cells if damage has lowered that number.
+
+    Outdated offsets follow the list. It is therefore extended only if the cells then take exactly
+    the space that the page has in use.
+    """
+    if page[0] not in (INDEX_LEAF, INDEX_INTERIOR, TABLE_LEAF):
+        return page
+    child_bytes, start = 4 * (page[0] == INDEX_INTERIOR), int.from_bytes(page[5:7])
+    left = len(page) - start - _free_bytes(page)
+    offsets: set[int] = set()
+    with suppress(_Unreadable):
+        for at in range(8 + child_bytes, start, 2):
+            offset = int.from_bytes(page[at : at + 2])
+            if left <= 0 or offset < start or offset in offsets:
+                break
+            offsets.add(offset)
+            left -= _cell_end(page, offset + child_bytes) - offset
+        if left == 0 and len(offsets) > int.from_bytes(page[3:5]):
+            return page[:3] + len(offsets).to_bytes(2) + page[5:]
+    return page
+
+
+def _free_bytes(page: bytes) -> int:
+    """Return the size of the gaps between the cells: fragments, and an ascending list of blocks."""
+    total, last, at = page[7], 0, int.from_bytes(page[1:3])
+    while at > last:
+        total += int.from_bytes(page[at + 2 : at + 4])
+        last, at = at, int.from_bytes(page[at : at + 2])
+    return total
+
+
+def _cell_end(page: bytes, at: int) -> int:
+    size_bytes, at = _varint(page, at)
+    if has_row_id := page[0] == TABLE_LEAF:
+        _, at = _varint(page, at)
+    local = _local_bytes(len(page), size_bytes, has_row_id=has_row_id)
+    return at + local + 4 * (local < size_bytes)
 
 
 def has_broken_list(page: bytes, cells: set[Cell]) -> bool:
@@ -103,15 +144,20 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
     raise _Unreadable  # The store has no sizes or row ids that need nine bytes.
 
 
+def _local_bytes(usable: int, size_bytes: int, *, has_row_id: bool) -> int:
+    """Return how much of a cell's content is on the cell's own page, which has ``usable`` bytes."""
+    local_max = usable - 35 if has_row_id else (usable - 12) * 64 // 255 - 23
+    if size_bytes <= local_max:
+        return size_bytes
+    local_min = (usable - 12) * 32 // 255 - 23
+    local = local_min + (size_bytes - local_min) % (usable - 4)
+    return local if local <= local_max else local_min
+
+
 def _payload(file: PageFile, page: bytes, at: int, size_bytes: int, *, has_row_id: bool) -> bytes:
     """Return a cell's content, which may continue in a chain of overflow pages."""
     usable = file.page_bytes
-    local_max = usable - 35 if has_row_id else (usable - 12) * 64 // 255 - 23
-    if size_bytes <= local_max:
-        return page[at : at + size_bytes]
-    local_min = (usable - 12) * 32 // 255 - 23
-    local = local_min + (size_bytes - local_min) % (usable - 4)
-    end = at + (local if local <= local_max else local_min)
+    end = at + _local_bytes(usable, size_bytes, has_row_id=has_row_id)
     parts, left = [page[at:end]], size_bytes - (end - at)
     number, seen = int.from_bytes(page[end : end + 4]), set[int]()
     while left > 0:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from struct import Struct, iter_unpack
 
@@ -35,14 +36,20 @@ _FRAME_HEADER = Struct(">2I8s2I")
 
 def read_sectors(file: int, at: int, size_bytes: int) -> bytes:
     """Read a part of a file, with zeros in place of unreadable or missing sectors."""
+    with suppress(OSError):
+        # A read that meets a bad sector may also return the bytes before it, without an error.
+        if len(content := os.pread(file, size_bytes, at)) == size_bytes:
+            return content
+    end = at + size_bytes
+    bounds = [at, *range(at - at % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES), end]
+    return b"".join(_read_sector(file, start, stop - start) for start, stop in pairwise(bounds))
+
+
+def _read_sector(file: int, at: int, size_bytes: int) -> bytes:
     try:
         return os.pread(file, size_bytes, at).ljust(size_bytes, b"\0")
     except OSError:
-        if size_bytes <= SECTOR_BYTES:
-            return bytes(size_bytes)
-    end = at + size_bytes
-    starts = range(at, end, SECTOR_BYTES)
-    return b"".join(read_sectors(file, each, min(SECTOR_BYTES, end - each)) for each in starts)
+        return bytes(size_bytes)
 
 
 class PageFile:
@@ -69,10 +76,12 @@ class PageFile:
         return self._files[-1]
 
     def _read_header(self, file: int) -> None:
-        stated = int.from_bytes(read_sectors(file, 16, 2))
-        if stated >= 512 and stated.bit_count() == 1:
+        header, size_bytes = read_sectors(file, 0, 32), os.fstat(file).st_size
+        stated, count = int.from_bytes(header[16:18]), int.from_bytes(header[28:32])
+        # No release writes pages of another size, so the file's length must confirm that size.
+        if stated >= 512 and stated.bit_count() == 1 and stated * count == size_bytes:
             self.page_bytes = stated
-        self.count = -(-os.fstat(file).st_size // self.page_bytes)
+        self.count = -(-size_bytes // self.page_bytes)
 
     def _read_log(self, file: int) -> None:
         """Find the committed frames of the log. Like SQLite, stop at the first invalid frame."""

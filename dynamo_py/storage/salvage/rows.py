@@ -127,9 +127,14 @@ class _Copier:
         lost_batches += self._sums.get((NO_SPACE, LOST_BATCHES), (0, 0))[0]
         return CopiedRows(copied, expected, batches, lost_batches, differs, len(self._broken_pages))
 
+    def _has_sums(self) -> bool:
+        """Return whether the store has sums, and no earlier release has written to it since."""
+        row = self._sums.get((NO_SPACE, FOREIGN_WRITES))
+        return row is not None and row[0] == 0
+
     def _match_sums(self, default: bool) -> bool:
         """Return whether the copy matches the recorded sums, or ``default`` if there are none."""
-        if self._sums.get((NO_SPACE, FOREIGN_WRITES)) != (0, 0):
+        if not self._has_sums():
             return default
         recorded = {part: sums for part, sums in self._sums.items() if part[0] and sums[0]}
         return recorded == self._tables.sums()
@@ -226,6 +231,8 @@ class _Copier:
             before_log = max(0, log.first_sequence() - 1)
             doubled, closed_at = self._totals.get(BATCHES, (2 * before_log, 0))
             stored = max(0, doubled // 2)
+            if self._has_sums() and (following := self._sums[NO_SPACE, FOREIGN_WRITES][1]) > 0:
+                stored = min(stored, following - 1)
             sequence, batches = max(stored, before_log), 0
             skipped = sequence - stored
             for batch in log.recover(sequence, closed_at):
