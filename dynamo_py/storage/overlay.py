@@ -40,25 +40,27 @@ def overlaid(page: RowPage, newer: Newer, left: KeyRange) -> RowPage:
     return RowPage(tuple(rows), damaged, end)
 
 
-def cut(page: RowPage, limit: int, within: KeyRange = ALL_KEYS) -> RowPage:
+def cut(page: RowPage, limit: int, left: KeyRange = ALL_KEYS) -> RowPage:
     """Truncate ``page`` to at most ``limit`` rows and about `SCAN_BYTES_MAX` bytes.
 
-    Damaged keys count as rows. ``next_start`` is adjusted so that the next page continues after the
-    last key that was kept.
+    ``page`` is the first page of the range ``left``, and its damaged keys in that range count as
+    rows. ``next_start`` is adjusted so that the next page continues after the last kept key.
     """
     sizes = [(key, len(value)) for key, value in page.rows]
     if page.damaged_keys:
-        sizes += [(key, 0) for key in page.damaged_keys]
-        sizes.sort(reverse=within.is_reversed)
+        # Resuming from a key outside the page would skip rows, or repeat this page forever.
+        whole = left.until(page.next_start)
+        sizes += [(key, 0) for key in page.damaged_keys if key in whole]
+        sizes.sort(reverse=left.is_reversed)
     totals = accumulate(map(itemgetter(1), sizes))
     number = next((n for n, total in enumerate(totals, 1) if total >= SCAN_BYTES_MAX), len(sizes))
     number = min(number, limit)
     if number == len(sizes):
         return page
     last = sizes[number - 1][0]
-    seen = within.until(last)
+    seen = left.until(last)
     rows = tuple(row for row in page.rows if row[0] in seen)
-    return RowPage(rows, _damaged_until(last, page, within), last)
+    return RowPage(rows, _damaged_until(last, page, left), last)
 
 
 def _damaged_until(end: bytes | None, page: RowPage, within: KeyRange) -> tuple[bytes, ...]:

@@ -113,7 +113,7 @@ class VisibleRows(ABC):
         if self._pending:
             left = within.after(start)
             page = cut(
-                overlaid(page, self._pending.among(space, partition, left), left), limit, within
+                overlaid(page, self._pending.among(space, partition, left), left), limit, left
             )
         return page
 

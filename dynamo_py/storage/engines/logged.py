@@ -217,7 +217,7 @@ class LoggedEngine:
             page = self._tables.scan(space, partition, start, limit, within)
             for newer in (self._full, self._recent):
                 page = overlaid(page, newer.next_rows(space, partition, left, limit), left)
-        return cut(page, limit, within)
+        return cut(page, limit, left)
 
     def is_empty(self, space: Space) -> bool:
         if space is Space.HINTS:
