@@ -290,6 +290,12 @@ class GetGroup(Group):
         return all(self._records.get(node, [])[at : at + 1] == [None] for node in self._primaries)
 
     def _not_met(self, answered: Collection[bytes], at: int) -> DynamoError:
+        if self._is_lost(at) and self._view.remote:
+            return Damaged(
+                "every replica of this key in this region is damaged on disk: read it in another"
+                " region, and replace it only if no region has it",
+                outcome="not_applied",
+            )
         if self._is_lost(at):
             return Damaged(
                 "every replica of this key is damaged on disk: replace it with a put that has no"

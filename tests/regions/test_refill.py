@@ -426,3 +426,12 @@ async def test_local_replicas_replace_a_source_that_is_up_but_unusable(sim, eu, 
     node.replica.report_damage(0)
     assert refilling(node.view, node.in_sync_replicas) == [0]
     await eventually(lambda: node.in_sync_replicas.is_voting(0))
+
+
+@in_regions({"eu": 1, "us": 1}, replicas=1, **NO_CHECKS)
+async def test_the_error_of_a_damaged_key_names_the_other_regions(sim, eu, us):
+    await fill(sim, us)
+    sim.cut("us")
+    await damage(sim.host(2))
+    with pytest.raises(DynamoError, match="another region"):
+        [await us.bucket("b").get(key) for key in KEYS]
