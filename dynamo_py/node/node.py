@@ -40,6 +40,7 @@ from dynamo_py.http.port import serve_http
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.scrub.damage import is_replica_state
+from dynamo_py.maintenance.scrub.quarantine import Quarantine, salvage_advice
 from dynamo_py.maintenance.scrub.replacement import StoreReplacement
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply, one_by_one
@@ -108,7 +109,8 @@ class Node:
     def __init__(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
         self.config = config = config.checked()
         self._storage = storage
-        self._replaced_store = "" if storage.engine.sequence else storage.kept_store()
+        self._kept_store = storage.kept_store()
+        self._replaced_store = "" if storage.engine.sequence else self._kept_store
         self.unexpected_errors = UnexpectedErrors(self._recover)
         clock, on_unexpected = environment.clock, self.unexpected_errors.note
         self.timers = Timers(clock.monotonic, on_unexpected=on_unexpected)
@@ -176,6 +178,7 @@ class Node:
                     nursery.start_soon(self._discovery.run, self.membership)
                     nursery.start_soon(self.supervisor.supervise, "membership", self.membership.run)
                     nursery.start_soon(self.background.run, self.supervisor)
+                    self._start_quarantine(nursery)
                     self.nursery = nursery
                     self.regions.start(nursery)
                     self.home.start(nursery)
@@ -305,7 +308,7 @@ class Node:
         view = self.view
         if self.in_sync_replicas.held() or view.remote or len(view.route(0).primaries) > 1:
             return
-        if view.me in view.ring.owners and (kept := self._storage.kept_store()):
+        if view.me in view.ring.owners and (kept := self._kept_store):
             path = Path(self.config.data_dir, kept)
             raise WrongState(
                 "the damaged store was set aside, but no other node has its data: run"
@@ -323,6 +326,16 @@ class Node:
         )
         await scrubber.start(self._replaced_store)
 
+    def _start_quarantine(self, nursery: trio.Nursery) -> None:
+        work = self.background
+        if work.scrubber.has_files and self._kept_store:
+            quarantine = Quarantine(
+                *(self._storage, work.scrubber.damage, self.in_sync_replicas),
+                *(work.anti_entropy, self.environment.offload),
+            )
+            started = work.rollback_detection.confirmed
+            nursery.start_soon(quarantine.run, started, work.bootstrap.notify)
+
     def _construct_regions(self) -> None:
         self.regions = RegionService(
             self.membership,
@@ -332,6 +345,7 @@ class Node:
             self.supervisor,
             interval_s=lambda: self.config.exchange_interval_s,
             rollback_detection=self.background.rollback_detection,
+            check_may_move=self.background.scrubber.damage.check_may_move,
         )
         self.background.tombstone_collector.sweeps.pause_while(self.regions.is_catching_up)
 
@@ -552,7 +566,12 @@ class Node:
         return not (self.has_cluster and self.membership.is_placing)
 
     def _on_wait(self, region_wait: RegionWait, reason: str) -> None:
-        self._why_waiting = f"this node waits for a seed: {reason}"
+        advice = ""
+        if self._kept_store:
+            advice = f"if all nodes have set their stores aside, {salvage_advice(self._kept_store)}"
+            if not self._why_waiting:
+                log.warning("waiting for a seed", reason=advice)
+        self._why_waiting = f"this node waits for a seed: {reason}{advice and '; '}{advice}"
         region_wait.on_wait(reason)
 
     def set_memory_shortage(self, reason: str) -> None:
@@ -635,7 +654,7 @@ class Node:
     @property
     def is_damaged(self) -> bool:
         """Whether a scrub has found damage in the store that has not been repaired."""
-        return self.has_cluster and bool(self.background.scrubber.damage.parts)
+        return self.has_cluster and self.background.scrubber.damage.exists
 
     @property
     def is_drained(self) -> bool:

@@ -22,6 +22,7 @@ from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.refill import refilling
 from dynamo_py.maintenance.roll_call import DamageTimes
+from dynamo_py.maintenance.scrub.other_replicas import own_states
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.net.links.link import one_by_one
 from dynamo_py.net.links.trio_link import Link
@@ -51,7 +52,14 @@ from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.change_log import OfferLogs
-from dynamo_py.wire.peer.membership import AskProgress, GetNodeFacts, Join, NodeFacts, Progress
+from dynamo_py.wire.peer.membership import (
+    AskProgress,
+    AskReplicaStates,
+    GetNodeFacts,
+    Join,
+    NodeFacts,
+    Progress,
+)
 from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
 
 
@@ -166,6 +174,7 @@ class PeerService:
             reports={
                 GetNodeFacts: lambda asked: stats(),
                 **_background_reports(background, membership),
+                AskReplicaStates: partial(own_states, in_sync_replicas, background.scrubber.damage),
                 GetVitals: vitals.answer,
                 RecordBackup: vitals.record_backup,
                 GetActivity: lambda asked: activity(),

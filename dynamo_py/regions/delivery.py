@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 
 import trio
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import Damaged, DynamoError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.peer.regions import GetDelivered
@@ -37,10 +36,15 @@ async def why_undelivered(
     placement, nodes = view.placement_in(source), view.nodes_in(source)
     asked = GetDelivered(target, int((trio.current_time() - until_s) * 1000))
     delivered: dict[bytes, Collection[int]] = {}
+    damaged: list[str] = []
 
     async def ask_node(node: bytes) -> None:
-        with suppress(DynamoError):
+        try:
             reply = await ask(peers, view, node, asked, wait_s=REPLY_S)
+        except DynamoError as error:
+            if isinstance(error, Damaged):
+                damaged.append(f"{view.name_of(node)}: {error.message}")
+        else:
             is_current = reply.placement == placement.whole_digest
             delivered[node] = set(reply.partitions) if is_current else ()
 
@@ -52,6 +56,8 @@ async def why_undelivered(
         left += not is_delivered or len(needed) < majority(len(each.primaries))
     if not left:
         return ""
+    if damaged:
+        return min(damaged)
     silent = ", ".join(sorted(seen.name for node, seen in nodes.items() if node not in delivered))
     return (
         f"{left} of {placement.partitions} partitions of {view.regions[source].name} are not"

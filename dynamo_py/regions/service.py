@@ -65,7 +65,9 @@ class RegionService:
         *,
         interval_s: Callable[[], float],
         rollback_detection: RollbackDetection,
+        check_may_move: Callable[[], None],
     ) -> None:
+        self._check_may_move = check_may_move
         self._membership = membership
         self._anti_entropy = anti_entropy
         self._peers, self._view = anti_entropy.peers, anti_entropy.view
@@ -200,6 +202,7 @@ class RegionService:
         remote = self._remotes.get(asked.region)
         if remote is None:
             raise NodeUnavailable("this node does not know that region")
+        self._check_may_move()
         until_s = trio.current_time() - asked.age_ms / 1000
         is_delivered = partial(remote.backlog.require, until_s=until_s)
         reply(Delivered(view.placement.whole_digest, list(filter(is_delivered, in_sync))))

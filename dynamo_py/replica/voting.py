@@ -52,11 +52,15 @@ class InSyncReplicas:
         """Called with a partition when this node is no longer one of its primaries."""
         self.lost = frozenset[int]()
         """The partitions that `mark_lost` has marked. A replica that is in sync has no mark."""
+        self.quarantined: set[int] = set()
+        """The partitions whose writes may exist only in a store that this node has set aside."""
+        self._depleted: set[int] = set()
         for partition in range(partitions):
             sources = _stored_sources(store, partition)
             if sources is not None:
                 self._set_sources(partition, sources)
         self.lost = _stored_losses(store, partitions) - self._in_sync
+        self._depleted.update(self.incomplete())  # The reason for a bootstrap is not stored.
 
     def _set_sources(self, partition: int, sources: tuple[bytes, ...]) -> None:
         self._remaining_sources[partition] = sources
@@ -64,6 +68,8 @@ class InSyncReplicas:
             self._in_sync.discard(partition)
         else:
             self._in_sync.add(partition)
+            self._depleted.discard(partition)
+            self.quarantined.discard(partition)
             self.clear_lost([partition])
             if self.is_voting(partition):
                 self.on_in_sync(partition)
@@ -84,6 +90,15 @@ class InSyncReplicas:
         before, self._distrusted = self._distrusted, frozenset(partitions)
         for partition in sorted(before & self.voting()):
             self.on_in_sync(partition)
+
+    def mark_depleted(self, partition: int) -> None:
+        """Record that a replica bootstraps because it, or one of its sources, has lost records."""
+        if self.sources(partition):
+            self._depleted.add(partition)
+
+    def is_intact(self, partition: int) -> bool:
+        """Return whether nothing but a change of placement can keep the replica out of sync."""
+        return partition not in self._depleted and partition not in self._distrusted
 
     def is_held(self, partition: int) -> bool:
         """Return whether this node has a replica of ``partition``, in sync or not."""

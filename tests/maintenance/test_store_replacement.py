@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+from unittest.mock import Mock
+
 import pytest
 import trio
 from msgspec.structs import replace
 
+from dynamo_py import WrongState
 from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 from dynamo_py.testing import Simulation
 
@@ -14,7 +18,7 @@ KEYS = [f"k{number}" for number in range(8)]
 pytestmark = pytest.mark.slow
 
 
-def simulated(test):
+def simulated(test, nodes=3, replicas=3, partitions=4):
     async def start_hosts(sim):
         for host in sim.hosts:
             host.has_pages = True
@@ -26,7 +30,7 @@ def simulated(test):
         await test(sim)
 
     def run():
-        sim = Simulation(nodes=3, partitions=4)
+        sim = Simulation(nodes=nodes, replicas=replicas, partitions=partitions)
         sim.start_hosts = start_hosts
         sim.run(main)
 
@@ -125,3 +129,113 @@ async def test_several_repairable_partitions_cause_no_replacement(sim):
         host.node.background.scrubber.on_damage(Space.RECORDS, partition)
     await trio.sleep(3)
     assert (host.boots, set(host.rows.outdated)) == (1, set())
+
+
+@partial(simulated, partitions=8)
+async def test_a_join_that_waits_for_a_malformed_page_does_not_block_the_replacement(sim):
+    host = sim.host(2)
+    host.node._replacement._check_disk = Mock(side_effect=WrongState("not yet"))
+    for address in records(host):
+        host.rows.zeroed |= {address}
+        host.rows.corrupt(address)
+    host.node.trees.mark_all_dirty()
+    joiner = sim.host(sim.add())
+    await trio.sleep(20)
+    assert joiner.node.in_sync_replicas.incomplete()
+    del host.node._replacement._check_disk
+    await sim.wait_converged()
+    assert (host.boots, sum(len(records(each)) for each in sim.hosts)) == (2, 3 * len(KEYS))
+
+
+@partial(simulated, nodes=4, replicas=4)
+async def test_two_malformed_stores_are_replaced_if_two_replicas_remain(sim):
+    for host in sim.hosts[:2]:
+        zero_a_page(host)
+    await sim.wait_converged()
+    assert [(host.boots, len(records(host))) for host in sim.hosts[:2]] == [(2, len(KEYS))] * 2
+
+
+@simulated
+async def test_two_malformed_stores_of_three_stay_and_name_each_other(sim):
+    for host in sim.hosts[:2]:
+        zero_a_page(host)
+    await trio.sleep(10)
+    for host, other in zip(sim.hosts, ("n2", "n1"), strict=False):
+        assert host.boots == 1
+        assert f"{other} may have lost records" in advice(host)
+        assert "dyn-cli salvage" in advice(host)
+
+
+@simulated
+async def test_a_replica_that_has_lost_its_disk_does_not_count_as_a_new_one(sim):
+    sim.crash(3)
+    sim.host(3).disk.wipe()
+    zero_a_page(host := sim.host(2))
+    sim.restart(3)
+    await trio.sleep(20)
+    assert (host.boots, "n3 may have lost records" in advice(host)) == (1, True)
+
+
+def restart_with_unreadable_stores(sim, *numbers):
+    for k in numbers:
+        sim.crash(k)
+        sim.host(k).damage_store()
+        sim.restart(k)
+
+
+@simulated
+async def test_a_node_with_an_unreadable_store_takes_writes_while_it_waits_for_another(sim):
+    sim.crash(3)
+    restart_with_unreadable_stores(sim, 2)
+    await trio.sleep(10)
+    assert "n3 is down" in advice(sim.host(2))
+    await sim.store.bucket("b").put("new", b"v", w=2)
+    sim.restart(3)
+    await sim.wait_converged()
+    assert (advice(sim.host(2)), len(records(sim.host(2)))) == ("", len(KEYS) + 1)
+
+
+@simulated
+async def test_two_unreadable_stores_hide_no_write_until_an_operator_gives_them_up(sim):
+    sim.crash(1)
+    await (bucket := sim.store.bucket("b")).put("new", b"v")
+    restart_with_unreadable_stores(sim, 2, 3)
+    sim.restart(1)
+    await trio.sleep(8)
+    for k in (2, 3):
+        sim.crash(k)
+        sim.restart(k)
+    joiner = sim.host(sim.add())
+    await trio.sleep(15)
+    assert (await bucket.get("new")).degraded
+    assert sim.nodes[1].in_sync_replicas.voting().isdisjoint(joiner.node.in_sync_replicas.voting())
+    for host in sim.hosts[1:3]:
+        assert "dyn-cli salvage" in advice(host)
+        assert host.node.metrics()["damaged_parts"] == 1
+        host.disk.delete(host.database.parent, f"{host.database.name}.damaged-")
+    await sim.wait_converged()
+    assert not (await bucket.get("new")).degraded
+
+
+@simulated
+async def test_three_unreadable_stores_serve_nothing(sim):
+    restart_with_unreadable_stores(sim, 1, 2, 3)
+    await trio.sleep(10)
+    assert not sim.nodes
+
+
+@simulated
+async def test_peers_are_stored_off_the_event_loop(sim):
+    host = sim.host(1)
+    storage, offloaded = host.node._storage, []
+
+    async def offload(work):
+        offloaded.append(work)
+        await trio.sleep_forever()
+
+    host.node._replacement._offload = offload
+    peers, storage.directory.peers = storage.peers, ()
+    await trio.sleep(3)
+    assert not storage.peers
+    offloaded[0]()
+    assert storage.peers == peers != ()

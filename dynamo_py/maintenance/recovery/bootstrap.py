@@ -56,6 +56,8 @@ RETRY_S = 0.2
 """Pause before retrying an exchange that failed although its source was up."""
 STALLED_S = 1.0
 """Pause before a refill asks again which local replicas are in sync."""
+QUARANTINED_S = 5.0
+"""Pause between the exchanges of quarantined replicas (`dynamo_py.maintenance.scrub.quarantine`)."""
 
 log = get_logger(__name__)
 
@@ -195,12 +197,14 @@ class Bootstrap:
         view, sources = self._view(), self._in_sync_replicas.sources(partition)
         primaries = view.preference_list(partition).primaries
         self._wait_for(partition, (*primaries, *sources, *remote_sources(view, partition)))
+        self._in_sync_replicas.mark_depleted(partition)
 
     def restart_all(self) -> None:
         """Bootstrap all replicas from the other primaries, after the data was rolled back."""
         for partition in self._in_sync_replicas.held():
             primaries = self._view().preference_list(partition).primaries
             self._start(partition, (*primaries, *self._in_sync_replicas.sources(partition)))
+            self._in_sync_replicas.mark_depleted(partition)
 
     def start_missing(self) -> None:
         """At startup, bootstrap each of this node's partitions that has no recorded replica.
@@ -213,6 +217,7 @@ class Bootstrap:
             primaries = view.preference_list(partition).primaries
             if view.me in primaries and not self._in_sync_replicas.is_held(partition):
                 self._start(partition, primaries)
+                self._in_sync_replicas.mark_depleted(partition)
             elif view.me not in primaries and self._in_sync_replicas.is_held(partition):
                 self._refill.before_drop(partition)
                 self._in_sync_replicas.drop(partition)
@@ -236,6 +241,8 @@ class Bootstrap:
         if not (others or is_intact) and view.regions.is_open(view.region):
             others = remote_sources(view, partition)
         self._in_sync_replicas.hold(partition, others)
+        if any(map(self._is_gone, holders)):
+            self._in_sync_replicas.mark_depleted(partition)
         self._work.set()
 
     def _is_gone(self, source: bytes) -> bool:
@@ -271,11 +278,18 @@ class Bootstrap:
             await self._refill.use_local_majorities()
             await self._refill.clear_losses()
             if self._reachable_sources() or any(map(self._stand_ins, self._added_by_step)):
-                await trio.sleep(RETRY_S)
+                await self._pause()
             elif self._refill.stalled() or self._refill.left_to_others():
                 with trio.move_on_after(STALLED_S):
                     await self._work.wait()
             else:
+                await self._work.wait()
+
+    async def _pause(self) -> None:
+        await trio.sleep(RETRY_S)
+        replicas = self._in_sync_replicas
+        if replicas.quarantined and replicas.quarantined.issuperset(replicas.incomplete()):
+            with trio.move_on_after(QUARANTINED_S):
                 await self._work.wait()
 
     def _stand_ins(self, partition: int) -> list[bytes]:
@@ -323,6 +337,7 @@ class Bootstrap:
             for source in self._in_sync_replicas.sources(partition):
                 if self._is_gone(source):
                     log.info("source removed", partition=partition, source=source.hex())
+                    self._in_sync_replicas.mark_depleted(partition)
                     await self._record_exchanged(
                         source, {partition: self._in_sync_replicas.sources(partition)}
                     )
@@ -345,10 +360,11 @@ class Bootstrap:
             for partition in self._in_sync_replicas.incomplete()
             if source in (sources := self._in_sync_replicas.sources(partition))
         }
+        counted = wanted.keys() - self._in_sync_replicas.quarantined
 
         async def record(partitions: list[int]) -> None:
             await self._refill.check_source(source)  # It may have just detected a rollback.
-            await self._record_exchanged(source, {p: wanted[p] for p in partitions})
+            await self._record_exchanged(source, {p: wanted[p] for p in partitions if p in counted})
 
         await self.fetch(source, wanted, record)
 

@@ -1,7 +1,8 @@
 """Decides when a node replaces its whole store, because writing rows cannot repair its damage.
 
     _is_lasting    A page is malformed, or the damage has outlasted its remedy.
-    _check_others  Each partition has at least two other primaries, and all of them are in sync.
+    _check_others  At least two other replicas of each partition have its writes (`other_replicas`).
+                   Any further replica is damaged too, or waits for this node.
     _hand_over     Push the readable records to them, and wait until the hints are delivered.
     _withdraw      Stop counting towards quorums, and check the others again.
 
@@ -21,10 +22,9 @@ from functools import partial
 
 import trio
 
-from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, StorageError, WrongState
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
-from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.maintenance.scrub.other_replicas import OtherReplicas, ask_others
 from dynamo_py.maintenance.scrub.scrubber import Scrubber
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.voting import InSyncReplicas
@@ -32,7 +32,6 @@ from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import DamagedStore, DiskSpace, Space
 from dynamo_py.storage.node_storage import NodeStorage
-from dynamo_py.wire.peer.membership import AskProgress
 
 OTHERS_MIN = 2
 """Minimum number of other replicas that each partition must have."""
@@ -120,16 +119,9 @@ class StoreReplacement:
         if not self._storage.peers:
             raise WrongState("it could not store the addresses of the other nodes")
 
-    def _shared(self, view: ClusterView) -> dict[bytes, list[int]]:
-        """Return, for each other node, its partitions of which this node may have data."""
-        shared: dict[bytes, list[int]] = {}
-        for partition in filter(self._may_hold, range(view.ring.partitions)):
-            others = [node for node in view.route(partition).primaries if node != view.me]
-            if len(others) < OTHERS_MIN:
-                raise WrongState(f"partition {partition} has too few other replicas")
-            for node in others:
-                shared.setdefault(node, []).append(partition)
-        return shared
+    def _partitions(self) -> list[int]:
+        """Return the partitions of which this node may have data."""
+        return list(filter(self._may_hold, range(self._view().ring.partitions)))
 
     def _may_hold(self, partition: int) -> bool:
         if not (self._replicas.is_held(partition) or self._has_proposals(partition)):
@@ -138,16 +130,24 @@ class StoreReplacement:
                 return bool(page.rows or page.damaged_keys or page.next_start)
         return True
 
-    async def _check_others(self) -> None:
-        view = self._view()
-        for node, partitions in self._shared(view).items():
-            if not view.is_up(node):
-                raise WrongState(f"{view.name_of(node)} is down")
-            reply = await ask(self._anti_entropy.peers, view, node, AskProgress(view.me))
-            if not set(reply.in_sync).issuperset(partitions):
-                raise WrongState(f"the replicas of {view.name_of(node)} are not in sync")
-        if self._view().placement is not view.placement:
-            raise WrongState("the ring is changing")
+    async def _check_others(self) -> OtherReplicas:
+        partitions = self._partitions()
+        others = await ask_others(self._anti_entropy, partitions)
+        pending = ""
+        for partition in partitions:
+            if len(others.primaries(partition)) < OTHERS_MIN:
+                raise WrongState(f"partition {partition} has too few other replicas")
+            is_enough = len(others.complete(partition)) >= OTHERS_MIN
+            if reason := others.why_pending(partition):
+                pending = pending or reason
+            elif not (is_enough and others.have_every_write(partition)):
+                raise WrongState(
+                    f"{others.why_stuck(partition)}. If that lasts, stop this node, run"
+                    " `dyn-cli salvage DATA_DIR NEW_DIR`, and start it on NEW_DIR"
+                )
+        if pending:
+            raise WrongState(pending)
+        return others
 
     async def _hand_over(self) -> None:
         """Save the writes that only this node has, such as those with W = 1."""
@@ -161,8 +161,9 @@ class StoreReplacement:
         for target in self._anti_entropy.replica.hints.targets():
             if not view.is_up(target) or (self._is_writable() and not self._has_damaged_hints()):
                 raise WrongState(f"it still has hints for {view.name_of(target)}")
-        for node, partitions in self._shared(view).items():
-            for partition in partitions:
+        others = await self._check_others()
+        for partition in self._partitions():
+            for node in others.complete(partition):
                 with suppress(DamagedStore):
                     pushed = await self._anti_entropy.exchange(partition, node, is_fetching=False)
                     if pushed.failed:

@@ -252,6 +252,26 @@ class AskProgress(Request[Progress], frozen=True):
     """The id of the starting node."""
 
 
+@message(227, since=4)
+class ReplicaStates(Message, frozen=True):
+    """The reply to `AskReplicaStates`. It is empty if the node is about to replace its store."""
+
+    complete: list[Counter]
+    """The partitions that are in sync, and those in ``waiting`` that have lost no records."""
+    waiting: list[Counter]
+    """The partitions whose bootstrap needs no further source except the asking node."""
+    damaged: list[Counter]
+    """The partitions that stay out of sync because the replying node's store is or was damaged."""
+
+
+@node_request(226, since=4, changes_state=False)
+class AskReplicaStates(Request[ReplicaStates], frozen=True):
+    """Ask a member which of its replicas can make up for the sender's damaged store."""
+
+    node: NodeId
+    """The id of the asking node."""
+
+
 NodeIdOrEmpty = Annotated[bytes, Meta(max_length=16)]
 
 

@@ -26,6 +26,7 @@ from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import Done, Failure
 from dynamo_py.wire.peer.membership import (
     AskProgress,
+    AskReplicaStates,
     Audited,
     ElectFounder,
     GetNodeFacts,
@@ -34,6 +35,7 @@ from dynamo_py.wire.peer.membership import (
     Join,
     NodeFacts,
     Progress,
+    ReplicaStates,
     Table,
 )
 from dynamo_py.wire.peer.replicas import (
@@ -59,6 +61,7 @@ ACTIVITY = Activity([], ["n2"])
 SYNC = Sync([PairSync(1, "n1", "n2", 0, 0, "")], [])
 
 REPORTS = {
+    AskReplicaStates: lambda asked: ReplicaStates([], [], []),
     GetNodeFacts: lambda asked: FACTS,
     GetHints: lambda asked: HINTS,
     GetSync: lambda asked: SYNC if asked.compare else Sync([], []),
