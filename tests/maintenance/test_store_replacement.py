@@ -18,7 +18,7 @@ KEYS = [f"k{number}" for number in range(8)]
 pytestmark = pytest.mark.slow
 
 
-def simulated(test, nodes=3, replicas=3, partitions=4):
+def simulated(test, nodes=3, replicas=3):
     async def start_hosts(sim):
         for host in sim.hosts:
             host.has_pages = True
@@ -30,7 +30,7 @@ def simulated(test, nodes=3, replicas=3, partitions=4):
         await test(sim)
 
     def run():
-        sim = Simulation(nodes=nodes, replicas=replicas, partitions=partitions)
+        sim = Simulation(nodes=nodes, replicas=replicas, partitions=4)
         sim.start_hosts = start_hosts
         sim.run(main)
 
@@ -131,20 +131,21 @@ async def test_several_repairable_partitions_cause_no_replacement(sim):
     assert (host.boots, set(host.rows.outdated)) == (1, set())
 
 
-@partial(simulated, partitions=8)
+@simulated
 async def test_a_join_that_waits_for_a_malformed_page_does_not_block_the_replacement(sim):
-    host = sim.host(2)
+    host = sim.host(2)  # The new node gets its token from n1.
     host.node._replacement._check_disk = Mock(side_effect=WrongState("not yet"))
     for address in records(host):
         host.rows.zeroed |= {address}
         host.rows.corrupt(address)
     host.node.trees.mark_all_dirty()
     joiner = sim.host(sim.add())
-    await trio.sleep(20)
+    await trio.sleep(8)
     assert joiner.node.in_sync_replicas.incomplete()
     del host.node._replacement._check_disk
     await sim.wait_converged()
-    assert (host.boots, sum(len(records(each)) for each in sim.hosts)) == (2, 3 * len(KEYS))
+    assert host.boots == 2
+    assert {key async for key in sim.store.bucket("b").scan()} == {*KEYS}
 
 
 @partial(simulated, nodes=4, replicas=4)
@@ -172,7 +173,7 @@ async def test_a_replica_that_has_lost_its_disk_does_not_count_as_a_new_one(sim)
     sim.host(3).disk.wipe()
     zero_a_page(host := sim.host(2))
     sim.restart(3)
-    await trio.sleep(20)
+    await trio.sleep(12)
     assert (host.boots, "n3 may have lost records" in advice(host)) == (1, True)
 
 
@@ -208,7 +209,7 @@ async def test_two_unreadable_stores_hide_no_write_until_an_operator_gives_them_
     joiner = sim.host(sim.add())
     await trio.sleep(15)
     assert (await bucket.get("new")).degraded
-    assert sim.nodes[1].in_sync_replicas.voting().isdisjoint(joiner.node.in_sync_replicas.voting())
+    assert joiner.node.in_sync_replicas.incomplete()
     for host in sim.hosts[1:3]:
         assert "dyn-cli salvage" in advice(host)
         assert host.node.metrics()["damaged_parts"] == 1

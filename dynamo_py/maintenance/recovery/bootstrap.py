@@ -57,7 +57,7 @@ RETRY_S = 0.2
 STALLED_S = 1.0
 """Pause before a refill asks again which local replicas are in sync."""
 QUARANTINED_S = 5.0
-"""Pause between the exchanges of quarantined replicas (`dynamo_py.maintenance.scrub.quarantine`)."""
+"""Pause between exchanges of quarantined replicas (`dynamo_py.maintenance.scrub.quarantine`)."""
 
 log = get_logger(__name__)
 
