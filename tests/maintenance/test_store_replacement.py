@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from dynamo_py import WrongState
 from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 from dynamo_py.testing import Simulation
+from dynamo_py.testing.standard import StandardRun, run_standard
 
 KEYS = [f"k{number}" for number in range(8)]
 
@@ -240,3 +241,10 @@ async def test_peers_are_stored_off_the_event_loop(sim):
     assert not storage.peers
     offloaded[0]()
     assert storage.peers == peers != ()
+
+
+@pytest.mark.parametrize("seed", [21, *(pytest.param(s, marks=pytest.mark.long) for s in (17, 29))])
+def test_damaged_pages_heal_while_members_change(seed):
+    faults = "page,zeros,zeros,zeros,key,join,join,join,leave"
+    run = StandardRun(seed, duration_s=8, nodes=3, faults=faults, clients=2, operations_per_s=10)
+    assert not run_standard(run).violations

@@ -29,9 +29,9 @@ def own_states(
     """Describe this node's replicas to a node with a damaged store."""
     if damage.is_all_distrusted:
         return ReplicaStates([], [], [])
-    damaged = {*damage.unrepairable(), *replicas.quarantined}
+    damaged = {*damage.out_of_sync(), *replicas.quarantined}
     if replicas.is_suspended:
-        return ReplicaStates([], [], sorted(damage.unrepairable()))
+        return ReplicaStates([], [], sorted(damage.out_of_sync()))
     waiting = {p for p in replicas.incomplete() if replicas.sources(p) == (asked.node,)}
     complete = {*replicas.voting(), *filter(replicas.is_intact, waiting - damaged)}
     return ReplicaStates(sorted(complete), sorted(waiting), sorted(damaged - complete))
