@@ -173,8 +173,7 @@ class PeerService:
             membership,
             reports={
                 GetNodeFacts: lambda asked: stats(),
-                **_background_reports(background, membership),
-                AskReplicaStates: partial(own_states, in_sync_replicas, background.scrubber.damage),
+                **_background_reports(background, membership, in_sync_replicas),
                 GetVitals: vitals.answer,
                 RecordBackup: vitals.record_backup,
                 GetActivity: lambda asked: activity(),
@@ -210,11 +209,12 @@ class PeerService:
 
 
 def _background_reports(
-    background: Background, membership: Membership
+    background: Background, membership: Membership, replicas: InSyncReplicas
 ) -> dict[type[Message], Report]:
     return {
         GetHints: lambda asked: background.hint_delivery.report(),
         GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
+        AskReplicaStates: partial(own_states, replicas, background.scrubber.damage),
         Scrub: partial(_scrub_report, background, membership),
     }
 
