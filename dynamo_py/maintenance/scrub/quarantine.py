@@ -69,7 +69,7 @@ class Quarantine:
         if not (kept := await self._offload(self._storage.kept_store)):
             left.clear()
         others = await ask_others(self._anti_entropy, left)
-        left -= set(filter(others.have_every_write, left))
+        left -= {partition for partition in left if others.have_every_write(partition)}
         advice = self._advice(others, kept)
         if advice and advice != self._damage.quarantine_advice:
             log.warning("the damaged store cannot be replaced yet", reason=advice)
