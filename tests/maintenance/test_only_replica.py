@@ -175,3 +175,23 @@ def test_no_call_waits_for_damage_or_advises_a_retry(damage, nodes):
         assert {"resumed feed", "new feed", "lock"} <= errors.keys()
 
     simulate(test, nodes=nodes, replicas=1)
+
+
+def test_a_new_region_waits_while_the_only_replica_has_a_damaged_record():
+    async def test(sim, bucket, host, addresses):
+        host.rows.corrupt(addresses[0])
+        host.rows.misplaced |= {addresses[0]}
+        host.node.background.scrubber.report(host.name, 0)
+        sim.add(region="us")
+        await trio.sleep(2)
+        await sim.store.admin.add_region("us")
+        await trio.sleep(15)
+        assert "n1: it has the only replica" in str(await sim.store.admin.regions())
+        assert len(host.node.view.regions.filled) == 1
+        host.rows.misplaced = frozenset()
+        await bucket.put(key_at(addresses[0]), b"v")
+        host.node.background.scrubber.report(host.name, 0)
+        await sim.wait_converged()
+        assert len(host.node.view.regions.filled) == 2
+
+    simulate(test, regions={"eu": 1}, replicas=1)

@@ -84,7 +84,14 @@ class KnownDamage:
         """Whether this node replaces its store by itself if the damage stays."""
         self.obstacle = ""
         """The reason why it cannot do so at the moment, or ""."""
-        self._is_all_distrusted = False
+        self.quarantine_advice = ""
+        """The reason why partitions stay in `quarantine`, with the next step, or ""."""
+        self.is_all_distrusted = False
+
+    @property
+    def exists(self) -> bool:
+        """Whether there is any damage to report."""
+        return bool(self.parts or self.quarantine_advice)
 
     @property
     def is_malformed(self) -> bool:
@@ -109,7 +116,7 @@ class KnownDamage:
 
     def distrust_all(self, *, is_distrusted: bool) -> None:
         """Stop the intact replicas from counting towards quorums too, or undo that."""
-        self._is_all_distrusted = is_distrusted
+        self.is_all_distrusted = is_distrusted
         self._distrust()
 
     def _distrust(self) -> None:
@@ -119,7 +126,7 @@ class KnownDamage:
         lasting = (each for part, each in affected.items() if part not in (_INDEX, _CHANGE_LOG))
         self._copies.replica.unreliable = frozenset[int]().union(*lasting)
         everything = range(self._view().ring.partitions)
-        self._replicas.distrust(everything if self._is_all_distrusted else unreliable)
+        self._replicas.distrust(everything if self.is_all_distrusted else unreliable)
 
     def _unreliable(self, part: StorePart, verdict: Integrity) -> range:
         """Return the partitions whose reads may be wrong without an error."""
@@ -128,6 +135,11 @@ class KnownDamage:
         if part.space in (Space.RECORDS, Space.META) and verdict is not Integrity.BAD_ROWS:
             return range(max(0, part.partition), part.partition + 1)
         return range(0)
+
+    def out_of_sync(self) -> frozenset[int]:
+        """Return the partitions that cannot be in sync as long as the damage stays."""
+        stalled = frozenset(self._replicas.incomplete() if self.is_malformed else ())
+        return stalled.union(*(self._unreliable(*each) for each in self.parts.items()))
 
     def _has_other_replicas(self) -> bool:
         return len(self._view().route(0).primaries) > 1
@@ -138,7 +150,9 @@ class KnownDamage:
             part.space == Space.RECORDS or self._unreliable(part, verdict)
             for part, verdict in self.parts.items()
         )
-        if has_loss and not (self._has_other_replicas() or self._view().remote):
+        view = self._view()
+        has_other_region = any(region in view.regions.filled for region in view.remote)
+        if has_loss and not (self._has_other_replicas() or has_other_region):
             raise Damaged("it has the only replica of damaged data: run `dyn-cli salvage` first")
 
     def start_remedy(self, part: StorePart) -> bool:
@@ -171,6 +185,8 @@ class KnownDamage:
         """Describe the damaged parts, starting with the worst."""
         parts = sorted(self.parts.items(), key=lambda each: (-each[1], each[0] == WHOLE, each[0]))
         lines = list(dict.fromkeys(description_of(*each) for each in parts))
+        if self.quarantine_advice:
+            lines.insert(0, "some writes may exist only in the store that was set aside")
         if len(lines) > DESCRIBED_MAX:
             lines[DESCRIBED_MAX - 1 :] = [
                 f"{len(lines) - DESCRIBED_MAX + 1} more parts are damaged"
@@ -179,8 +195,8 @@ class KnownDamage:
 
     def advice(self) -> str:
         """Return the next step for an operator, or "" if nothing is damaged."""
-        if not self.parts:
-            return ""
+        if self.quarantine_advice or not self.parts:
+            return self.quarantine_advice
         if self.is_replaceable and self.obstacle:
             return f"check its disk; the node cannot replace its store yet: {self.obstacle}"
         if self.is_replaceable:
@@ -191,7 +207,7 @@ class KnownDamage:
 
     def summary(self) -> str:
         """Return one line about all damage, or "" if there is none."""
-        if not self.parts:
+        if not self.exists:
             return ""
         first, *others = self.descriptions()
         return f"the store is damaged: {first}{' and elsewhere' * bool(others)}; {self.advice()}"

@@ -143,7 +143,7 @@ class Scrubber:
     def metrics(self) -> dict[str, float]:
         """Return the metrics by name."""
         return {
-            "damaged_parts": len(self.damage.parts),
+            "damaged_parts": len(self.damage.parts) + bool(self.damage.quarantine_advice),
             "damage_found_total": self.damage.found_count,
             "scrubbed_rows_total": self._tables.rows_read if self._tables else 0,
         }

@@ -350,7 +350,13 @@ class ReplicaRequests:
 
     def _report_ballots(self, asked: GetBallots, reply: OnReply) -> None:
         assert self._ballots is not None
-        reply(self._ballots.ballots(asked, self._is_current))
+
+        def is_source(partition: int, digest: int) -> bool:
+            # Every bootstrap starts with this request, and waits if it gets no ballot.
+            is_quarantined = partition in self._in_sync_replicas.quarantined
+            return self._is_current(partition, digest) and not is_quarantined
+
+        reply(self._ballots.ballots(asked, is_source))
 
     def _leaves(self, asked: GetLeaves, reply: OnReply) -> None:
         assert self._exchanges is not None
