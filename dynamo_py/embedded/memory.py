@@ -44,6 +44,13 @@ class MemoryStorage:
         """Return "", because there are no files to set aside."""
         return ""
 
+    def unchecked_store(self) -> str:
+        """Return "", because there are no files to set aside."""
+        return ""
+
+    def mark_checked(self) -> None:
+        """Do nothing, because there are no files to set aside."""
+
     def allow_fields(self) -> None:
         """Remember that the engine may hold records with named fields."""
         self.has_fields = True

@@ -6,6 +6,7 @@
     store.sqlite3    the engine's main file; the names of its other files have this prefix
 
     store.sqlite3.damaged-20261220T101500Z    a damaged store that was set aside, with its files
+    store.sqlite3.damaged-*Z.unchecked        exists while that store may have writes of its own
 
     admin.token      with security enabled: gives access to this node to anyone who can read it
     audit.log        with security enabled: records who did what
@@ -56,6 +57,7 @@ DATABASE_FILE = "store.sqlite3"
 _OWN_FILES = (LOCK_FILE, NODE_FILE, DATABASE_FILE, "admin.token", "audit.log")
 """The name prefixes of the files that belong to a node."""
 _ASIDE = ".damaged-"
+_UNCHECKED, _CHECKED = ".unchecked", ".checked"
 KEPT_STORES = f"{DATABASE_FILE}{_ASIDE}*Z"
 """The pattern of the stores that were set aside. It matches the main file, renamed last."""
 
@@ -211,11 +213,29 @@ class DataDirectory:
 
     def kept_store(self) -> str:
         """Return the name of a store that was set aside and has not been deleted, or ""."""
+        return max(fnmatch.filter(self._names(), KEPT_STORES), default="")
+
+    def unchecked_store(self) -> str:
+        """Like `kept_store`, but ignore the stores from before `mark_checked` or release 0.5."""
+        names = self._names()
+        kept = fnmatch.filter(names, KEPT_STORES)
+        return max((name for name in kept if name + _UNCHECKED in names), default="")
+
+    def mark_checked(self) -> None:
+        """Record that other nodes have the writes of all kept stores. Raises `StorageError`."""
+        for name in fnmatch.filter(self._names(), KEPT_STORES + _UNCHECKED):
+            path = self.path / name
+            try:
+                self._files.rename(path, path.with_suffix(_CHECKED))
+            except OSError as error:
+                raise StorageError(f"{path} could not be renamed ({error.strerror})") from error
+        sync_directory(self.path, files=self._files)
+
+    def _names(self) -> list[str]:
         try:
-            names = self._files.names(self.path)
+            return self._files.names(self.path)
         except OSError as error:
             raise StorageError(f"{self.path} cannot be read ({error.strerror})") from error
-        return max(fnmatch.filter(names, KEPT_STORES), default="")
 
     def set_store_aside(self, now_ms: int) -> Path:
         """Rename the engine's files, so that the node can start with an empty store.
@@ -225,6 +245,7 @@ class DataDirectory:
         """
         time = datetime.fromtimestamp(now_ms // 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
         aside = f"{DATABASE_FILE}{_ASIDE}{time}"
+        replace_file(self.path / (aside + _UNCHECKED), b"", files=self._files)
         try:
             names = self._files.names(self.path)
             # Rename the main file last, because its presence shows that there is more to do.

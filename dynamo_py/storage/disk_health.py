@@ -43,6 +43,10 @@ class _DamagedOnlyStore(DamagedStore, Damaged):
     """The store is malformed, and no other node could accept a retry. Clients receive `Damaged`."""
 
 
+class _StoreFrozen(StorageError):
+    """The disk works, but `DiskHealth.freeze` was called."""
+
+
 class DiskHealth:
     """Decides which writes to accept while an engine's disk is full or failing.
 
@@ -125,10 +129,20 @@ class DiskHealth:
         self._takes_deletes = self.is_full and self._engine.disk_space() is not DiskSpace.NOTHING
         self._refused_at = self._now()
 
+    def freeze(self, reason: str) -> None:
+        """Reject all writes until `unfreeze`, unless writes are already being rejected."""
+        if self.refusal is None:
+            self.refuse(_StoreFrozen(reason))
+
+    def unfreeze(self) -> None:
+        """Undo `freeze`."""
+        if isinstance(self.refusal, _StoreFrozen):
+            self.refusal = None
+
     @property
     def probe_at(self) -> float:
         """The time of the next `probe`, or infinity if a probe is unnecessary or cannot help."""
-        if self.refusal is None or isinstance(self.refusal, SyncFailed | DamagedStore):
+        if isinstance(self.refusal, SyncFailed | DamagedStore | _StoreFrozen | None):
             return math.inf
         return self._refused_at + PROBE_INTERVAL_S
 

@@ -74,6 +74,14 @@ class NodeStorage(Protocol):
         """Return the name of a store that was set aside and has not been deleted, or ""."""
         ...
 
+    def unchecked_store(self) -> str:
+        """Return the name of a kept store that may have the only copy of a write, or ""."""
+        ...
+
+    def mark_checked(self) -> None:
+        """Durably record that other nodes have the writes of all kept stores."""
+        ...
+
     def join_cluster(self, cluster_id: bytes, node_id: bytes) -> None:
         """Durably store the ids of the cluster and of the node."""
         ...
@@ -128,6 +136,14 @@ class DirectoryStorage(msgspec.Struct, frozen=True):
         """See `DataDirectory.kept_store`."""
         return self.directory.kept_store()
 
+    def unchecked_store(self) -> str:
+        """See `DataDirectory.unchecked_store`."""
+        return self.directory.unchecked_store()
+
+    def mark_checked(self) -> None:
+        """See `DataDirectory.mark_checked`."""
+        self.directory.mark_checked()
+
     def join_cluster(self, cluster_id: bytes, node_id: bytes) -> None:
         """Store the ids of the cluster and of the node in ``node.json``."""
         self.directory.join_cluster(cluster_id.hex(), node_id.hex())
@@ -170,14 +186,15 @@ def open_storage(
         files=files,
     ) as directory:
         # A node that can replace its store while it runs first asks the others, which is safer.
-        opens_malformed = can_restart and _may_replace(directory, config)
+        opens_malformed = can_restart and _has_peers(directory, config)
         open_store = partial(
             open_engine, directory.database_path, config.durability, opens_malformed
         )
         try:
             engine = open_store()
         except DamagedStore as error:
-            if not (opens_malformed or set(config.seeds) - {config.peer_listen}):
+            may_replace = opens_malformed and not directory.kept_store()
+            if not (may_replace or set(config.seeds) - {config.peer_listen}):
                 raise _with_advice(f"{error.message}. Nothing was changed", config) from error
             _set_store_aside(directory, error, environment.clock.wall_ms())
             engine = open_store()
@@ -185,14 +202,19 @@ def open_storage(
             with closing(engine), environment.syncing() as sync_file:
                 yield DirectoryStorage(directory, engine, sync_file)
         except DamagedStore as error:
-            if not (can_restart and _may_replace(directory, config)):
+            if not (can_restart and _has_peers(directory, config)):
                 raise _with_advice(error.message, config) from error
+            if kept := directory.kept_store():
+                raise DamagedStore(
+                    f"{error.message}. The node has replaced its store before; to allow it again,"
+                    f" move {directory.path / kept}* elsewhere"
+                ) from error
             _set_store_aside(directory, error, environment.clock.wall_ms())
             raise StoreSetAside(f"{error.message}; the store was set aside") from error
 
 
-def _may_replace(directory: DataDirectory, config: NodeConfig) -> bool:
-    return bool(config.peer_listen and directory.peers and not directory.kept_store())
+def _has_peers(directory: DataDirectory, config: NodeConfig) -> bool:
+    return bool(config.peer_listen and directory.peers)
 
 
 def _with_advice(problem: str, config: NodeConfig) -> DamagedStore:

@@ -248,3 +248,106 @@ def test_damaged_pages_heal_while_members_change(seed):
     faults = "page,zeros,zeros,zeros,key,join,join,join,leave"
     run = StandardRun(seed, duration_s=8, nodes=3, faults=faults, clients=2, operations_per_s=10)
     assert not run_standard(run).violations
+
+
+@simulated
+async def test_records_before_between_and_after_malformed_pages_are_handed_over(sim):
+    await sim.store.bucket("b").overwrite_many({f"m{number}": b"v" for number in range(50)})
+    await trio.sleep(1)
+    before = records(host := sim.host(1))
+    rows = sorted(address for address in before if address[1] == 0)
+    for other in sim.hosts[1:]:
+        other.node.committer.engine.apply([RowChange(*rows[at], None) for at in (0, 2, 4, -1)])
+    for address in (rows[1], rows[5], rows[-2]):
+        host.rows.zeroed |= {address}
+        host.rows.corrupt(address)
+    for node in sim.nodes.values():
+        node.committer.save_memory(is_short=True)
+        node.trees.mark_all_dirty()
+    host.node.background.scrubber.report(host.name, 0)
+    await sim.wait_converged()
+    assert (host.boots, set(before) - set(records(host))) == (2, set())
+
+
+@simulated
+async def test_stores_that_were_replaced_earlier_do_not_block_later_bootstraps(sim):
+    for host in sim.hosts[:2]:
+        zero_a_page(host)
+        await sim.wait_converged()
+    sim.crash(3)
+    for k in (1, 2):  # Some changes of placement make every replica catch up like this.
+        node = sim.nodes[k]
+        node.in_sync_replicas.hold(0, node.view.nodes.keys() - {node.view.me})
+    await trio.sleep(1)
+    for k in (1, 2):
+        sim.crash(k)
+    for k in (1, 2, 3):
+        sim.restart(k)
+    await sim.wait_converged(timeout_s=30)
+
+
+@simulated
+async def test_a_restart_does_not_replace_a_second_store_without_a_handover(sim):
+    zero_a_page(host := sim.host(2))
+    await sim.wait_converged()
+    zero_a_page(host)
+    sim.crash(2)
+    sim.restart(2)
+    await trio.sleep(8)
+    assert "has done so before" in advice(host)
+
+
+@simulated
+async def test_a_new_replica_does_not_count_if_a_former_primary_has_lost_its_disk(sim):
+    joiner = sim.host(sim.add())
+    await sim.wait_converged()
+    view = joiner.node.view
+    address = records(joiner)[0]
+    partition = address[1]
+    (former,) = (k for k, n in sim.nodes.items() if not view.is_primary(partition, n.view.me))
+    damaged = 3 if former == 2 else 2
+    source = sim.nodes[damaged].view.me
+    sim.crash(damaged)
+    joiner.node.in_sync_replicas.hold(partition, [source])
+    sim.crash(former)
+    sim.host(former).disk.wipe()
+    sim.restart(former)
+    restart_with_unreadable_stores(sim, damaged)
+    await trio.sleep(15)
+    assert partition in sim.nodes[damaged].in_sync_replicas.quarantined
+
+
+@simulated
+async def test_a_write_during_the_handover_is_handed_over_too(sim):
+    host = sim.host(1)
+    replacement, address = host.node._replacement, records(host)[-1]
+    withdraw = replacement._withdraw
+
+    async def withdraw_after_a_write_that_only_this_node_has():
+        for other in sim.hosts[1:]:
+            other.node.committer.engine.apply([RowChange(*address, None)])
+            other.node.committer.save_memory(is_short=True)
+            other.node.trees.mark_all_dirty()
+        await withdraw()
+
+    replacement._withdraw = withdraw_after_a_write_that_only_this_node_has
+    zero_a_page(host)
+    await sim.wait_converged()
+    assert address in records(host)
+
+
+@simulated
+async def test_a_node_rejects_writes_only_during_its_last_handover(sim):
+    host, refusals = sim.host(1), []
+
+    async def hand_over():
+        refusals.append(host.node.committer.refusal is not None)
+        await sim.store.bucket("b").overwrite_many(dict.fromkeys(KEYS, b"w"))
+        if len(refusals) == 2:
+            raise WrongState("interrupted")
+
+    host.node._replacement._hand_over = hand_over
+    host.rows.misplaced |= {(Space.HINTS, 0, b"k")}
+    host.node.background.scrubber.report(host.name, 0)
+    await sim.wait_converged()
+    assert refusals == [False, True, False, True]

@@ -87,3 +87,14 @@ def test_the_files_of_a_store_are_for_its_owner_alone(tmp_path: Path):
         for path in tmp_path.iterdir():
             path.chmod(0o644)
     assert tmp_path.stat().st_mode & 0o777 == 0o755, "it may have other uses"
+
+
+def test_only_a_store_that_this_release_has_set_aside_needs_a_check(tmp_path: Path):
+    with ExitStack() as until:
+        storage = opened(NodeConfig(name="n1", data_dir=str(tmp_path)), until)
+        (tmp_path / "store.sqlite3.damaged-20261220T101500Z").touch()
+        assert not storage.unchecked_store()
+    kept = storage.directory.set_store_aside(now_ms=0)
+    assert storage.unchecked_store() == kept.name
+    storage.mark_checked()
+    assert not storage.unchecked_store()

@@ -284,7 +284,7 @@ class RollbackDetection:
         # The nodes of a new region start empty, and are filled without a refill.
         if recorded > found or (self._was_blank and self._view.regions.is_open(self._view.region)):
             self._fill_remotely(self._in_sync_replicas.held())
-            if self._view.remote and (recorded > found or self._in_sync_replicas.held()):
+            if recorded > found or (self._view.remote and self._in_sync_replicas.held()):
                 self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
         if self._is_too_old:
             discarded = await self._discard(self._fill_remotely(await self._sole_replicas()))

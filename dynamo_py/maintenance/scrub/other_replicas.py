@@ -3,7 +3,8 @@
 A replica that is in sync has them. So does a new replica that has copied every source except the
 damaged node, because it then has the writes of all other earlier primaries. It must count, because
 it cannot finish before the store is replaced. A replica that may have lost records does not count,
-because the damaged store may have the only other copy of them.
+because the damaged store may have the only other copy of them. Neither does a new replica if a node
+that it may have copied has lost records.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ class OtherReplicas:
 
     view: ClusterView
     states: dict[bytes, ReplicaStates]
+    doubts: dict[int, str]
+    """For some partitions, the reason why their new replicas do not count."""
 
     def primaries(self, partition: int) -> list[bytes]:
         """Return the partition's primaries, except for this node."""
@@ -51,6 +54,8 @@ class OtherReplicas:
     def complete(self, partition: int) -> list[bytes]:
         """Return the primaries whose replicas count."""
         answered = filter(self.states.__contains__, self.primaries(partition))
+        if partition in self.doubts:
+            answered = filter(lambda node: partition not in self.states[node].waiting, answered)
         return [node for node in answered if partition in self.states[node].complete]
 
     def have_every_write(self, partition: int) -> bool:
@@ -75,6 +80,8 @@ class OtherReplicas:
 
     def why_stuck(self, partition: int) -> str:
         """Name the replicas that do not count. Call this if `why_pending` finds none."""
+        if partition in self.doubts:
+            return self.doubts[partition]
         nodes = set(self.primaries(partition)).difference(self.complete(partition))
         names = " and ".join(sorted(map(self.view.name_of, nodes)))
         return f"{names} may have lost records of partition {partition} too"
@@ -87,9 +94,28 @@ async def ask_others(anti_entropy: AntiEntropy, partitions: Iterable[int]) -> Ot
     for node in filter(view.is_up, sorted(nodes)):
         with suppress(DynamoError):
             states[node] = await _states_of(anti_entropy, view, node)
+    new = {p for each in states.values() for p in set(each.waiting).intersection(each.complete)}
+    doubts = await _doubts_about(anti_entropy, view, new)
     if anti_entropy.view().placement is not view.placement:
         raise WrongState("the ring is changing")
-    return OtherReplicas(view, states)
+    return OtherReplicas(view, states, doubts)
+
+
+async def _doubts_about(
+    anti_entropy: AntiEntropy, view: ClusterView, partitions: set[int]
+) -> dict[int, str]:
+    """Ask each node that may be a former primary of ``partitions`` whether it has lost records."""
+    doubts = {}
+    for node in sorted(view.local_nodes.keys() - {view.me}):
+        if not (lost := partitions - view.placement.partitions_of(node)):
+            continue
+        name = f"{view.name_of(node)} is not available, and"
+        with suppress(DynamoError):
+            progress = await ask(anti_entropy.peers, view, node, AskProgress(view.me))
+            if not progress.is_starting:
+                name, lost = view.name_of(node), lost.intersection(progress.lost)
+        doubts.update({p: f"{name} may have lost records of partition {p} too" for p in lost})
+    return doubts
 
 
 async def _states_of(anti_entropy: AntiEntropy, view: ClusterView, node: bytes) -> ReplicaStates:

@@ -7,7 +7,8 @@ that is not in sync. It stores writes and exchanges records as usual, but neithe
 nor another node's bootstrap from it can finish.
 
 A partition is released when the other replicas have every write (`other_replicas`), or when an
-operator accepts the loss by removing the damaged files. Those files are the only persistent state.
+operator accepts the loss by removing the damaged files. A marker beside those files repeats the
+quarantine at each start, until all partitions have been released.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ class Quarantine:
         self._storage, self._damage, self._replicas = storage, damage, replicas
         self._anti_entropy, self._offload = anti_entropy, offload
         in_sync = set(replicas.held()).difference(replicas.incomplete())
-        replicas.quarantined.update(set(range(anti_entropy.view().ring.partitions)) - in_sync)
+        if storage.unchecked_store():
+            replicas.quarantined.update(set(range(anti_entropy.view().ring.partitions)) - in_sync)
 
     async def run(self, started: trio.Event, on_release: Callable[[], None]) -> None:
         """Release partitions, from the event ``started`` on, until none is left."""
@@ -61,12 +63,15 @@ class Quarantine:
                 await self._release()
             if len(self._replicas.quarantined) < count:
                 on_release()
-            await trio.sleep(CHECK_S)
+            if self._replicas.quarantined:
+                await trio.sleep(CHECK_S)
         self._damage.quarantine_advice = ""
+        with suppress(DynamoError):  # The next start then checks again.
+            await self._offload(self._storage.mark_checked)
 
     async def _release(self) -> None:
         left = self._replicas.quarantined
-        if not (kept := await self._offload(self._storage.kept_store)):
+        if not (kept := await self._offload(self._storage.unchecked_store)):
             left.clear()
         others = await ask_others(self._anti_entropy, left)
         left -= {partition for partition in left if others.have_every_write(partition)}

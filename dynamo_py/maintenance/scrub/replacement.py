@@ -4,7 +4,8 @@
     _check_others  At least two other replicas of each partition have its writes (`other_replicas`).
                    Any further replica is damaged too, or waits for this node.
     _hand_over     Push the readable records to them, and wait until the hints are delivered.
-    _withdraw      Stop counting towards quorums, and check the others again.
+    _withdraw      Stop counting towards quorums, and check the others again. Then reject writes,
+                   and hand over those that arrived during the first handover.
 
 The node then stops, sets its store aside (`dynamo_py.storage.node_storage`), and recovers like a
 node that has lost its disk. In particular, it takes over the other primaries' Paxos promises
@@ -25,6 +26,7 @@ import trio
 from dynamo_py.errors import DynamoError, StorageError, WrongState
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.scrub.other_replicas import OtherReplicas, ask_others
+from dynamo_py.maintenance.scrub.readable_records import push_readable
 from dynamo_py.maintenance.scrub.scrubber import Scrubber
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.voting import InSyncReplicas
@@ -98,6 +100,7 @@ class StoreReplacement:
             return False
         reason = self._damage.descriptions()[0]
         self._check_disk()
+        await self._wait_started()
         await self._hand_over()
         await self._withdraw()
         self.reason = reason
@@ -149,11 +152,13 @@ class StoreReplacement:
             raise WrongState(pending)
         return others
 
-    async def _hand_over(self) -> None:
-        """Save the writes that only this node has, such as those with W = 1."""
+    async def _wait_started(self) -> None:
         with trio.move_on_after(START_S_MAX):
             while self._replicas.is_suspended and self._is_writable():  # noqa: ASYNC110 - no event
                 await trio.sleep(CHECK_S)
+
+    async def _hand_over(self) -> None:
+        """Save the writes that only this node has, such as those with W = 1."""
         view = self._view()
         if self._replicas.is_suspended:
             return  # The start cannot finish, and records that may be rolled back must not spread.
@@ -164,10 +169,20 @@ class StoreReplacement:
         others = await self._check_others()
         for partition in self._partitions():
             for node in others.complete(partition):
-                with suppress(DamagedStore):
-                    pushed = await self._anti_entropy.exchange(partition, node, is_fetching=False)
-                    if pushed.failed:
-                        raise WrongState(f"{view.name_of(node)} does not accept its records")
+                if not await self._push_by_tree(partition, node):
+                    await push_readable(self._store, self._anti_entropy, partition, node)
+
+    async def _push_by_tree(self, partition: int, node: bytes) -> bool:
+        """Push the records that differ. Return False if damage may have hidden some of them."""
+        try:
+            pushed = await self._anti_entropy.exchange(partition, node, is_fetching=False)
+        except DamagedStore:
+            return False
+        if pushed.failed:
+            raise WrongState(f"{self._view().name_of(node)} does not accept its records")
+        # A tree ends at a malformed page, and an exchange reads nothing if the tree is empty.
+        has_records = self._anti_entropy.tree_builder.trees.size(partition)[0] > 0
+        return has_records and (Space.RECORDS, partition) not in self._damage.parts
 
     def _is_writable(self) -> bool:
         return not isinstance(self._store.refusal, DamagedStore)
@@ -179,6 +194,10 @@ class StoreReplacement:
         self._damage.distrust_all(is_distrusted=True)
         try:
             await self._check_others()
+            self._store.disk.freeze("the node is about to replace its damaged store")
+            await self._hand_over()
+            await self._check_others()
         except BaseException:
+            self._store.disk.unfreeze()
             self._damage.distrust_all(is_distrusted=False)
             raise
