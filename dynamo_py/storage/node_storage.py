@@ -207,7 +207,8 @@ def open_storage(
             if kept := directory.kept_store():
                 raise DamagedStore(
                     f"{error.message}. The node has replaced its store before; to allow it again,"
-                    f" move {directory.path / kept}* elsewhere"
+                    f" move {directory.path / kept}* elsewhere. To keep the intact rows instead,"
+                    f" run `dyn-cli salvage {directory.database_path} NEW_DIR`"
                 ) from error
             _set_store_aside(directory, error, environment.clock.wall_ms())
             raise StoreSetAside(f"{error.message}; the store was set aside") from error

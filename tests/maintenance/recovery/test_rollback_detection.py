@@ -56,6 +56,7 @@ class Members:
         self.ids = [bytes([k + 1]) * 16 for k in range(self.count)]
         self.view = SimpleNamespace(
             me=me,
+            ring=SimpleNamespace(partitions=4),
             nodes={
                 node: SimpleNamespace(
                     node=node,
