@@ -6,6 +6,7 @@
     store.sqlite3    the engine's main file; the names of its other files have this prefix
 
     store.sqlite3.damaged-20261220T101500Z    a damaged store that was set aside, with its files
+    store.sqlite3.damaged-*Z.moving           exists while those files are being renamed
     store.sqlite3.damaged-*Z.unchecked        exists while that store may have writes of its own
 
     admin.token      with security enabled: gives access to this node to anyone who can read it
@@ -57,7 +58,7 @@ DATABASE_FILE = "store.sqlite3"
 _OWN_FILES = (LOCK_FILE, NODE_FILE, DATABASE_FILE, "admin.token", "audit.log")
 """The name prefixes of the files that belong to a node."""
 _ASIDE = ".damaged-"
-_UNCHECKED, _CHECKED = ".unchecked", ".checked"
+_MOVING, _UNCHECKED, _CHECKED = ".moving", ".unchecked", ".checked"
 KEPT_STORES = f"{DATABASE_FILE}{_ASIDE}*Z"
 """The pattern of the stores that were set aside. It matches the main file, renamed last."""
 
@@ -240,25 +241,37 @@ class DataDirectory:
     def set_store_aside(self, now_ms: int) -> Path:
         """Rename the engine's files, so that the node can start with an empty store.
 
-        Returns the new path of the main file. Raises `StorageError` if a rename fails. The next
-        call then renames the remaining files.
+        Returns the new path of the main file. Raises `StorageError` if a rename fails. After that
+        or a crash, `resume_setting_aside` renames the remaining files.
         """
-        time = datetime.fromtimestamp(now_ms // 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
-        aside = f"{DATABASE_FILE}{_ASIDE}{time}"
-        replace_file(self.path / (aside + _UNCHECKED), b"", files=self._files)
+        names, time_s = self._names(), now_ms // 1000
+        while fnmatch.filter(names, _aside_name(time_s) + "*"):  # Never overwrite a kept store.
+            time_s += 1
+        aside = _aside_name(time_s)
+        replace_file(self.path / (aside + _MOVING), b"", files=self._files)
+        self._move_store(aside)
+        return self.path / aside
+
+    def resume_setting_aside(self) -> None:
+        """Finish an interrupted `set_store_aside`, whose store may already lack its logs."""
+        for name in fnmatch.filter(self._names(), KEPT_STORES + _MOVING):
+            self._move_store(name.removesuffix(_MOVING))
+
+    def _move_store(self, aside: str) -> None:
         try:
             names = self._files.names(self.path)
-            # Rename the main file last, because its presence shows that there is more to do.
+            # Rename the main file last, because a kept store must have its logs.
             for name in sorted(names, reverse=True):
                 if name.startswith(DATABASE_FILE) and not name.startswith(DATABASE_FILE + _ASIDE):
                     new_name = aside + name.removeprefix(DATABASE_FILE)
                     self._files.rename(self.path / name, self.path / new_name)
+            sync_directory(self.path, files=self._files)
+            self._files.rename(self.path / (aside + _MOVING), self.path / (aside + _UNCHECKED))
         except OSError as error:
             raise StorageError(
                 f"{self.database_path} is damaged, and could not be renamed ({error.strerror})"
             ) from error
         sync_directory(self.path, files=self._files)
-        return self.path / aside
 
     def join_cluster(self, cluster_id: str, node_id: str) -> None:
         """Durably store the ids of the cluster and of the node.
@@ -299,6 +312,10 @@ class DataDirectory:
         traceback: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def _aside_name(time_s: int) -> str:
+    return f"{DATABASE_FILE}{_ASIDE}{datetime.fromtimestamp(time_s, UTC):%Y%m%dT%H%M%SZ}"
 
 
 def prepare_directory(directory: Path, files: Files = SYSTEM_FILES) -> None:

@@ -185,6 +185,7 @@ def open_storage(
         now_ms=environment.clock.wall_ms(),
         files=files,
     ) as directory:
+        directory.resume_setting_aside()
         # A node that can replace its store while it runs first asks the others, which is safer.
         opens_malformed = can_restart and _has_peers(directory, config)
         open_store = partial(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -13,7 +13,9 @@ from msgspec.structs import replace
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import StorageError
 from dynamo_py.net.tcp.real_environment import real_environment
+from dynamo_py.storage.durable_files import SystemFiles
 from dynamo_py.storage.engine import Engine, RowChange, Space
+from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.node_storage import DirectoryStorage, open_storage
 
 ROW = (Space.RECORDS, 1, b"k")
@@ -98,3 +100,34 @@ def test_only_a_store_that_this_release_has_set_aside_needs_a_check(tmp_path: Pa
     assert storage.unchecked_store() == kept.name
     storage.mark_checked()
     assert not storage.unchecked_store()
+
+
+class FewRenames(SystemFiles):
+    """A file system that fails after a number of renames."""
+
+    def __init__(self, renames: int) -> None:
+        self._left = renames
+
+    def rename(self, path: Path, new_path: Path) -> None:
+        if not self._left:
+            raise OSError("interrupted")
+        self._left -= 1
+        super().rename(path, new_path)
+
+
+@pytest.mark.parametrize("renames", range(1, 5))
+def test_the_next_start_finishes_setting_a_store_aside(tmp_path: Path, renames: int):
+    config = NodeConfig(name="n1", data_dir=str(tmp_path))
+    with ExitStack() as until:
+        opened(config, until).engine.apply([RowChange(*ROW, b"v")])
+    with open_storage(config, real_environment(), files=FewRenames(renames)) as storage:
+        pass
+    with pytest.raises(StorageError):
+        storage.directory.set_store_aside(now_ms=0)
+    with ExitStack() as until:
+        storage = opened(config, until)
+        assert storage.engine.sequence == 0
+        kept = storage.unchecked_store()
+    assert storage.directory.set_store_aside(now_ms=0).name != kept, "it was overwritten"
+    with closing(LoggedEngine(tmp_path / kept)) as engine:
+        assert engine.get(*ROW) == b"v"
