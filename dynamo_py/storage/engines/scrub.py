@@ -22,6 +22,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from dynamo_py.errors import StorageError
 from dynamo_py.storage.engine import DamagedStore, RowChange, Space
+from dynamo_py.storage.engines.renumbering import SumRenumbering
 from dynamo_py.storage.engines.sqlite import (
     ROW_BYTES,
     ROWS_AFTER,
@@ -31,12 +32,14 @@ from dynamo_py.storage.engines.sqlite import (
     is_intact_row,
 )
 from dynamo_py.storage.engines.sqlite_file import (
+    SCHEMA,
+    check_schema,
     check_structure,
     damage_marker,
     open_reader,
     translated_in_use,
 )
-from dynamo_py.storage.engines.sums import LOST_BATCHES, NO_SPACE, adding
+from dynamo_py.storage.engines.sums import LOST_BATCHES, NO_SPACE, SUMS_SCHEMA, adding
 
 PART_ROWS = 8
 """Number of rows that take about as long to verify as starting and finishing a part."""
@@ -143,6 +146,7 @@ class TableScrub:
         self._surplus: dict[StorePart, tuple[int, int]] = {}
         """How far the rows and the checksums of each differing part exceed the stored sums."""
         self._records = 0
+        self._renumbering = SumRenumbering(tables)
         self.rows_read = 0
         """The number of rows that have been verified since the engine was opened."""
 
@@ -154,12 +158,15 @@ class TableScrub:
 
     def states(self) -> dict[StorePart, PartState]:
         """Return the state of `WHOLE`, and of each part that has ever had a row."""
+        with suppress(StorageError), self._reading() as reader:  # The scrubs report any damage.
+            self._renumbering.run(reader)
         found = {WHOLE: PartState(0, 0, Integrity.INTACT)}
         with suppress(DamagedStore), self._reading() as reader:  # Scrubbing `WHOLE` reports this.
+            # The plus makes SQLite test each row, instead of relying on the order of damaged keys.
             for space, partition, rows, scrubbed_ms, verdict in reader.execute(
                 "SELECT space, partition, coalesce(rows | 0, 0), coalesce(scrubbed_ms | 0, 0),"
-                " coalesce(verdict & 3, 0) FROM sums WHERE space IN (1, 2, 3)"
-                " AND typeof(partition) = 'integer'"
+                " coalesce(verdict & 3, 0) FROM sums WHERE +space IN (1, 2, 3)"
+                " AND typeof(space) = 'integer' AND typeof(partition) = 'integer'"
             ):
                 found[StorePart(space, partition)] = PartState(
                     rows, scrubbed_ms, Integrity(verdict)
@@ -269,6 +276,7 @@ class TableScrub:
         return Integrity.DIFFERS
 
     def _whole(self, reader: sqlite3.Connection) -> Integrity:
+        check_schema(reader, self._path, SCHEMA | SUMS_SCHEMA)
         if damage_marker(self._path).exists():
             return Integrity.MALFORMED
         # The totals are older than the sums, so they also reveal a loss under an earlier release.

@@ -58,6 +58,7 @@ from dynamo_py.storage.engines.sqlite_file import (
     MOVED_TABLE,
     TABLES,
     begin_large_table,
+    check_schema,
     marked_damage,
     open_writer,
     opening,
@@ -68,7 +69,9 @@ from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
 from dynamo_py.storage.engines.sums import (
     CLAIM_WRITES,
     COUNT_CHANGE,
+    MARK_CLOSED,
     STORED_CHECKSUM,
+    SUMS_SCHEMA,
     adding,
     prepare_sums,
 )
@@ -307,6 +310,7 @@ class SqliteTables:
         with opening(self._path), ExitStack() as opened:
             self._writer = open_writer(self._path, opens_malformed=opens_malformed)
             opened.callback(self._writer.close)
+            check_schema(self._writer, self._path, SUMS_SCHEMA)
             prepare_sums(self._writer)
             self._writer.execute(_CHANGES)
             for space, table in TABLES.items():
@@ -599,6 +603,8 @@ class SqliteTables:
             raise DamagedStore(f"{self._path} is damaged: rows of its table of totals are missing")
         if any(type(column) is not int for row in found for column in row):
             raise DamagedStore(f"{self._path} is damaged: one of its totals is not a number")
+        if rows[BATCHES] < 0:
+            raise DamagedStore(f"{self._path} is damaged: its number of batches is negative")
         sizes = {space: size for space, _, size, _ in found}
         return _Totals(rows.pop(BATCHES) // 2, sizes.pop(BATCHES), rows, sizes)
 
@@ -789,7 +795,7 @@ class SqliteTables:
     def mark_closed(self, sequence: int) -> None:
         """Store the number of a batch that is on disk, in the tables or in the commit log."""
         if sequence != self.closed_at:
-            self.execute([(f"UPDATE totals SET bytes = ? WHERE space = {BATCHES}", (sequence,))])
+            self.execute([(statement, (sequence,)) for statement in MARK_CLOSED])
 
     def execute(self, statements: Sequence[tuple[str, Sequence[object]]]) -> None:
         """Run statements that change only the totals and the sums, in one transaction."""

@@ -19,7 +19,7 @@ large values. Until then, the node can be downgraded to release 0.1
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
@@ -64,6 +64,19 @@ LARGE_TABLE = "large_values"
 """The table of large values for all spaces. A row with a large value holds its id instead."""
 MOVED_TABLE = "moved_until"
 """The table that records the last key examined while large values are moved out of their rows."""
+
+SCHEMA = {
+    **{
+        table: f"CREATE TABLE {table} (partition INTEGER NOT NULL, key BLOB NOT NULL,"
+        " value BLOB NOT NULL, checksum INTEGER NOT NULL,"
+        " PRIMARY KEY (partition, key)) WITHOUT ROWID"
+        for table in TABLES.values()
+    },
+    "totals": "CREATE TABLE totals (space INTEGER PRIMARY KEY, rows INTEGER, bytes INTEGER)",
+    LARGE_TABLE: f"CREATE TABLE {LARGE_TABLE} (id INTEGER PRIMARY KEY, value BLOB NOT NULL)",
+    MOVED_TABLE: f"CREATE TABLE {MOVED_TABLE} (partition INTEGER, key BLOB)",
+}
+"""The definition of each table. The exact text is part of the disk format: see `check_schema`."""
 
 
 @contextmanager
@@ -144,6 +157,7 @@ def _connect(path: Path, *, mode: str, statements_cached: int) -> sqlite3.Connec
 
 def _prepare(writer: sqlite3.Connection, path: Path, opens_malformed: bool) -> None:
     is_new = _is_new(writer, path)
+    check_schema(writer, path, SCHEMA)
     if is_new:
         writer.execute(f"PRAGMA page_size = {PAGE_BYTES}")
         writer.execute("PRAGMA auto_vacuum = INCREMENTAL")
@@ -167,9 +181,25 @@ def _prepare(writer: sqlite3.Connection, path: Path, opens_malformed: bool) -> N
             _upgrade(writer)
         _allow_shrinking(writer)
     # Release 0.1 ignores this table, and can read the file as long as the table is empty.
-    writer.execute(
-        f"CREATE TABLE IF NOT EXISTS {LARGE_TABLE} (id INTEGER PRIMARY KEY, value BLOB NOT NULL)"
-    )
+    if LARGE_TABLE not in stored_schema(writer):
+        writer.execute(SCHEMA[LARGE_TABLE])
+
+
+def stored_schema(connection: sqlite3.Connection) -> dict[str, str]:
+    """Return the file's definitions by name, in lower case, because SQLite ignores the case."""
+    rows = connection.execute("SELECT CAST(name AS BLOB), CAST(sql AS BLOB) FROM sqlite_master")
+    texts = ([(column or b"").lower().decode(errors="replace") for column in row] for row in rows)
+    return {text[0]: text[1] for text in texts}
+
+
+def check_schema(connection: sqlite3.Connection, path: Path, schema: Mapping[str, str]) -> None:
+    """Raise `DamagedStore` if the file defines a name differently from ``schema``.
+
+    SQLite accepts any damage that leaves valid SQL, such as another name or type for a column.
+    """
+    for name, definition in stored_schema(connection).items():
+        if name in schema and definition != schema[name].lower():
+            raise DamagedStore(f"{path} is damaged: check its disk (malformed schema of {name})")
 
 
 def version_of(writer: sqlite3.Connection) -> int:
@@ -183,7 +213,7 @@ def _is_new(writer: sqlite3.Connection, path: Path) -> bool:
     """Return whether the file has no tables yet. Raises `StorageError` for an unknown format."""
     (application_id,) = writer.execute("PRAGMA application_id").fetchone()
     version = version_of(writer)
-    tables = {name for (name,) in writer.execute("SELECT name FROM sqlite_master")}
+    tables = set(stored_schema(writer))
     if (application_id, version, len(tables)) == (0, 0, 0):
         return True
     is_ours = tables >= set(TABLES.values())
@@ -202,16 +232,12 @@ def _is_new(writer: sqlite3.Connection, path: Path) -> bool:
 def _create_tables(writer: sqlite3.Connection) -> None:
     writer.execute("BEGIN IMMEDIATE")
     for table in TABLES.values():
-        writer.execute(
-            f"CREATE TABLE {table} (partition INTEGER NOT NULL, key BLOB NOT NULL,"
-            " value BLOB NOT NULL, checksum INTEGER NOT NULL,"
-            " PRIMARY KEY (partition, key)) WITHOUT ROWID"
-        )
+        writer.execute(SCHEMA[table])
     # The size of each table, updated in the same transactions as the tables. The `BATCHES` row
     # holds twice the number of batches. Flipping its lowest bit gives an otherwise empty
     # transaction something to write, which forces a sync. Its ``bytes`` are the number of the last
     # batch at the last clean shutdown. All totals fit in one page, which every commit writes.
-    writer.execute("CREATE TABLE totals (space INTEGER PRIMARY KEY, rows INTEGER, bytes INTEGER)")
+    writer.execute(SCHEMA["totals"])
     numbers = [BATCHES, *(space.value for space in Space)]
     writer.executemany("INSERT INTO totals VALUES (?, 0, 0)", [(number,) for number in numbers])
     writer.execute(f"PRAGMA application_id = {APPLICATION_ID}")
@@ -231,7 +257,7 @@ def _upgrade(writer: sqlite3.Connection) -> None:
 
 def begin_large_table(writer: sqlite3.Connection) -> None:
     """Upgrade the file to format 4, within a transaction. Existing large values are moved later."""
-    writer.execute(f"CREATE TABLE {MOVED_TABLE} (partition INTEGER, key BLOB)")
+    writer.execute(SCHEMA[MOVED_TABLE])
     writer.execute(f"INSERT INTO {MOVED_TABLE} VALUES (-1, x'')")
     writer.execute(f"PRAGMA user_version = {FORMAT_WITH_LARGE_TABLE}")
 

@@ -8,14 +8,16 @@ Earlier releases ignore the table, and so make it wrong. Every release changes t
 count. If the count is not 0 when the file is opened, the sums are computed again.
 
 The `BATCHES` row has no checksum. If damage raised its number, recovery would discard batches of
-the commit log that are not in the tables. So ``sums`` has that number too, and the lower one holds.
+the commit log that are not in the tables. If damage lowered it, recovery would report a loss. So
+``sums`` has that number too, together with its negation as a check. It also repeats the number of
+the last batch before a clean shutdown. That number is a lower bound, so the lower copy holds.
 """
 
 from __future__ import annotations
 
 import sqlite3
 
-from dynamo_py.storage.engines.sqlite_file import BATCHES, TABLES
+from dynamo_py.storage.engines.sqlite_file import BATCHES, TABLES, stored_schema
 
 STORED_CHECKSUM = "(checksum & 0xFFFFFFFF)"
 """A row's checksum in SQL. A damaged column must not make a sum overflow."""
@@ -24,7 +26,8 @@ NO_SPACE = 0
 """The ``space`` of the two rows that do not describe a partition."""
 FOREIGN_WRITES, LOST_BATCHES = 0, 1
 """The ``partition`` of those rows. Their ``rows`` column is a count. The ``checksums`` column of
-the first is the number of the first batch that is not in the tables, or 0 if that is unknown."""
+the first is the number of the first batch that is not in the tables, and ``scrubbed_ms`` is its
+negation. The ``checksums`` column of the second is the last batch before a clean shutdown."""
 
 _INSERT = "INSERT INTO sums (space, partition, rows, checksums)"
 _OR_ADD = (
@@ -32,10 +35,27 @@ _OR_ADD = (
     " SET rows = rows + excluded.rows, checksums = checksums + excluded.checksums"
 )
 _FOREIGN = f"space = {NO_SPACE} AND partition = {FOREIGN_WRITES}"
+_LOST = f"space = {NO_SPACE} AND partition = {LOST_BATCHES}"
+
+SUMS_SCHEMA = {
+    "sums": "CREATE TABLE sums (space INTEGER, partition INTEGER, rows INTEGER,"
+    " checksums INTEGER, scrubbed_ms INTEGER DEFAULT 0, verdict INTEGER DEFAULT 0,"
+    " PRIMARY KEY (space, partition)) WITHOUT ROWID",
+    "count_foreign_writes": "CREATE TRIGGER count_foreign_writes AFTER UPDATE OF rows ON totals"
+    f" WHEN NEW.space = {BATCHES} BEGIN UPDATE sums SET rows = rows + 1 WHERE {_FOREIGN}; END",
+}
+"""The definitions of the table and its trigger. The exact text is part of the disk format."""
+
+MARK_CLOSED = (
+    f"UPDATE totals SET bytes = ? WHERE space = {BATCHES}",
+    f"UPDATE sums SET checksums = ? WHERE {_LOST}",
+)
+"""The statements that store the number of the last batch before a clean shutdown."""
 
 CLAIM_WRITES = (
-    "UPDATE sums SET rows = 0,"
-    f" checksums = (SELECT rows / 2 + 1 FROM totals WHERE space = {BATCHES}) WHERE {_FOREIGN}"
+    "UPDATE sums SET (rows, checksums, scrubbed_ms) ="
+    f" (SELECT 0, rows / 2 + 1, -(rows / 2 + 1) FROM totals WHERE space = {BATCHES})"
+    f" WHERE {_FOREIGN}"
 )
 """The statement that must follow each change of the `BATCHES` row, in the same transaction."""
 
@@ -57,16 +77,10 @@ def adding(partitions: int) -> str:
 def prepare_sums(writer: sqlite3.Connection) -> None:
     """Create the table, and compute the sums unless they are up to date. That reads all rows."""
     writer.execute("BEGIN IMMEDIATE")
-    writer.execute(
-        "CREATE TABLE IF NOT EXISTS sums (space INTEGER, partition INTEGER, rows INTEGER,"
-        " checksums INTEGER, scrubbed_ms INTEGER DEFAULT 0, verdict INTEGER DEFAULT 0,"
-        " PRIMARY KEY (space, partition)) WITHOUT ROWID"
-    )
-    writer.execute(
-        "CREATE TRIGGER IF NOT EXISTS count_foreign_writes AFTER UPDATE OF rows ON totals"
-        f" WHEN NEW.space = {BATCHES} BEGIN UPDATE sums SET rows = rows + 1 WHERE {_FOREIGN}; END"
-    )
-    if writer.execute(f"SELECT rows FROM sums WHERE {_FOREIGN}").fetchone() != (0,):
+    for name, definition in SUMS_SCHEMA.items():
+        if name not in stored_schema(writer):
+            writer.execute(definition)
+    if writer.execute(f"SELECT rows = 0 FROM sums WHERE {_FOREIGN}").fetchone() != (1,):
         writer.execute(f"DELETE FROM sums WHERE space != {NO_SPACE}")
         for space, table in TABLES.items():
             writer.execute(
@@ -75,10 +89,15 @@ def prepare_sums(writer: sqlite3.Connection) -> None:
             )
         writer.execute(adding(2), (NO_SPACE, FOREIGN_WRITES, 0, 0, NO_SPACE, LOST_BATCHES, 0, 0))
     else:
-        following = f"(SELECT checksums FROM sums WHERE {_FOREIGN} AND checksums > 0)"
+        is_checked = "checksums > 0 AND checksums = -scrubbed_ms"
+        stored = f"(SELECT checksums - 1 FROM sums WHERE {_FOREIGN} AND {is_checked})"
         writer.execute(
-            f"UPDATE totals SET rows = 2 * ({following} - 1)"
-            f" WHERE space = {BATCHES} AND rows / 2 >= {following}"
+            f"UPDATE totals SET rows = coalesce(2 * {stored}, rows)"
+            f" WHERE space = {BATCHES} AND rows >> 1 IS NOT {stored}"
         )
+    closed = f"(SELECT checksums | 0 FROM sums WHERE {_LOST})"
+    writer.execute(
+        f"UPDATE totals SET bytes = {closed} WHERE space = {BATCHES} AND bytes > {closed}"
+    )
     writer.execute(CLAIM_WRITES)
     writer.execute("COMMIT")

@@ -105,6 +105,8 @@ class _Copier:
         """The partition and key of each record that only a search has found."""
         self._totals: dict[int, RowCount] = {}
         self._sums: dict[tuple[int, int], tuple[int, int]] = {}
+        self._checked_sequence: int | None = None
+        """The last batch in the tables according to the sums, if that number passes its check."""
         self._large_values: defaultdict[int, list[Cell]] = defaultdict(list)
         self._references: list[tuple[int, bytes, int, int]] = []
         """The partition, key, value id and checksum of each row that has a large value."""
@@ -178,8 +180,10 @@ class _Copier:
                 self._large_values[value_id].append(cell)
             case [int(space), int(rows), int(size_bytes)], True:
                 self._totals[space] = RowCount(rows, size_bytes)
-            case [int(space), int(partition), int(rows), int(checksums), int(), int()], False:
+            case [int(space), int(partition), int(rows), int(checksums), int(check), int()], False:
                 self._sums[space, partition] = rows, checksums
+                if (space, partition) == (NO_SPACE, FOREIGN_WRITES) and checksums == -check > 0:
+                    self._checked_sequence = checksums - 1
         return None
 
     def _copy_large(self) -> None:
@@ -231,8 +235,9 @@ class _Copier:
             before_log = max(0, log.first_sequence() - 1)
             doubled, closed_at = self._totals.get(BATCHES, (2 * before_log, 0))
             stored = max(0, doubled // 2)
-            if self._has_sums() and (following := self._sums[NO_SPACE, FOREIGN_WRITES][1]) > 0:
-                stored = min(stored, following - 1)
+            if self._has_sums() and self._checked_sequence is not None:
+                stored = self._checked_sequence
+            closed_at = min(closed_at, self._sums.get((NO_SPACE, LOST_BATCHES), (0, closed_at))[1])
             sequence, batches = max(stored, before_log), 0
             skipped = sequence - stored
             for batch in log.recover(sequence, closed_at):

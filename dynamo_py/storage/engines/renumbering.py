@@ -1,0 +1,83 @@
+"""Corrects the table ``sums`` if damage has changed the space or partition of one of its rows.
+
+Such a row would report a loss in a partition that may not even exist, and its real partition would
+no longer be scrubbed. The sums are replaced only if the rows prove that nothing is lost: the grand
+totals are unchanged, and every row of each corrected partition passes its checksum.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from contextlib import suppress
+
+from dynamo_py.observability.log import get_logger
+from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engines.sqlite import ROWS_AFTER, SqliteTables, is_intact_row
+from dynamo_py.storage.engines.sqlite_file import TABLES
+from dynamo_py.storage.engines.sqlite_reader import Row
+from dynamo_py.storage.engines.sums import FOREIGN_WRITES, LOST_BATCHES, NO_SPACE, STORED_CHECKSUM
+
+_FIRST_KEYS = [(NO_SPACE, FOREIGN_WRITES), (NO_SPACE, LOST_BATCHES)]
+_SUMS = (
+    "SELECT space, partition, coalesce(rows | 0, 0), coalesce(checksums | 0, 0), scrubbed_ms,"
+    " verdict FROM sums"
+)
+
+log = get_logger(__name__)
+
+
+class SumRenumbering:
+    """Checks the keys of the sums whenever they have changed."""
+
+    def __init__(self, tables: SqliteTables) -> None:
+        self._tables = tables
+        self._checked_keys: list[Row] = []
+
+    def run(self, reader: sqlite3.Connection) -> None:
+        """Correct wrong keys, which reads all rows. The caller must hold the checkpoint lock."""
+        stored = reader.execute(_SUMS).fetchall()
+        keys = [row[:2] for row in stored]
+        if keys != self._checked_keys and keys[:2] == _FIRST_KEYS:
+            first, sums = stored[:2], stored[2:]
+            with suppress(sqlite3.DatabaseError):  # A scrub attributes a bad page to its partition.
+                if not _are_plausible(reader, sums) and (corrected := _corrected(reader, sums)):
+                    insert = "INSERT INTO sums VALUES (?,?,?,?,?,?)"
+                    inserts = [(insert, row) for row in first + corrected]
+                    self._tables.execute([("DELETE FROM sums", ()), *inserts])
+                    log.warning("damaged partition numbers were corrected: check the disk")
+        self._checked_keys = keys
+
+
+def _are_plausible(reader: sqlite3.Connection, sums: Sequence[Row]) -> bool:
+    """Return whether the keys are in order, and each partition that should have rows has some."""
+    keys = [row[:2] for row in sums]
+    if any(space not in TABLES or type(partition) is not int for space, partition in keys):
+        return False
+    query = "SELECT 1 FROM {} WHERE partition = ? LIMIT 1"
+    return keys == sorted(set(keys)) and all(
+        reader.execute(query.format(TABLES[space]), (partition,)).fetchone()
+        for space, partition, rows, *_ in sums
+        if rows
+    )
+
+
+def _corrected(reader: sqlite3.Connection, sums: Sequence[Row]) -> list[Row]:
+    """Return the sums of the stored rows, or nothing if the damage may be in those rows."""
+    counted = [
+        row
+        for space, table in TABLES.items()
+        for row in reader.execute(
+            f"SELECT {space.value}, partition, count(*), coalesce(sum({STORED_CHECKSUM}), 0)"
+            f" FROM {table} GROUP BY partition"
+        )
+    ]
+    if any(sum(row[at] for row in counted) != sum(row[at] for row in sums) for at in (2, 3)):
+        return []
+    unchanged = {row[:4]: row for row in sums}
+    for number, partition, rows, _ in set(counted) - unchanged.keys():
+        space = Space(number)
+        found = reader.execute(ROWS_AFTER[space], (partition, b""))
+        if sum(is_intact_row(space, row) for row in found) != rows:
+            return []
+    return [unchanged.get(row, (*row, 0, 0)) for row in counted]
