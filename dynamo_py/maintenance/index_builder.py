@@ -55,6 +55,8 @@ class IndexBuilder:
         self._permit = permit
         self._view = view
         self._buckets: BucketMap | None = None
+        self._is_repairing = False
+        """Whether all indexes are being built again, so that a sweep may remove damaged rows."""
         self._changed = trio.Event()
 
     def on_view(self, view: ClusterView) -> None:
@@ -66,6 +68,7 @@ class IndexBuilder:
 
     def start_again(self) -> None:
         """Build all indexes again, because their entries are damaged."""
+        self._is_repairing = True
         self._parts.mark_unbuilt()
         self._changed.set()
 
@@ -111,6 +114,8 @@ class IndexBuilder:
         known: dict[bytes, _ExpectedEntries] = {}
         has_removed = False
         async for page in Pages(self._permit, read):
+            if page.damaged_keys and not self._is_repairing:
+                self.start_again()  # A damaged row is the only evidence of a missing entry.
             if self._changed.is_set():
                 return  # Builds come first, and `known` may be out of date. `run` starts again.
             # Release 0.3 may have left a million entries of one record. Parse that record once.
@@ -132,6 +137,7 @@ class IndexBuilder:
             # After a downgrade, release 0.3 does not rebuild an entry whose removal is in the log.
             copies.store.start_checkpoint()
         if not self._changed.is_set():
+            self._is_repairing = False
             self._parts.mark_swept()
 
     def _expected_entries(self, key: bytes, earlier: _ExpectedEntries | None) -> _ExpectedEntries:

@@ -87,6 +87,8 @@ class KnownDamage:
         self.quarantine_advice = ""
         """The reason why partitions stay in `quarantine`, with the next step, or ""."""
         self.is_all_distrusted = False
+        self._unrepaired = frozenset[StorePart]()
+        """The parts that are still damaged after their remedy, on the only replica."""
 
     @property
     def exists(self) -> bool:
@@ -105,6 +107,7 @@ class KnownDamage:
             self.parts[part] = verdict
         if verdict is before:
             return
+        self._unrepaired -= {part}
         if verdict:
             self.found_count += 1
             log.error("the store is damaged", reason=description_of(part, verdict))
@@ -113,6 +116,12 @@ class KnownDamage:
         elif part.space == Space.RECORDS:
             self._copies.trees.mark_dirty(part.partition)  # It may list keys that never existed.
         self._distrust()
+
+    def end_remedy(self, part: StorePart) -> None:
+        """Stop advising retries if a part still differs, and no other node can replace it."""
+        if self.parts.get(part) is Integrity.DIFFERS and not self._has_other_replicas():
+            self._unrepaired |= {part}
+            self._distrust()
 
     def distrust_all(self, *, is_distrusted: bool) -> None:
         """Stop the intact replicas from counting towards quorums too, or undo that."""
@@ -123,7 +132,8 @@ class KnownDamage:
         affected = {part: self._unreliable(part, verdict) for part, verdict in self.parts.items()}
         unreliable = frozenset[int]().union(*affected.values())
         # A node rebuilds its index and its change log without other replicas, so a retry can help.
-        lasting = (each for part, each in affected.items() if part not in (_INDEX, _CHANGE_LOG))
+        rebuilt = {_INDEX, _CHANGE_LOG} - self._unrepaired
+        lasting = (each for part, each in affected.items() if part not in rebuilt)
         self._copies.replica.unreliable = frozenset[int]().union(*lasting)
         everything = range(self._view().ring.partitions)
         self._replicas.distrust(everything if self.is_all_distrusted else unreliable)

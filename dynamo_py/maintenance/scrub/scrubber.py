@@ -289,3 +289,5 @@ class Scrubber:
                 await self._offload(partial(tables.accept, part))
             await self._scrub(tables, differing)
             self._unremedied.difference_update(differing)  # Repeating a remedy at once cannot help.
+        for part in differing:
+            self.damage.end_remedy(part)

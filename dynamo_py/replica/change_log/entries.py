@@ -18,7 +18,8 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -26,6 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.errors import StorageError
 from dynamo_py.replica.change_log import rows
 from dynamo_py.replica.change_log.clock import LogClock
 from dynamo_py.replica.change_log.rows import JOURNAL, Entry, JournalRow, PackedRow, Submission
@@ -67,7 +69,7 @@ class LogPage(Struct, gc=False):
     until: int
     """The time up to which the entries are complete."""
     lost: int = 0
-    """The time of the last entry of a damaged row among them, or 0."""
+    """The time up to which a damaged row may have had further entries, or 0."""
 
 
 class EntryStore:
@@ -80,6 +82,9 @@ class EntryStore:
         self._wall_ms = wall_ms
         self._packer = rows.Packer()
         self._unjournaled: list[Submission] = []
+        self._damaged: dict[int, dict[bytes, int]] = {}
+        """By partition, the damaged rows that reads have met, each with an upper bound on its
+        timestamps. The timestamp in such a row's key cannot be trusted."""
         self.trimmed = 0
         """The time up to which entries may have been deleted."""
 
@@ -102,6 +107,7 @@ class EntryStore:
         found.sort(key=lambda each: each[0].sequence)
         newest = found[-1][0] if found else JournalRow(0, 0, 0, 0, [])
         self._clock.observe(newest.clock_floor)
+        self._loaded_at = self._clock.floor
         self.trimmed, self.packed_bytes = max(self.trimmed, newest.trimmed), newest.packed_bytes
         if len(found) < len(stored) or sequence not in (None, newest.sequence):
             self._queued = dict.fromkeys(stored)
@@ -199,15 +205,29 @@ class EntryStore:
     def first_row(self, partition: int, after: bytes = b"") -> StoredRow | None:
         """Return the partition's oldest packed row that is not being deleted, after a row's key."""
         within = rows.packed_range(partition).after(after)
+        damaged = b""
         for key, value in rows.scan_rows(self._store, within, 1):
             if key in self._queued or key not in within:
                 continue
-            last = rows.last_in(key)
             if value is None:
-                return StoredRow(last, key, 0, milliseconds(last))
-            size_bytes = len(value) + rows.ROW_OVERHEAD_BYTES
-            return StoredRow(last, key, size_bytes, self._packer.unpack(value).stored_ms)
-        return None
+                damaged = damaged or key  # It counts as being as old as the next intact row.
+                continue
+            size_bytes = 0 if damaged else len(value) + rows.ROW_OVERHEAD_BYTES
+            stored_ms = self._packer.unpack(value).stored_ms
+            return StoredRow(rows.last_in(key), damaged or key, size_bytes, stored_ms)
+        if not damaged:
+            return None
+        last = self._last_packed(partition)
+        return StoredRow(last, damaged, 0, milliseconds(last))
+
+    def delete_damaged(self, partitions: Iterable[int]) -> None:
+        """Delete the damaged rows that could expire new cursors. All logs must start again."""
+        for partition in partitions:
+            with suppress(StorageError):  # Readers get the same error.
+                self._last_packed(partition)
+            for key in self._damaged.get(partition, ()):
+                if len(key) == len(rows.packed_key(partition, 0)):
+                    self._queued.setdefault(key, None)
 
     def delete(self, row: StoredRow) -> bool:
         """Delete a packed row with the next commit. Return False if it is already gone."""
@@ -245,26 +265,27 @@ class EntryStore:
             if rows.weight_of(recent) < limit:  # The usual case for a reader that keeps up.
                 return LogPage(recent, until)
         found: list[Entry] = []
-        lost = weight = 0
+        weight = 0
         for last, entries in self._parts(partition, since):
-            if entries is None:
-                lost = last
-            else:
-                wanted = _between(entries, since, until)
-                found += wanted
-                weight += rows.weight_of(wanted)
-            if last >= until:
+            wanted = _between(entries, since, until)
+            found += wanted
+            weight += rows.weight_of(wanted)
+            if last >= until or weight >= limit:
+                until = min(last, until)
                 break
-            if weight >= limit:
-                return LogPage(found, last, lost)
-        return LogPage(found, until, lost)
+        lost = max(self._damaged.get(partition, {}).values(), default=0)
+        return LogPage(found, until, lost if lost > since else 0)
 
-    def _parts(self, partition: int, since: int) -> Iterator[tuple[int, list[Entry] | None]]:
-        """Yield runs of entries in time order, each with its last timestamp. None means damaged."""
+    def _parts(self, partition: int, since: int) -> Iterator[tuple[int, list[Entry]]]:
+        """Yield runs of entries in time order, each with its last timestamp. Records damage."""
         if not self.is_in_memory(partition, since):
             within = rows.packed_range(partition).after(rows.packed_key(partition, since))
             for key, value in rows.scan_rows(self._store, within, READ_ROWS):
-                yield rows.last_in(key), self._packer.unpack(value).entries if value else None
+                if value is None:
+                    damaged = self._damaged.setdefault(partition, {})
+                    damaged.setdefault(key, self._last_packed(partition))
+                else:
+                    yield rows.last_in(key), self._packer.unpack(value).entries
         for part in rows.in_rows(_between(self._unpacked.get(partition, []), since, math.inf)):
             yield part[-1][0], part
 
@@ -273,8 +294,12 @@ class EntryStore:
         last = self._packed_until.get(partition)
         if last is None:
             within = replace(rows.packed_range(partition), is_reversed=True)
-            keys = (key for key, _ in rows.scan_rows(self._store, within, 1) if key in within)
-            last = self._packed_until[partition] = next(map(rows.last_in, keys), 0)
+            key, value = next(rows.scan_rows(self._store, within, 1), (b"", b""))
+            # No row has been packed since `load`, because `pack` fills the cache.
+            last = self._loaded_at if value is None else rows.last_in(key)
+            self._packed_until[partition] = last
+            if value is None:
+                self._damaged.setdefault(partition, {})[key] = last
         return last
 
     def _check(self) -> None:

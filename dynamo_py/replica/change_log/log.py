@@ -85,6 +85,7 @@ class ChangeLog:
 
     def start_again(self) -> None:
         """Make all running logs start now, because some of their entries may be lost."""
+        self.entries.delete_damaged(sorted(self.coverage))
         for partition, coverage in sorted(self.coverage.items()):
             now, left_at = self.clock.now(), rows.left_at(coverage.gaps)
             self.cover(partition, Coverage(now, gaps=rows.as_gaps([(left_at, OPEN)], now)))

@@ -217,12 +217,13 @@ def scan_rows(
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Yield the log's rows in a range, in scan order, with None as the value of a damaged row.
 
-    The key of a damaged row can be outside the range.
+    The key of a damaged row can be outside the range. It says nothing about the row's position, so
+    the damaged rows of a page come first, where a caller that stops early still sees them.
     """
     start: bytes | None = b""
     while start is not None:
         page = store.scan(Space.META, CHANGES, start, page_rows, within)
-        rows = [*page.rows, *((key, None) for key in page.damaged_keys)]
-        # A damaged key can equal an intact one, and their values cannot be compared.
-        yield from sorted(rows, key=lambda row: row[0], reverse=within.is_reversed)
+        yield from ((key, None) for key in page.damaged_keys)
+        # A damaged key can equal an intact one, which must not hide it.
+        yield from (row for row in page.rows if row[0] not in page.damaged_keys)
         start = page.next_start

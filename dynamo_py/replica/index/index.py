@@ -255,7 +255,7 @@ class Index:
     def _stored_shapes(self, asked: GetEntries) -> Iterator[str]:
         """Yield the shapes for which an index has rows of the second layout."""
         prefix = b"".join((asked.bucket, asked.field.encode(), b","))
-        for name in self._distinct(prefix, lambda rest: rest[: rest.index(SEPARATOR) + 1]):
+        for name in self._distinct(prefix, lambda rest: b"".join(rest.partition(SEPARATOR)[:2])):
             shape = name[:-1].decode("latin-1")
             if shape and not shape.strip(KINDS):  # The name of an HTTP header may have a comma.
                 yield shape
@@ -267,6 +267,8 @@ class Index:
             page = self._scan(b"", 1, within)
             if (first := min(page.keys_in(within), default=page.next_start)) is None:
                 return
+            if first not in within:  # A pending removal hides a damaged row, but not its key.
+                raise Damaged("an entry of the index is out of order")
             start = start_of(first[len(prefix) :])
             yield start
             within = KeyRange(with_prefix(prefix + start).high, within.high)
@@ -357,6 +359,10 @@ def _log_oversized(key: bytes) -> None:
 
 
 def key_of_row(row: bytes) -> bytes:
-    """Return the routing key of the record that a row of the index belongs to."""
-    bucket, _, entry = row.split(SEPARATOR, 2)
+    """Return the routing key of the record that a row of the index belongs to.
+
+    A damaged row may lack its separators. The result is then an arbitrary key.
+    """
+    bucket, _, rest = row.partition(SEPARATOR)
+    entry = rest.partition(SEPARATOR)[2]
     return bucket + SEPARATOR + key_of_entry(entry)
