@@ -55,6 +55,7 @@ from dynamo_py.storage.engine import (
     Space,
 )
 from dynamo_py.storage.engine import KeyAddress as KeyAddress
+from dynamo_py.storage.prefetch import Prefetcher
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
@@ -128,6 +129,11 @@ class Replica:
         self.bucket_sizes = BucketMeter(store)
 
     # --- reading -------------------------------------------------------------------------------
+
+    @property
+    def prefetch(self) -> Prefetcher:
+        """Loads records in threads, so that a later read does not wait for the disk."""
+        return self._store.prefetch
 
     def get(self, partition: int, key: bytes) -> bytes | None:
         """Return the key's encoded record, or None. Raises `Damaged` if the record is corrupt."""

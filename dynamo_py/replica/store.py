@@ -16,6 +16,7 @@ from dynamo_py.storage.engine import (
     RowPage,
     Space,
 )
+from dynamo_py.storage.prefetch import Prefetcher
 
 OnCommit: TypeAlias = Callable[[StorageError | None], None]
 """A callback that is called once: with None if the commit succeeded, or with the error."""
@@ -25,6 +26,11 @@ PROPOSAL = b"proposal/"
 
 class RowStore(Protocol):
     """A store of rows in which changes are visible immediately and committed later."""
+
+    @property
+    def prefetch(self) -> Prefetcher:
+        """Loads rows in threads, so that a later read does not wait for the disk."""
+        ...
 
     @property
     def sequence(self) -> int:

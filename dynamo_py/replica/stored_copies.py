@@ -60,6 +60,7 @@ class StoredCopies:
             storage.engine,
             environment.offload,
             sync_file=storage.sync_file,
+            reads=environment.disk_reads() if environment.disk_reads else None,
             phases=environment.phases,
             on_failure=on_failure,
             is_delete=self._is_delete,

@@ -215,6 +215,29 @@ class SyncFile(Protocol):
         ...
 
 
+READS_MAX = 32
+"""Maximum number of reads that a node's `DiskReads` runs concurrently."""
+
+
+class DiskReads(Protocol):
+    """Runs reads that may wait for the disk concurrently, outside the event loop."""
+
+    def blocks_read(self) -> int:
+        """Return a count that rises whenever a read by the calling thread reaches the disk."""
+        ...
+
+    def start(self, read: Callable[[], None], on_end: Callable[[], None], /) -> bool:
+        """Run ``read`` in a thread, and later ``on_end`` in the event loop. Neither may raise.
+
+        If no thread is available, do nothing and return False.
+        """
+        ...
+
+    def close(self) -> None:
+        """Wait for the running reads, and drop the others. No ``on_end`` is called afterwards."""
+        ...
+
+
 class Phases(Protocol):
     """The queues in which work waits for a later phase of the event loop, to be done in batches.
 
@@ -278,3 +301,5 @@ class Environment(ClockAndRandom, frozen=True):
     look_up: LookUp = as_given
     process_name: Callable[[], str] = host_and_pid
     """Returns the name under which this process holds locks."""
+    disk_reads: Callable[[], DiskReads] | None = None
+    """Creates the `DiskReads` of a node. If it is None, the event loop makes all reads."""

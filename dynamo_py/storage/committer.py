@@ -40,7 +40,7 @@ import trio
 
 from dynamo_py.errors import DiskFull, Overloaded, StorageError
 from dynamo_py.observability.histogram import Histogram
-from dynamo_py.runtime.environment import Offload, Phases, SyncFile
+from dynamo_py.runtime.environment import DiskReads, Offload, Phases, SyncFile
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
 from dynamo_py.storage.disk_health import HUNG_S, DiskHealth
@@ -102,12 +102,13 @@ class Committer(VisibleRows):
         offload: Offload,
         *,
         sync_file: SyncFile | None,
+        reads: DiskReads | None,
         phases: Callable[[], Phases],
         on_failure: Callable[[StorageError], None],
         is_delete: Callable[[RowChange], bool],
         sync_interval_s: float = SYNC_INTERVAL_S,
     ) -> None:
-        super().__init__(engine)
+        super().__init__(engine, reads)
         self._offload = offload
         self._sync_file = sync_file
         self._phases = phases
@@ -323,6 +324,7 @@ class Committer(VisibleRows):
             self._is_running = False
             self._ended.set()
             self._drop_pending()
+            self.prefetch.close()
             if self._bug is not None:
                 raise self._bug
 
@@ -471,6 +473,7 @@ class Committer(VisibleRows):
     def _check(self) -> None:
         self._pending._check()
         self._cache._check()
+        self.prefetch._check()
         assert not self.disk.why_broken or not self._pending, "refused, yet pending"
 
 

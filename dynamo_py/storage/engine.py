@@ -6,7 +6,8 @@ every call is synchronous. `dynamo_py.storage.committer` connects an engine to t
 Threads: `Engine.apply` and `Engine.sync` are called from one thread at a time, and
 `Engine.checkpoint` may run concurrently in another thread. All other methods are called from the
 event loop's thread, possibly while those three are running. `Engine.close` is called only when none
-of them is running.
+of them is running. Any number of threads may call `Engine.fetch_records` and `Engine.warm` until
+then.
 
 Every engine has these invariants, which ``tests/conformance`` checks:
 
@@ -27,6 +28,9 @@ from dynamo_py.errors import Damaged, StorageError
 
 SCAN_BYTES_MAX = 4 * 1024 * 1024
 """Total size of values at which a page of a scan ends, even if its row limit is not reached."""
+
+FETCHED_KEYS_MAX = 16
+"""Maximum number of records in one call of `Engine.fetch_records`."""
 
 STEP_ROWS = 256
 """Initial number of rows in a checkpoint step, used until the speed of the steps is known."""
@@ -212,6 +216,22 @@ class Engine(Protocol):
         With ``is_for_write``, the engine need not verify that no damage hides a missing row. That
         would slow down every put of a new key.
         """
+        ...
+
+    def unlogged_among(self, addresses: Sequence[KeyAddress]) -> list[KeyAddress]:
+        """Return the records for which a read would have to search the tables on disk."""
+        ...
+
+    def fetch_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes]:
+        """Read up to `FETCHED_KEYS_MAX` records from the tables, ignoring the log. Thread-safe.
+
+        Missing and damaged rows are omitted, and large rows may be. Their pages are still loaded
+        into the operating system's cache.
+        """
+        ...
+
+    def warm(self, space: Space, partition: int, keys: KeyRange, limit: int) -> None:
+        """Load the pages of a scan into the operating system's cache. Thread-safe."""
         ...
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:

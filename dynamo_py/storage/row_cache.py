@@ -7,7 +7,7 @@ undone if a commit fails. Readers check the pending changes first (`dynamo_py.st
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from dynamo_py.storage.engine import FoundRecords, KeyAddress, RowChange, Space
 
@@ -33,6 +33,8 @@ class RowCache:
         """The partitions that are next in turn to evict a row."""
         self.size_bytes = 0
         """The approximate memory use of all cached rows."""
+        self.reserved: set[KeyAddress] = set()
+        """The records that threads are reading, and that no commit has changed since."""
 
     def get(self, partition: int, key: bytes) -> bytes | None:
         """Return the row's value, or None if it is not in the cache."""
@@ -62,12 +64,23 @@ class RowCache:
             if self.size_bytes > self._bytes_max:
                 self._evict(rows)
 
-    def renew(self, changes: Iterable[RowChange]) -> None:
+    def fill(self, addresses: Iterable[KeyAddress], found: FoundRecords) -> None:
+        """End the reservations of these records, and add the values that are still current."""
+        for address in addresses:
+            if address in self.reserved:
+                self.reserved.remove(address)
+                (partition, key), value = address, found.get(address)
+                if value is not None and key not in self._partitions.get(partition, ()):
+                    self.put(partition, key, value)
+
+    def renew(self, changes: Collection[RowChange]) -> None:
         """Apply committed changes to the records that are cached.
 
         A row that is not cached is not added until it is read. Otherwise, a bulk load would evict
         all the rows that are being read.
         """
+        if self.reserved:
+            self.reserved.difference_update([(each.partition, each.key) for each in changes])
         partitions, records = self._partitions, Space.RECORDS
         for change in changes:
             rows, key = partitions.get(change.partition), change.key

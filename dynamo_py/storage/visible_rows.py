@@ -7,10 +7,12 @@ disk but still cached, it is written again.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from dynamo_py.errors import Damaged, Overloaded, StorageError
+from dynamo_py.runtime.environment import DiskReads
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import (
     ALL_KEYS,
@@ -26,17 +28,19 @@ from dynamo_py.storage.engine import (
 )
 from dynamo_py.storage.overlay import cut, overlaid
 from dynamo_py.storage.pending import OnCommit, PendingChanges
+from dynamo_py.storage.prefetch import PageRead, Prefetcher
 from dynamo_py.storage.row_cache import RowCache
 
 
 class VisibleRows(ABC):
     """Reads rows from the pending changes first, then from the cache, and then from the engine."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, reads: DiskReads | None) -> None:
         self.engine = engine
         """The underlying engine. Use it directly only to read committed state."""
         self._pending = PendingChanges()
         self._cache = RowCache()
+        self.prefetch = Prefetcher(self, reads)
         self.on_damaged_page: Subscribers[[Space, int]] = Subscribers()
         """Called with the space and the partition whenever a scan meets damage."""
 
@@ -59,6 +63,7 @@ class VisibleRows(ABC):
                 value = self.engine.get(space, partition, key)
             except DamagedStore as error:
                 raise Damaged(error.message) from None
+            self.prefetch.note_read(is_page=False)
             if value is not None:
                 self._cache.put(partition, key, value)
         return value
@@ -68,18 +73,33 @@ class VisibleRows(ABC):
     ) -> FoundRecords:
         """Return several records, including pending changes. See `Engine.get_records`."""
         found = self._cache.records_among(addresses)
-        found |= self._pending.records_among(addresses)
+        if self._pending.size_bytes:
+            found |= self._pending.records_among(addresses)
         if len(found) < len(addresses):
             missing = [each for each in addresses if each not in found] if found else addresses
+            if self.prefetch.loaded is not None:
+                self.prefetch.require(missing, ())
             try:
                 stored = self.engine.get_records(missing, is_for_write=is_for_write)
             except DamagedStore:
                 return found  # `get` shows which of the records are affected.
+            self.prefetch.note_read(is_page=False)
             for (partition, key), value in stored.items():
                 if value is not None:
                     self._cache.put(partition, key, value)
             found |= stored
         return found
+
+    def uncached_among(self, addresses: Sequence[KeyAddress]) -> list[KeyAddress]:
+        """Return the records that would have to be looked up in the tables."""
+        found = self._cache.records_among(addresses) | self._pending.records_among(addresses)
+        missing = [each for each in addresses if each not in found]
+        return missing and self.engine.unlogged_among(missing)
+
+    def reserve(self, addresses: Sequence[KeyAddress]) -> Callable[[FoundRecords], None]:
+        """Return a function that caches these records, except for those that change before."""
+        self._cache.reserved.update(addresses)
+        return partial(self._cache.fill, addresses)
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         """Return the keys that may have a committed or pending row. See `Engine.stored_among`."""
@@ -101,11 +121,14 @@ class VisibleRows(ABC):
         If a row is damaged on disk but still cached, it is written again, and is not reported as
         damaged.
         """
+        if self.prefetch.loaded is not None:
+            self.prefetch.require((), (PageRead(space, partition, within.after(start), limit),))
         try:
             page = self.engine.scan(space, partition, start, limit, within)
         except DamagedStore:
             self.on_damaged_page(space, partition)
             raise
+        self.prefetch.note_read(is_page=True)
         if page.damaged_keys:
             self.on_damaged_page(space, partition)
             if space is Space.RECORDS:

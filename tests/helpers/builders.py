@@ -24,6 +24,8 @@ from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.prefetch import Prefetcher
 
 
 def ignore(*event: object) -> None:
@@ -77,6 +79,7 @@ def build_replica(*args: Any, **given: Any) -> Replica:
 def build_committer(*args: Any, **given: Any) -> Committer:
     stand_ins = {
         "sync_file": None,
+        "reads": None,
         "on_failure": ignore,
         "is_delete": is_removal,
         "phases": idle_phases,
@@ -87,6 +90,11 @@ def build_committer(*args: Any, **given: Any) -> Committer:
 def build_activity_meter(*args: Any, **given: Any) -> ActivityMeter:
     stand_ins = {"name_of": bytes.hex, "conflicts": {}, "largest_groups": lambda count: []}
     return ActivityMeter(*args, **stand_ins | given)
+
+
+def idle_prefetcher() -> Prefetcher:
+    """Return a prefetcher for which no call ever waits."""
+    return build_committer(MemoryEngine(), None).prefetch
 
 
 def build_gate() -> ReplyGate:

@@ -22,6 +22,7 @@ from dynamo_py.storage.engine import (
     RowPage,
     Space,
 )
+from tests.helpers.builders import idle_prefetcher
 
 
 class FakeStore:
@@ -31,6 +32,7 @@ class FakeStore:
         self.rows: dict[Address, bytes] = {}
         self.damaged: set[Address] = set()
         self.is_held = False
+        self.prefetch = idle_prefetcher()
         self.refusal: DynamoError | None = None
         self.submissions = 0
         self._waiting: list[OnCommit] = []

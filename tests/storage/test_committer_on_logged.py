@@ -31,7 +31,7 @@ from dynamo_py.storage.engines.logged import LoggedEngine
 async def main(sync_file):
     engine = LoggedEngine(sys.argv[1])
     committer = Committer(
-        engine, trio.to_thread.run_sync, sync_file=sync_file, phases=current_phases,
+        engine, trio.to_thread.run_sync, reads=None, sync_file=sync_file, phases=current_phases,
         on_failure=lambda error: None, is_delete=lambda change: False,
     )
     numbers = iter(range(20_000))

@@ -35,6 +35,7 @@ from dynamo_py.net.tcp.sockets import (
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening, PathStats
 from dynamo_py.runtime.loop.event_loop import current_phases, event_loop
+from dynamo_py.runtime.loop.read_threads import ReadThreads
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.runtime.loop.uring import syncing_by_uring
 from dynamo_py.runtime.process_limits import explanation, files_max
@@ -81,6 +82,7 @@ def real_environment() -> Environment:
         current_phases,
         syncing_by_uring,
         look_up,
+        disk_reads=ReadThreads,
     )
 
 

@@ -197,6 +197,16 @@ class LoggedEngine:
             return found
         return self._tables.get_records(older, is_for_write=is_for_write) | found
 
+    def unlogged_among(self, addresses: Sequence[KeyAddress]) -> list[KeyAddress]:
+        logged = self._recent.records_among(addresses) | self._full.records_among(addresses)
+        return [each for each in addresses if each not in logged]
+
+    def fetch_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes]:
+        return self._tables.fetch_records(addresses)
+
+    def warm(self, space: Space, partition: int, keys: KeyRange, limit: int) -> None:
+        self._tables.warm(space, partition, keys, limit)
+
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         recent = self._recent.rows_of(space, partition)  # In the same order as `_newer`.
         full = self._full.rows_of(space, partition)

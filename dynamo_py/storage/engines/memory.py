@@ -67,6 +67,16 @@ class MemoryEngine:
             rows = self._rows[Space.RECORDS]
             return {address: rows.get(address) for address in addresses}
 
+    def unlogged_among(self, addresses: Sequence[KeyAddress]) -> list[KeyAddress]:
+        return []
+
+    def fetch_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes]:
+        found = self.get_records(addresses)
+        return {address: value for address, value in found.items() if value is not None}
+
+    def warm(self, space: Space, partition: int, keys: KeyRange, limit: int) -> None:
+        """Do nothing, because all rows are in memory."""
+
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         with self._lock:
             rows = self._rows[space]

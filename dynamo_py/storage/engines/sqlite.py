@@ -1,6 +1,6 @@
 """The tables that store rows permanently: one SQLite file, with its own write-ahead log.
 
-Exactly one connection writes and checkpoints, and one other connection reads, because older
+Exactly one connection writes and checkpoints, and the others only read, because older
 versions of SQLite can corrupt the file if two connections reset the log concurrently. Commits are
 not synced, but checkpoints are (``synchronous = NORMAL``). With ``OFF``, a power failure could
 corrupt the whole file, including rows that `SqliteTables.sync` had reported as safe.
@@ -65,6 +65,7 @@ from dynamo_py.storage.engines.sqlite_file import (
     translated_in_use,
     version_of,
 )
+from dynamo_py.storage.engines.sqlite_prefetch import ReaderPool
 from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
 from dynamo_py.storage.engines.sums import (
     CLAIM_WRITES,
@@ -299,6 +300,7 @@ class SqliteTables:
 
     def __init__(self, path: Path | str, *, opens_malformed: bool = False) -> None:
         self._path = Path(path)
+        self._pool = ReaderPool(self._path)
         self.suspect_partitions = frozenset[int]()
         """The partitions with damaged records, in which every miss is verified in full."""
         self.is_only_replica = True
@@ -449,6 +451,18 @@ class SqliteTables:
     def _is_range_empty(self, space: Space, partition: int, keys: Sequence[bytes]) -> bool:
         # During a bulk load in key order, no row is between the new keys. One query shows that.
         return self._reader.row(_ANY_BETWEEN[space], (partition, min(keys), max(keys))) is None
+
+    def fetch_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes]:
+        """Return the small, intact records. See `Engine.fetch_records`."""
+        return {
+            address: value
+            for address, value, stored_checksum in self._pool.records(addresses)
+            if checksum(Space.RECORDS, *address, value) == stored_checksum
+        }
+
+    def warm(self, space: Space, partition: int, keys: KeyRange, limit: int) -> None:
+        """Load the pages of a scan. See `Engine.warm`."""
+        self._pool.warm(space, partition, keys, limit)
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         """Return the subset of ``keys`` that have a row. See `Engine.stored_among`."""
@@ -826,8 +840,10 @@ class SqliteTables:
     def checkpoint(self) -> None:
         """Checkpoint SQLite's own log so that it can be reused, unless another program reads it."""
         with self._translating(), self._reader.without_snapshot():
+            self._pool.wait_for_reads()  # An older snapshot would end the checkpoint early.
             # Any other mode would wait for that program, which could be an hour-long backup.
             self._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        self._pool.wait_for_reads()  # Later reads ignore the log, so the next write can reset it.
 
     @property
     def should_shrink(self) -> bool:
@@ -848,6 +864,7 @@ class SqliteTables:
     def close(self) -> None:
         """Release files and memory."""
         with self._translating():
+            self._pool.close()
             self._reader.close()
             self._writer.close()  # Closing the last connection checkpoints and removes the log.
 

@@ -128,7 +128,7 @@ def _check_header(path: Path) -> None:
 
 
 def open_reader(path: Path) -> sqlite3.Connection:
-    """Open the only connection that reads, in read-only mode."""
+    """Open a connection in read-only mode."""
     try:
         reader = _connect(path, mode="ro", statements_cached=READER_STATEMENTS_CACHED)
         # A damaged value may appear to be text. It must fail its checksum, not UTF-8 decoding.

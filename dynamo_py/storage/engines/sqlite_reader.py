@@ -1,4 +1,4 @@
-"""The only connection that reads the SQLite file. It reuses its snapshot between reads.
+"""The event loop's connection to the SQLite file. It reuses its snapshot between reads.
 
 Starting and ending a read transaction takes SQLite longer than finding a row, because it locks and
 unlocks a shared file each time. The snapshot is therefore kept until the writer commits something

@@ -95,6 +95,16 @@ class SimulatedEngine:
         found = self._rows.get_records(addresses)
         return {address: value for address, value in found.items() if type(value) is not Corrupt}
 
+    def unlogged_among(self, addresses: Sequence[KeyAddress]) -> list[KeyAddress]:
+        return list(addresses)
+
+    def fetch_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes]:
+        found = self.get_records(addresses)
+        return {address: value for address, value in found.items() if value is not None}
+
+    def warm(self, space: Space, partition: int, keys: KeyRange, limit: int) -> None:
+        """Do nothing, because all rows are in memory."""
+
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         return self._rows.stored_among(space, partition, keys)
 

@@ -74,6 +74,7 @@ from dynamo_py.wire.peer.tombstones import (
 )
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, CopyProgress, GetSizes
 from ring import Ring
+from tests.helpers.builders import idle_prefetcher
 
 ME, OTHER = b"m" * 16, b"o" * 16
 KEY = b"b\0k"
@@ -94,6 +95,7 @@ class Store:
 
     def __init__(self) -> None:
         self.engine = MemoryEngine()
+        self.prefetch = idle_prefetcher()
         self.is_damaged = False
         self.refusal: StorageError | None = None
         self.waiting: list[OnCommit] = []

@@ -1,0 +1,95 @@
+"""The threads that wait for disk reads on behalf of the event loop.
+
+Trio's threads would need a task and a turn of trio's own loop for each result. These threads report
+through a pipe that the event loop watches, and results that arrive together wake it only once.
+Threads and the pipe are created on demand, so a node whose data fits in memory has neither.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+
+from dynamo_py.runtime.environment import READS_MAX
+from dynamo_py.runtime.loop.event_loop import event_loop
+
+_THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+
+_Call = Callable[[], None]
+
+
+class ReadThreads:
+    """The `DiskReads` of a real node."""
+
+    def __init__(self) -> None:
+        self._queued: SimpleQueue[tuple[_Call, _Call] | None] = SimpleQueue()
+        self._finished: deque[_Call] = deque()
+        self._threads: list[threading.Thread] = []
+        self._unfinished = 0
+        self._pipe: tuple[int, int] | None = None
+        self._is_signalled = False
+
+    def blocks_read(self) -> int:
+        """See `DiskReads.blocks_read`."""
+        return resource.getrusage(_THIS_THREAD).ru_inblock
+
+    def start(self, read: _Call, on_end: _Call, /) -> bool:
+        """See `DiskReads.start`."""
+        if len(self._threads) <= min(self._unfinished, READS_MAX - 1):
+            with suppress(OSError, RuntimeError, MemoryError):  # The process is at a limit.
+                self._add_thread()
+            if not self._threads:
+                return False
+        self._unfinished += 1
+        self._queued.put((read, on_end))
+        return True
+
+    def _add_thread(self) -> None:
+        if self._pipe is None:
+            self._pipe = os.pipe()
+            os.set_blocking(self._pipe[0], False)
+        event_loop().watch(self._pipe[0], self._deliver, finish=self._stop_threads)
+        thread = threading.Thread(None, self._serve, "disk reads", (self._pipe[1],), daemon=True)
+        thread.start()
+        self._threads.append(thread)
+
+    def _serve(self, pipe: int) -> None:
+        while job := self._queued.get():
+            job[0]()
+            self._finished.append(job[1])
+            del job  # An idle thread must not keep the values alive.
+            if not self._is_signalled:
+                self._is_signalled = True
+                os.write(pipe, b"\0")
+
+    def _deliver(self) -> None:
+        assert self._pipe is not None
+        with suppress(BlockingIOError):
+            os.read(self._pipe[0], READS_MAX)
+        self._is_signalled = False  # A result that is added from now on signals again.
+        for _ in range(len(self._finished)):
+            self._unfinished -= 1
+            self._finished.popleft()()
+
+    def _stop_threads(self) -> None:
+        with suppress(Empty):
+            while True:
+                self._queued.get_nowait()
+        for _ in self._threads:
+            self._queued.put(None)
+        while self._threads:
+            self._threads.pop().join()
+
+    def close(self) -> None:
+        """See `DiskReads.close`."""
+        self._stop_threads()
+        if self._pipe is not None:
+            event_loop().notify_closing(self._pipe[0])
+            for end in self._pipe:
+                os.close(end)
+            self._pipe = None
