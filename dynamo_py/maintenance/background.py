@@ -37,6 +37,7 @@ from dynamo_py.maintenance.ownership_transfer.takeover import Takeover
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
 from dynamo_py.maintenance.ownership_transfer.zone_switch import switch_when_due
 from dynamo_py.maintenance.recovery.bootstrap import Bootstrap
+from dynamo_py.maintenance.recovery.copier import PartitionCopier
 from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
@@ -131,7 +132,8 @@ class Background:
         log = copies.change_log
         self._departing_logs = departing = DepartingLogs(log, exchanges)
         self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
-        self.receiver = TransferReceiver(exchanges, copies.store, handover, logs)
+        self._copier = PartitionCopier(exchanges, copies.store, handover, logs)
+        self.receiver = TransferReceiver(self._copier)
         self.cleanup = Cleanup(
             exchanges, self.receiver, handover, is_logged=log.coverage.__contains__
         )
@@ -141,7 +143,7 @@ class Background:
         self.receiver.on_abandoned.subscribe(self.former_logs.notify)
         self.former_logs.on_stopped.subscribe(self.cleanup.notify)
         self.damage_times = DamageTimes()
-        self.bootstrap = Bootstrap(in_sync_replicas, exchanges, self.receiver, handover, logs)
+        self.bootstrap = Bootstrap(in_sync_replicas, self._copier, self.receiver)
 
     def _construct_upkeep(
         self, config: NodeConfig, replicas: InSyncReplicas, environment: Environment, clock: Clock
@@ -201,7 +203,7 @@ class Background:
         )
         logs = self._departing_logs
         self.step_preparation = StepPreparation(
-            self._membership, self.sender, self.receiver, self.bootstrap, self.cleanup, logs
+            self._membership, self.sender, self.receiver, self._copier, self.cleanup, logs
         )
 
     def _view(self) -> ClusterView:

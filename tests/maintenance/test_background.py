@@ -87,7 +87,7 @@ class World:
         )
         progress.confirm(0, lambda error: None)
         self.in_sync_replicas.resume()
-        self.background.receiver._logs = NO_LOGS
+        self.background._copier._logs = NO_LOGS
 
     async def fill(self, target: bytes) -> None:
         replica = self.home.replica

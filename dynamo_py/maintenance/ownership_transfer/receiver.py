@@ -24,13 +24,9 @@ import msgspec
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
-from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
-from dynamo_py.maintenance.change_log.handover import LogHandover
-from dynamo_py.maintenance.recovery.proposals import ProposalHandover
+from dynamo_py.maintenance.recovery.copier import PartitionCopier
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.commits import commit
-from dynamo_py.replica.store import RowStore
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.cluster import TransferFigures
@@ -40,8 +36,8 @@ from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartit
 COPIES_MAX = 3
 """Maximum number of partitions that are copied concurrently."""
 KEEP_S = 10.0
-"""How long a copied partition is kept after the sender's last request for it. After that, `Cleanup`
-may delete it.
+"""How long a copied partition is kept after the sender's last request for it, and after that
+sender's last `ConfirmCopy` for any partition. After that, `Cleanup` may delete it.
 
 This must be longer than the sender waits for its slowest receiver (`sender.CONFIRM_S`), because the
 other receivers must still have their data when the token changes owner.
@@ -94,26 +90,20 @@ class _IncomingPartition(msgspec.Struct):
 class TransferReceiver:
     """Copies the partitions that are being transferred to this node, and answers their senders."""
 
-    def __init__(
-        self,
-        anti_entropy: AntiEntropy,
-        store: RowStore,
-        proposals: ProposalHandover,
-        logs: LogHandover,
-    ) -> None:
-        self._anti_entropy = anti_entropy
+    def __init__(self, copier: PartitionCopier) -> None:
+        self._copier, anti_entropy = copier, copier.anti_entropy
         self._trees = anti_entropy.tree_builder.trees
         self._view = anti_entropy.view
         self._monotonic = anti_entropy.clock.monotonic
-        self._store = store
-        self._proposals = proposals
-        self._logs = logs
         self._copies: dict[int, _IncomingPartition] = {}
         self._confirmed: dict[int, int] = {}
         """For each confirmed partition, the digest of the placement under which its replica is in
         sync immediately, without bootstrapping."""
         self._confirming: dict[int, ConfirmCopy] = {}
         """The running confirmation of each partition. Removing an entry makes it fail."""
+        self._busy_s: dict[bytes, float] = {}
+        """The time of each sender's last `ConfirmCopy`. A sender confirms a few copies at a time,
+        and does not ask for the others meanwhile, although it still needs them."""
         self._to_confirm: deque[Callable[[], Awaitable[None]]] = deque()
         self._started_s = self._monotonic()
         self._work = Signal()
@@ -163,7 +153,7 @@ class TransferReceiver:
         copy = self._copies.setdefault(
             partition, _IncomingPartition(request.giver, 0, 0, now_s, now_s)
         )
-        copy.requested_s = now_s
+        copy.requested_s = self._busy_s[request.giver] = now_s
         self._to_confirm.append(lambda: self._confirm(request, reply))
         self._work.set()
 
@@ -182,10 +172,6 @@ class TransferReceiver:
             copy.requested_s = self._monotonic()
             copy.answer()  # A sender's waiting request would otherwise never become old enough.
         return progress
-
-    async def sync(self) -> None:
-        """Wait until all received records are on disk, regardless of the durability setting."""
-        await commit(self._store, (), durable=True)
 
     def is_confirmed(self, partition: int, placement_digest: int) -> bool:
         """Return whether the replica was confirmed as complete for a transfer to this placement."""
@@ -210,7 +196,7 @@ class TransferReceiver:
         self._confirming.clear()
         copies = list(self._copies.values())
         for partition in self._copies:
-            self._logs.end(partition)
+            self._copier.end(partition)
         self._copies.clear()
         for copy in copies:
             copy.is_copied = False
@@ -267,6 +253,7 @@ class TransferReceiver:
         view, now_s = self._view(), self._monotonic()
         for partition in [p for p in self._confirmed if view.is_primary(p, view.me)]:
             del self._confirmed[partition]
+        self._busy_s = {node: at for node, at in self._busy_s.items() if now_s - at <= KEEP_S}
         is_any_abandoned = False
         for partition, copy in list(self._copies.items()):
             is_primary = view.is_primary(partition, view.me)
@@ -274,10 +261,11 @@ class TransferReceiver:
                 copy.answer()
             is_over = is_primary or now_s - copy.requested_s > KEEP_S
             if is_over and not copy.is_in_flight and partition not in self._confirming:
-                del self._copies[partition]
-                self._logs.end(partition)
-                self._confirmed.pop(partition, None)  # From now on, `Cleanup` may delete the data.
-                is_any_abandoned |= not is_primary
+                self._confirmed.pop(partition, None)
+                if is_primary or copy.sender not in self._busy_s:
+                    del self._copies[partition]  # From now on, `Cleanup` may delete the data.
+                    self._copier.end(partition)
+                    is_any_abandoned |= not is_primary
         if is_any_abandoned:
             self.on_abandoned()
 
@@ -294,8 +282,7 @@ class TransferReceiver:
 
     async def _copy(self, partition: int, copy: _IncomingPartition) -> None:
         try:
-            await self._anti_entropy.exchange(partition, copy.sender)
-            await self._logs.copy(partition, copy.sender)
+            await self._copier.copy_ahead(partition, copy.sender)
             copy.is_copied = True
         except DynamoError as error:
             copy.problem = error.message
@@ -323,22 +310,11 @@ class TransferReceiver:
 
     async def _compare_again(self, request: ConfirmCopy) -> None:
         """Fetch the remaining records and fsync. Raise if the replica may still be incomplete."""
-        # The sender accepts no Paxos proposals while it waits for this confirmation.
-        if not await self._proposals.take_over(request.giver, [request.partition]):
-            raise NodeUnavailable("the ring is changing")
-        # Bypass the throttle, because writes are waiting on the sender until this finishes.
-        outcome = await self._anti_entropy.exchange(
-            request.partition, request.giver, is_urgent=True
-        )
-        if outcome.failed:
-            raise NodeUnavailable("some records could not be copied")
-        if await self._proposals.drop_leftovers(request.giver, request.partition):
-            self.discard_confirmation(request.partition)  # The senders' proposals are gone too.
+        partition, replaces_giver = request.partition, bool(request.next_placement)
+        if not await self._copier.take_over(
+            partition, request.giver, replaces_giver=replaces_giver
+        ):
+            self.discard_confirmation(partition)
             raise NodeUnavailable("proposals from an earlier transfer had to be dropped first")
-        await self._logs.take_over(
-            request.partition, request.giver, replaces_giver=bool(request.next_placement)
-        )
-        # Sync regardless of the durability setting, because the sender will delete its replica.
-        await commit(self._store, (), durable=True)
         if self._confirming.get(request.partition) is not request:
             raise NodeUnavailable("a record was lost meanwhile, or a newer request has come")

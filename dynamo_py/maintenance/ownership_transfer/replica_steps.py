@@ -26,7 +26,7 @@ from dynamo_py.maintenance.ownership_transfer.departing_logs import DepartingLog
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.peer_calls import ask
-from dynamo_py.maintenance.recovery.bootstrap import Bootstrap
+from dynamo_py.maintenance.recovery.copier import PartitionCopier
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.peer.membership import GetNodeFacts, NodeFacts
@@ -48,14 +48,14 @@ class StepPreparation:
         membership: Membership,
         sender: TransferSender,
         receiver: TransferReceiver,
-        bootstrap: Bootstrap,
+        copier: PartitionCopier,
         cleanup: Cleanup,
         logs: DepartingLogs,
     ) -> None:
         self._membership = membership
         self._sender = sender
         self._receiver = receiver
-        self._bootstrap = bootstrap
+        self._copier = copier
         self._cleanup = cleanup
         self._logs = logs
         self.stored_counts: list[VersionedCount] = []
@@ -150,13 +150,13 @@ class StepPreparation:
             shared = sorted(mine & before.partitions_of(source))
             wanted = [partition for partition in shared if (source, partition) not in self._fetched]
             if wanted and view.is_up(source):
-                await self._bootstrap.fetch(source, wanted, partial(self._on_fetched, source))
+                await self._copier.catch_up(source, wanted, partial(self._on_fetched, source))
             if any((source, partition) not in self._fetched for partition in wanted):
                 missing.append(view.name_of(source))
         return f"has to compare its replicas with {', '.join(missing)}" if missing else ""
 
     async def _on_fetched(self, source: bytes, partitions: list[int]) -> None:
-        await self._receiver.sync()
+        await self._copier.sync()
         self._fetched.update((source, partition) for partition in partitions)
 
 

@@ -12,7 +12,7 @@ four cases:
 
 The replica is in sync again when it has completed an anti-entropy exchange with each of its
 *sources*, their records are committed, and its new state is on disk. `dynamo_py.replica.voting`
-keeps the list of sources.
+keeps the list of sources, `sources` decides which nodes are on it, and `copier` copies them.
 
 After a change of placement, the sources are all primaries from before and after the change. All of
 them are needed, because a single change can give a partition more than one new primary. A source
@@ -28,21 +28,17 @@ during a step from 3 to 4 would leave only two replicas that count.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
-
 import trio
 
-from dynamo_py.cluster.changes.majorities import must_catch_up
 from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
 from dynamo_py.cluster.view import Placement
-from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError
-from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
-from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.peer_calls import ask
-from dynamo_py.maintenance.recovery.proposals import ProposalHandover
-from dynamo_py.maintenance.recovery.refill import Refill, is_remote, remote_sources
+from dynamo_py.maintenance.recovery import sources as rules
+from dynamo_py.maintenance.recovery.copier import PARTITIONS_MAX, PartitionCopier
+from dynamo_py.maintenance.recovery.refill import Refill, is_remote
+from dynamo_py.maintenance.recovery.sources import Nodes, ReplicaFacts, SourcePlan
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
@@ -50,8 +46,6 @@ from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.peer.ballots import AskPromise
 
-PARTITIONS_MAX = 3
-"""Maximum number of partitions that bootstrap concurrently."""
 RETRY_S = 0.2
 """Pause before retrying an exchange that failed although its source was up."""
 STALLED_S = 1.0
@@ -66,20 +60,14 @@ class Bootstrap:
     """The background loop that copies data to this node's replicas that are not in sync yet."""
 
     def __init__(
-        self,
-        in_sync_replicas: InSyncReplicas,
-        anti_entropy: AntiEntropy,
-        receiver: TransferReceiver,
-        proposals: ProposalHandover,
-        logs: LogHandover,
+        self, in_sync_replicas: InSyncReplicas, copier: PartitionCopier, receiver: TransferReceiver
     ) -> None:
         """``receiver`` knows which replicas an ownership transfer has already copied completely."""
         self._in_sync_replicas = in_sync_replicas
-        self._anti_entropy = anti_entropy
+        self._anti_entropy = anti_entropy = copier.anti_entropy
         self._view = anti_entropy.view
         self._receiver = receiver
-        self._proposals = proposals
-        self._logs = logs
+        self._copier = copier
         self._refill = Refill(in_sync_replicas, anti_entropy)
         self._work = Signal()
         view = self._view()
@@ -106,19 +94,10 @@ class Bootstrap:
             self._record_step_up(before, after)
         if not (is_skipped or is_handing_over(self._count)):
             return
-        # A handover fetches from the primaries of N + 1 under the current table. If those are not
-        # the nodes that have the writes, the replica needs a stored list of sources instead.
         for partition in sorted(after.partitions_of(view.me)):
             was = holders_before.preference_list(partition).primaries
-            now = after.preference_list(partition).primaries
-            if is_skipped or set(was) != set(self._holders.preference_list(partition).primaries):
-                sources = self._in_sync_replicas.sources(partition)
-                remote = self._refill.after_change(partition, was)
-                self._wait_for(
-                    partition,
-                    (*was, *now, *sources, *remote),
-                    is_intact=not (sources or is_skipped),
-                )
+            if plan := rules.after_step(self._facts(partition, was), was, is_skipped=is_skipped):
+                self._follow(partition, plan)
 
     def _record_step_up(self, before: Placement, after: Placement) -> None:
         if self._in_sync_replicas.is_suspended:
@@ -136,43 +115,18 @@ class Bootstrap:
         for partition, (old, new) in enumerate(pairs):
             if old is new:
                 continue
-            was, now = old.primaries, new.primaries
-            remote = self._refill.after_change(partition, was)
-            if view.me in now and view.me not in was:
-                if self._inherits_vote(partition, was, after):
-                    self._in_sync_replicas.hold(partition, ())
-                else:
-                    self._start(partition, (*was, *now, *remote))
-            elif view.me not in now:
-                self._refill.before_drop(partition)
-                self._in_sync_replicas.drop(partition)
-            elif is_step_down and len(now) == len(was) - 1 and set(now) < set(was):
-                continue  # Old and new majorities overlap, so the replica stays in sync.
-            elif must_catch_up(len(was), len(now)):
-                sources = self._in_sync_replicas.sources(partition)
-                self._wait_for(partition, (*was, *now, *sources, *remote), is_intact=not sources)
-            else:
-                self._add_sources(partition, [node for node in now if node not in was] + remote)
-
-    def _inherits_vote(self, partition: int, was: tuple[bytes, ...], after: Placement) -> bool:
-        """Return whether this node replaces a primary that has handed over its complete replica."""
-        # A sender that runs release 0.3 or earlier also confirms the replica of an additional
-        # primary, which replaces no other primary.
-        is_same_count = len(was) == len(after.preference_list(partition).primaries)
-        return is_same_count and self._receiver.is_confirmed(partition, after.digest(partition))
-
-    def _add_sources(self, partition: int, gaining: list[bytes]) -> None:
-        """If the replica is still bootstrapping, add the partition's new primaries to its sources.
-
-        An existing source may already have handed its replica over to them and deleted it. This
-        node can be that far behind if it has lost its disk, and so started with an old ownership
-        table.
-        """
-        sources = self._in_sync_replicas.sources(partition)
-        if sources and gaining:
-            self._added_by_step.pop(partition, None)
-            self._in_sync_replicas.hold(partition, (*sources, *gaining))
-            self._work.set()
+            if view.me not in new.primaries:
+                self._drop(partition)
+            elif plan := rules.after_change(
+                self._facts(partition, old.primaries),
+                old.primaries,
+                is_confirmed=self._receiver.is_confirmed(partition, after.digest(partition)),
+                is_step_down=is_step_down,
+            ):
+                self._follow(partition, plan)
+                # A leftover copy may have unknown damage. A transfer's copy is not read again.
+                if view.me not in old.primaries and not self._receiver.is_receiving(partition):
+                    self._anti_entropy.tree_builder.trees.mark_dirty(partition)
 
     def on_damage(self, partition: int) -> None:
         """Handle a lost record by bootstrapping its replica again from the other primaries."""
@@ -186,25 +140,17 @@ class Bootstrap:
         elif not replicas.sources(partition) or partition not in self._damaged:
             log.error("damaged record", partition=partition)
             self._damaged.add(partition)
-            self._repeat_sources(partition)
+            self._follow(partition, rules.after_damage(self._facts(partition)))
 
     def on_replacing_damage(self, partition: int) -> None:
         """Ask all sources again, because the record that hides the damage may be an older one."""
         if self._in_sync_replicas.is_held(partition):
-            self._repeat_sources(partition)
-
-    def _repeat_sources(self, partition: int) -> None:
-        view, sources = self._view(), self._in_sync_replicas.sources(partition)
-        primaries = view.preference_list(partition).primaries
-        self._wait_for(partition, (*primaries, *sources, *remote_sources(view, partition)))
-        self._in_sync_replicas.mark_depleted(partition)
+            self._follow(partition, rules.after_damage(self._facts(partition)))
 
     def restart_all(self) -> None:
         """Bootstrap all replicas from the other primaries, after the data was rolled back."""
         for partition in self._in_sync_replicas.held():
-            primaries = self._view().preference_list(partition).primaries
-            self._start(partition, (*primaries, *self._in_sync_replicas.sources(partition)))
-            self._in_sync_replicas.mark_depleted(partition)
+            self._reset(partition)
 
     def start_missing(self) -> None:
         """At startup, bootstrap each of this node's partitions that has no recorded replica.
@@ -216,39 +162,29 @@ class Bootstrap:
         for partition in range(view.ring.partitions):
             primaries = view.preference_list(partition).primaries
             if view.me in primaries and not self._in_sync_replicas.is_held(partition):
-                self._start(partition, primaries)
-                self._in_sync_replicas.mark_depleted(partition)
+                self._reset(partition)
             elif view.me not in primaries and self._in_sync_replicas.is_held(partition):
-                self._refill.before_drop(partition)
-                self._in_sync_replicas.drop(partition)
+                self._drop(partition)
 
-    def _start(self, partition: int, holders: tuple[bytes, ...]) -> None:
-        self._wait_for(partition, holders)
+    def _reset(self, partition: int) -> None:
+        self._follow(partition, rules.after_reset(self._facts(partition)))
         self._anti_entropy.tree_builder.trees.mark_dirty(partition)
 
-    def _wait_for(
-        self, partition: int, holders: tuple[bytes, ...], *, is_intact: bool = False
-    ) -> None:
-        """Mark the replica as not in sync until it has had an exchange with each of ``holders``.
+    def _drop(self, partition: int) -> None:
+        self._refill.before_drop(partition)
+        self._in_sync_replicas.drop(partition)
 
-        If none of them is left, it waits for the other regions instead, unless it ``is_intact``.
-        """
-        view = self._view()
+    def _facts(self, partition: int, was: Nodes = ()) -> ReplicaFacts:
+        holders = self._holders.preference_list(partition).primaries
+        return self._refill.facts(partition, was, holders if is_handing_over(self._count) else ())
+
+    def _follow(self, partition: int, plan: SourcePlan) -> None:
+        """Replace the replica's sources. Exchanges that are already running no longer count."""
         self._added_by_step.pop(partition, None)
-        if is_handing_over(self._count):
-            holders += self._holders.preference_list(partition).primaries
-        others = [node for node in holders if node != view.me and not self._is_gone(node)]
-        if not (others or is_intact) and view.regions.is_open(view.region):
-            others = remote_sources(view, partition)
-        self._in_sync_replicas.hold(partition, others)
-        if any(map(self._is_gone, holders)):
+        self._in_sync_replicas.hold(partition, plan.sources)
+        if plan.is_depleted:
             self._in_sync_replicas.mark_depleted(partition)
         self._work.set()
-
-    def _is_gone(self, source: bytes) -> bool:
-        """Return whether to stop waiting for a source. A remote one waits for its successor."""
-        view = self._view()
-        return view.members.is_removed(source) and not is_remote(view, source)
 
     def notify(self) -> None:
         """Wake the loop, because a replica may have new sources or a source may be reachable."""
@@ -294,16 +230,8 @@ class Bootstrap:
 
     def _stand_ins(self, partition: int) -> list[bytes]:
         """Return the primaries that can replace the dead sources of a replica added by a step."""
-        view = self._view()
-        if (
-            not self._in_sync_replicas.sources(partition)
-            or self.is_bootstrapping(partition)
-            or self._added_by_step.get(partition) != view.placement.digest(partition)
-        ):
-            return []
-        earlier = [node for node in view.preference_list(partition).primaries if node != view.me]
-        up = list(filter(view.is_up, earlier))
-        return up if len(up) >= majority(len(earlier)) else []
+        is_added = self._added_by_step.get(partition) == self._view().placement.digest(partition)
+        return rules.stand_ins(self._facts(partition)) if is_added else []
 
     async def _bootstrap_from_majority(self, partition: int) -> None:
         """Finish a step up without the sources that are down, if the other ones are in sync."""
@@ -314,7 +242,7 @@ class Bootstrap:
 
         async def record(partitions: list[int]) -> None:
             if partitions:
-                await self._receiver.sync()
+                await self._copier.sync()
                 fetched.extend(partitions)
 
         try:
@@ -324,7 +252,7 @@ class Bootstrap:
                     self._added_by_step.pop(partition, None)
                     return
                 # Fetch again, because the node may not have been in sync at the first exchange.
-                await self.fetch(node, [partition], record)
+                await self._copier.catch_up(node, [partition], record)
             while len(fetched) == len(stand_ins) > 0 and self._stand_ins(partition):
                 sources = self._in_sync_replicas.sources(partition)
                 await self._record_exchanged(sources[0], {partition: sources})
@@ -334,8 +262,9 @@ class Bootstrap:
     async def _drop_removed_sources(self) -> None:
         """Stop waiting for sources that have been removed from the cluster."""
         for partition in self._in_sync_replicas.incomplete():
-            for source in self._in_sync_replicas.sources(partition):
-                if self._is_gone(source):
+            facts = self._facts(partition)
+            for source in facts.sources:
+                if source in rules.gone(facts):
                     log.info("source removed", partition=partition, source=source.hex())
                     self._in_sync_replicas.mark_depleted(partition)
                     await self._record_exchanged(
@@ -366,35 +295,7 @@ class Bootstrap:
             await self._refill.check_source(source)  # It may have just detected a rollback.
             await self._record_exchanged(source, {p: wanted[p] for p in partitions if p in counted})
 
-        await self.fetch(source, wanted, record)
-
-    async def fetch(
-        self,
-        source: bytes,
-        partitions: Collection[int],
-        on_fetched: Callable[[list[int]], Awaitable[None]],
-    ) -> None:
-        """Fetch the Paxos state and then the records of ``partitions`` from ``source``.
-
-        ``on_fetched`` is called with the partitions that have succeeded. Raises `DynamoError`.
-        """
-        wanted = dict.fromkeys(partitions)
-        await self._logs.follow_clock(source)
-        taken = await self._proposals.take_over(source, wanted.keys())
-        roots = await self._anti_entropy.compare_roots(source, list(taken))
-        await on_fetched(list(roots.equal))
-
-        async def exchange(partition: int) -> None:
-            try:
-                if is_remote(self._view(), source):
-                    await self._refill.pull(partition, source)
-                else:
-                    await self._anti_entropy.exchange(partition, source)
-                await on_fetched([partition])
-            except DynamoError as error:
-                log.debug("not exchanged", partition=partition, reason=error.message)
-
-        await for_each([p for p in taken if p not in roots.equal], exchange, at_once=PARTITIONS_MAX)
+        await self._copier.catch_up(source, wanted, record)
 
     async def _record_exchanged(
         self, source: bytes, exchanged: dict[int, tuple[bytes, ...]]
@@ -415,7 +316,7 @@ class Bootstrap:
 
     def _check(self) -> None:
         self._refill._check()
-        self._proposals._check()
+        self._copier._check()
         replicas, view = self._in_sync_replicas, self._view()
         assert set(replicas.held()) == view.placement.partitions_of(view.me)
         incomplete = replicas.incomplete()

@@ -26,6 +26,7 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import PAGE_ROWS, AntiEntropy
 from dynamo_py.maintenance.peer_calls import ask, while_up
+from dynamo_py.maintenance.recovery.sources import Nodes, ReplicaFacts, for_refill
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.peer.membership import AskProgress, Progress
@@ -76,45 +77,62 @@ def overlap_every_majority(view: ClusterView, in_sync_count: int) -> bool:
     return count - in_sync_count < majority(count)
 
 
-def has_lost_majority(view: ClusterView, primaries: Sequence[bytes]) -> bool:
-    """Return whether a removal may leave a write on none of these earlier primaries.
-
-    Nodes that are down count as lost too, because operators remove lost nodes one at a time.
-    """
-    lost = [node for node in primaries if not view.is_up(node)]
-    return len(lost) >= majority(len(primaries)) and any(map(view.members.is_removed, lost))
-
-
-class Refill:
-    """Keeps the remote sources of this node's replicas current, and fetches their records."""
+class RemotePuller:
+    """Fetches records from another region into this node's replica alone."""
 
     rows_max = PAGE_ROWS
     """See `Puller.rows_max`."""
+
+    def __init__(self, anti_entropy: AntiEntropy) -> None:
+        self._anti_entropy = anti_entropy
+        self._view = anti_entropy.view
+
+    async def pull(self, partition: int, source: bytes) -> None:
+        """Fetch the records that this replica lacks from ``source``. Raises `DynamoError`."""
+        async with while_up(self._view, source):
+            view = self._view()
+            if seen := view.nodes.get(source):  # It rejects this request while it `may_be_old`.
+                await ask(self._anti_entropy.peers, view, source, GetDelivered(seen.region, 0))
+            await self._anti_entropy.pull(partition, source, self)
+
+    def on_fetched(self, took_s: float) -> None:
+        """Keep the same pace. See `Puller.on_fetched`."""
+
+    def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
+        """See `Puller.store`."""
+        self._anti_entropy.replica.merge(puts, on_commit)
+
+
+class Refill:
+    """Keeps the remote sources of this node's replicas current."""
 
     def __init__(self, in_sync_replicas: InSyncReplicas, anti_entropy: AntiEntropy) -> None:
         self._replicas = in_sync_replicas
         self._anti_entropy = anti_entropy
         self._view = anti_entropy.view
-        self._chosen: dict[int, list[bytes]] = {}
+        self._chosen: dict[int, Nodes] = {}
         """The remote sources of each refilling partition, including the finished ones."""
         self._leavers: set[bytes] = set()
         """The nodes of this region that have been seen leaving."""
 
-    def after_change(self, partition: int, was: Sequence[bytes]) -> list[bytes]:
-        """Return the remote sources that a partition needs, now that its primaries have changed."""
-        view = self._view()
-        is_regained = view.me not in was and partition in self._replicas.lost
-        if is_regained or has_lost_majority(view, was) or self._has_lost_source(partition, was):
-            return remote_sources(view, partition)
-        return []
-
-    def _has_lost_source(self, partition: int, primaries: Sequence[bytes]) -> bool:
-        """Return whether a source was removed before this replica could copy it.
-
-        A node that has left is not lost, because it has pushed its records to the primaries.
-        """
-        removed = filter(self._view().members.is_removed, self._replicas.sources(partition))
-        return any(node in primaries or node not in self._leavers for node in removed)
+    def facts(self, partition: int, was: Nodes = (), handover: Nodes = ()) -> ReplicaFacts:
+        """Return the facts about a replica, including the state of the former primaries ``was``."""
+        view, sources = self._view(), self._replicas.sources(partition)
+        primaries = view.preference_list(partition).primaries
+        nodes = {*primaries, *sources, *was, *handover}
+        return ReplicaFacts(
+            me=view.me,
+            primaries=primaries,
+            sources=sources,
+            handover=handover,
+            remote=tuple(remote_sources(view, partition)),
+            down={node for node in nodes if not view.is_up(node)},
+            removed=set(filter(view.members.is_removed, nodes)),
+            leavers=self._leavers & nodes,
+            foreign={node for node in nodes if is_remote(view, node)},
+            is_region_open=view.regions.is_open(view.region),
+            is_lost=partition in self._replicas.lost,
+        )
 
     def before_drop(self, partition: int) -> None:
         """Leave an unfinished refill to the nodes that will bootstrap from this former primary."""
@@ -131,13 +149,11 @@ class Refill:
             n for n, seen in view.local_nodes.items() if seen.membership == LEAVING
         )
         for partition in self._replicas.incomplete():
-            sources = self._replicas.sources(partition)
-            local = [node for node in sources if not is_remote(view, node)]
-            primaries = view.preference_list(partition).primaries
-            if len(local) < len(sources) or self._has_lost_source(partition, primaries):
-                chosen = self._chosen[partition] = remote_sources(view, partition)
-                if chosen != before.get(partition):
-                    self._replicas.hold(partition, (*local, *chosen))
+            facts = self.facts(partition)
+            if plan := for_refill(facts):
+                self._chosen[partition] = facts.remote
+                if facts.remote != before.get(partition):
+                    self._replicas.hold(partition, plan.sources)
 
     async def check_source(self, source: bytes) -> None:
         """Refill each replica that relies on a refilling replica of ``source``.
@@ -207,21 +223,6 @@ class Refill:
     async def _progress_of(self, node: bytes) -> Progress:
         view = self._view()
         return await ask(self._anti_entropy.peers, view, node, AskProgress(view.me))
-
-    async def pull(self, partition: int, source: bytes) -> None:
-        """Fetch the records that this replica lacks from ``source``. Raises `DynamoError`."""
-        async with while_up(self._view, source):
-            view = self._view()
-            if seen := view.nodes.get(source):  # It rejects this request while it `may_be_old`.
-                await ask(self._anti_entropy.peers, view, source, GetDelivered(seen.region, 0))
-            await self._anti_entropy.pull(partition, source, self)
-
-    def on_fetched(self, took_s: float) -> None:
-        """Keep the same pace. See `Puller.on_fetched`."""
-
-    def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
-        """See `Puller.store`."""
-        self._anti_entropy.replica.merge(puts, on_commit)
 
     def _check(self) -> None:
         view = self._view()

@@ -10,6 +10,7 @@ from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
 from dynamo_py.maintenance.ownership_transfer.receiver import KEEP_S, TransferReceiver
+from dynamo_py.maintenance.recovery.copier import PartitionCopier
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
@@ -28,7 +29,9 @@ def test_a_copy_has_every_record_of_its_giver_and_confirming_it_costs_little():
         pair.write_on_both(5)
         for number in range(300):
             giver.write(key_of(number), b"new", b"n%015d" % number)
-        receiver = TransferReceiver(copying.anti_entropy, copying.committer, NO_PROPOSALS, NO_LOGS)
+        receiver = TransferReceiver(
+            PartitionCopier(copying.anti_entropy, copying.committer, NO_PROPOSALS, NO_LOGS)
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(receiver.run)
             progress = AwaitedReply()
@@ -64,7 +67,9 @@ def test_a_copy_is_removed_after_its_primary_has_every_record_in_it():
         for number in range(300, 310):
             primary.write(key_of(number), b"there alone", b"t%015d" % number)
         mine, theirs = holder.rows(), primary.rows()
-        receiver = TransferReceiver(holder.anti_entropy, holder.committer, NO_PROPOSALS, NO_LOGS)
+        receiver = TransferReceiver(
+            PartitionCopier(holder.anti_entropy, holder.committer, NO_PROPOSALS, NO_LOGS)
+        )
         cleanup = Cleanup(holder.anti_entropy, receiver, NO_PROPOSALS, is_logged=lambda _: False)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cleanup.run)

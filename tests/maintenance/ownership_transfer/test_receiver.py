@@ -18,6 +18,7 @@ from dynamo_py.maintenance.ownership_transfer.receiver import (
     KEEP_S,
     TransferReceiver,
 )
+from dynamo_py.maintenance.recovery.copier import PartitionCopier
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.trees.trees import Trees
@@ -97,7 +98,9 @@ class Receiver:
         self.anti_entropy.tree_builder, self.anti_entropy.clock = tree_builder, TrioClock()
         self.anti_entropy.view = lambda: home.view
         self.receiver = TransferReceiver(
-            cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS, NO_LOGS
+            PartitionCopier(
+                cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS, NO_LOGS
+            )
         )
         self.receiver.on_abandoned.subscribe(self._on_abandoned)
         self.answers: list[Any] = []
@@ -458,3 +461,15 @@ async def test_more_confirmations_than_the_limit_are_refused(receiver, autojump_
 
     with pytest.raises(Overloaded):
         ask_too_often()
+
+
+@pytest.mark.parametrize("giver", [1, 2])
+async def test_a_copy_is_kept_while_its_sender_confirms_others(receiver, autojump_clock, giver):
+    await receiver.confirm()
+    for _ in range(4):
+        await trio.sleep(KEEP_S / 2)
+        await receiver.confirm(partition=P + 1, giver=giver)
+    assert receiver.receiver.is_receiving(P) == (giver == 1)
+    assert not receiver.is_confirmed()
+    await trio.sleep(2 * KEEP_S)
+    assert not receiver.receiver.is_receiving(P)

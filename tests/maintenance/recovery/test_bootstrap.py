@@ -10,7 +10,8 @@ import trio
 
 from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import RootComparison
-from dynamo_py.maintenance.recovery.bootstrap import PARTITIONS_MAX, RETRY_S, Bootstrap
+from dynamo_py.maintenance.recovery.bootstrap import RETRY_S, Bootstrap
+from dynamo_py.maintenance.recovery.copier import PARTITIONS_MAX, PartitionCopier
 from dynamo_py.replica.voting import InSyncReplicas
 from feeds import NO_LOGS
 from proposals import NO_PROPOSALS
@@ -65,10 +66,12 @@ def start(make_home, nursery, autojump_clock):
         anti_entropy = ScriptedExchanges()
         anti_entropy.view = lambda: home.view
         taken: set[tuple[int, int]] = set()
-        receiver = SimpleNamespace(is_confirmed=lambda *copy: copy in taken)
-        bootstrap = Bootstrap(
-            in_sync_replicas, cast(Any, anti_entropy), cast(Any, receiver), NO_PROPOSALS, NO_LOGS
+        receiver = SimpleNamespace(
+            is_confirmed=lambda *copy: copy in taken,
+            is_receiving=lambda partition: partition in dict(taken),
         )
+        copier = PartitionCopier(cast(Any, anti_entropy), home.committer, NO_PROPOSALS, NO_LOGS)
+        bootstrap = Bootstrap(in_sync_replicas, copier, cast(Any, receiver))
         nursery.start_soon(bootstrap.run)
         return SimpleNamespace(
             home=home,
