@@ -67,6 +67,7 @@ from dynamo_py.errors import (
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.storage.engine import KeyAddress
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import (
     VALUES_MAX,
@@ -114,6 +115,7 @@ class Coordinator:
         self._own_copies = own_copies
         self._forwarding = forwarding
         self.home = home
+        self.prefetch = replica.prefetch
         self.bucket_sizes = replica.bucket_sizes
         self._view = view
         self.monotonic = dependencies.clock.monotonic
@@ -146,6 +148,17 @@ class Coordinator:
     def boot(self) -> int:
         """A random 64-bit number that identifies this process."""
         return self._replica.boot
+
+    def own_addresses(self, keys: Sequence[bytes]) -> dict[bytes, KeyAddress]:
+        """Return the address of each key of which this node is a primary."""
+        view = self._view()
+        own = view.placement.partitions_of(view.me)
+        addresses = zip(view.partitions_of_keys(keys), keys, strict=True)
+        return {address[1]: address for address in addresses if address[0] in own}
+
+    async def load(self, keys: Sequence[bytes]) -> None:
+        """Bring this node's records of ``keys`` into memory. See `Prefetcher.records`."""
+        await self.prefetch.records(list(self.own_addresses(keys).values()))
 
     # --- requests that start immediately ----------------------------------------------------------
 
@@ -244,6 +257,8 @@ class Coordinator:
 
         They run as one batch, except for the gets that need `carry_out`.
         """
+        if self.prefetch.is_active:
+            await self.load([get.key for get in gets])
         found = Outcomes()
         unbatched = self.begin(gets, found.take, wait_s=self.left_s(deadline))
         await found.wait(len(gets) - len(unbatched))

@@ -66,6 +66,7 @@ from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.admin.config_requests import RunningConfig
 from dynamo_py.server.admin.metrics import with_legacy_names
 from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.peers.deferred_requests import DeferredRequests
 from dynamo_py.server.peers.replica_requests import ReplicaRequests, not_serving_yet
 from dynamo_py.storage.engine import DamagedStore, with_prefix
 from dynamo_py.storage.node_storage import NodeStorage
@@ -453,6 +454,9 @@ class Node:
             in_sync_replicas=self.in_sync_replicas,
             is_serving=self._is_serving,
             on_unexpected=self.unexpected_errors.note,
+            deferred=DeferredRequests(
+                self.replica.prefetch, self.copies.change_log.entries, self.unexpected_errors.note
+            ),
             gate=self._gate,
         )
 

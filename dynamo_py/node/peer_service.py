@@ -37,6 +37,7 @@ from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.admin.config_requests import RunningConfig
+from dynamo_py.server.peers.deferred_requests import DeferredRequests
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.server.peers.peer_requests import PeerRequests, Report
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
@@ -149,16 +150,13 @@ class PeerService:
         in_sync_replicas: InSyncReplicas,
         is_serving: Callable[[], bool],
         on_unexpected: OnUnexpected,
+        deferred: DeferredRequests,
         gate: ReplyGate,
     ) -> None:
-        """Construct the handlers.
-
-        ``on_forwarded`` gets each client request that another node has forwarded to this node.
-        ``in_sync_replicas`` knows which local replicas are still incomplete.
-        """
+        """``on_forwarded`` gets each client request that another node has forwarded."""
         self._connections, control = connections, connections.access_control
         self._nursery: trio.Nursery
-        self._replicas = replicas
+        self._replicas, self._deferred = replicas, deferred
         self._admissions = Admissions(
             membership,
             regions.waiting_nodes,
@@ -166,8 +164,9 @@ class PeerService:
             on_admitted=_ignore if control is None else control.record_join,
             on_unexpected=on_unexpected,
         )
-        replicas.include(regions.handlers, home.handlers)
-        replicas.include({OfferLogs: background.former_logs.answer})
+        replicas.include(
+            regions.handlers, home.handlers, {OfferLogs: background.former_logs.answer}
+        )
         self.requests = PeerRequests(
             recorder().replicas(replicas),
             membership,
@@ -189,6 +188,7 @@ class PeerService:
             on_time=clock.compare,
             has_node_certificate=connections.security.has_node_certificate,
             on_audited=_ignore if control is None else control.audit.add_lines,
+            deferred=deferred,
             gate=gate,
         )
 
@@ -206,6 +206,7 @@ class PeerService:
 
     def _check(self) -> None:
         self._replicas._check()
+        self._deferred._check()
 
 
 def _background_reports(

@@ -228,7 +228,9 @@ class Prefetcher:
         for address in waiter.claimed:
             if self.claims.get(address) is waiter:
                 del self.claims[address]
-        waiter.call()
+        call = waiter.call
+        del waiter.call  # It may refer to its waiter, and such a cycle would keep values alive.
+        call()
 
     def close(self) -> None:
         """Stop the threads, and call the remaining waiters in order."""

@@ -61,7 +61,8 @@ class VisibleRows(ABC):
         if value is None:
             try:
                 value = self.engine.get(space, partition, key)
-            except DamagedStore as error:
+            except (Damaged, DamagedStore) as error:
+                self.prefetch.loaded = None  # See `_report_damage`.
                 raise Damaged(error.message) from None
             self.prefetch.note_read(is_page=False)
             if value is not None:
@@ -126,11 +127,11 @@ class VisibleRows(ABC):
         try:
             page = self.engine.scan(space, partition, start, limit, within)
         except DamagedStore:
-            self.on_damaged_page(space, partition)
+            self._report_damage(space, partition)
             raise
         self.prefetch.note_read(is_page=True)
         if page.damaged_keys:
-            self.on_damaged_page(space, partition)
+            self._report_damage(space, partition)
             if space is Space.RECORDS:
                 self._rewrite_cached(partition, page.damaged_keys)
         if self._pending:
@@ -139,6 +140,10 @@ class VisibleRows(ABC):
                 overlaid(page, self._pending.among(space, partition, left), left), limit, left
             )
         return page
+
+    def _report_damage(self, space: Space, partition: int) -> None:
+        self.prefetch.loaded = None  # A remedy must not be interrupted.
+        self.on_damaged_page(space, partition)
 
     def _rewrite_cached(self, partition: int, damaged_keys: Sequence[bytes]) -> None:
         """Rewrite damaged rows from the cache, unless a pending change already replaces them."""

@@ -63,6 +63,8 @@ PAGE_ROWS = 8
 """Maximum number of rows in a simulated page."""
 PAGE_FAULTS = ("page", "zeros", "key")
 """The faults that need `Host.has_pages`."""
+READS = "reads"
+"""The name of the fault that slows reads down. Runs that name it use `SMALL_CACHE`."""
 COPY = "copy"
 """The name of the fault that starts a copy of a node's data directory.
 
@@ -412,6 +414,18 @@ def slow_disk(injector: FaultInjector) -> Course:
     host.disk_delays_s.append(delay_s)
     yield f"slow disk: {host.name}, {delay_s * 1000:.0f} ms a commit"
     host.disk_delays_s.remove(delay_s)
+
+
+@fault(READS)
+def slow_reads(injector: FaultInjector) -> Course:
+    """Make some nodes' reads wait for the disk, so that requests overtake each other."""
+    hosts = injector.random.sample(injector.hosts, injector.random.randint(1, len(injector.hosts)))
+    delay_s = injector.random.choice((0.001, 0.01, 0.1))
+    for host in hosts:
+        host.read_delays_s.append(delay_s)
+    yield f"slow reads: {', '.join(host.name for host in hosts)}, {delay_s * 1000:.0f} ms a read"
+    for host in hosts:
+        host.read_delays_s.remove(delay_s)
 
 
 @fault("cpu", excludes=COPY)

@@ -50,6 +50,11 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "wire.peer.replicas": {"BATCH_BYTES_MAX": 200},
 }
 """The constants to override and their small values, by module within `dynamo_py`."""
+SMALL_CACHE = {
+    "storage.row_cache": {"ROW_OVERHEAD_BYTES": 6 * 1024 * 1024},
+    "storage.prefetch": {"WARM_RECORDS": 8, "WARM_PAGES": 2},
+}
+"""The overrides with which a node caches only five records, and soon stops prefetching."""
 _IMPORTED = {
     "LARGE_VALUE_BYTES",
     "BATCH_BYTES_MAX",

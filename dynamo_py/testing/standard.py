@@ -36,7 +36,7 @@ from dynamo_py.testing.checkers.cluster import (
 from dynamo_py.testing.checkers.purging import check_purging
 from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
-from dynamo_py.testing.faults import CUT, KINDS, PAGE_FAULTS, SKEW, FaultInjector
+from dynamo_py.testing.faults import CUT, KINDS, PAGE_FAULTS, READS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
 from dynamo_py.testing.final_state import (
     FinalState,
@@ -57,7 +57,7 @@ from dynamo_py.testing.region_loss import RegionLoss
 from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation
-from dynamo_py.testing.small_bounds import small_bounds
+from dynamo_py.testing.small_bounds import SMALL_CACHE, small_bounds
 from dynamo_py.testing.topology import (
     FIXED,
     MIXED,
@@ -130,7 +130,7 @@ SMALL = "small"
 
 FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS)
 """All names that `StandardRun.faults` may list."""
-NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL, *PAGE_FAULTS)
+NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL, READS, *PAGE_FAULTS)
 """The kinds that the presets `BOUNDED` and `UNBOUNDED` do not include."""
 
 
@@ -156,13 +156,17 @@ def run_standard(run: StandardRun) -> Report:
     has_data_types |= topology.is_changing  # Earlier releases know neither regions nor a new N.
     if topology.regions:
         conditions = replace(conditions, nodes=next(iter(topology.regions.values())), distance=None)
-        kinds = [*kinds, *[CUT] * round(CUTS_SHARE * len(KINDS.keys() - PAGE_FAULTS) * is_mix)]
+        cuts = round(CUTS_SHARE * len(KINDS.keys() - {READS, *PAGE_FAULTS}) * is_mix)
+        kinds = [*kinds, *[CUT] * cuts]
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
     sim = _simulation(run.seed, kinds, conditions, topology)
     chosen = MIXES.get(run.workloads)
     mix = chosen() if chosen else standard_mix(data_types=has_data_types)
-    with small_bounds() if SMALL in kinds else nullcontext():
+    with (
+        small_bounds() if SMALL in kinds else nullcontext(),
+        small_bounds(SMALL_CACHE if READS in kinds else {}),
+    ):
         return sim.run(lambda _: _Execution(sim, run, kinds, mix, conditions, topology).run_all())
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from builders import build_replica
+from builders import build_replica, idle_prefetcher
 from dynamo_py.causality import HybridClock, Minter
 from dynamo_py.errors import Damaged, DynamoError, StorageError
 from dynamo_py.replica.store import OnCommit
@@ -22,7 +22,6 @@ from dynamo_py.storage.engine import (
     RowPage,
     Space,
 )
-from tests.helpers.builders import idle_prefetcher
 
 
 class FakeStore:

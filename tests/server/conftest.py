@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from builders import build_activity_meter, build_gate
+from builders import build_activity_meter, build_gate, idle_prefetcher
 from dynamo_py.coordinator.batch import OnOutcomes
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.feed.watches import WaitingReaders
@@ -54,6 +54,7 @@ class FakeCoordinator:
         self.calls: list[tuple[Message, float, Any]] = []
         self.error: Exception | None = None
         self.takes_batches = False
+        self.prefetch = idle_prefetcher()
         self.home = SimpleNamespace(is_here=True)
         self.batches: list[Begun] = []
         self.unbatched: list[int] = []

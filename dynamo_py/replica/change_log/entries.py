@@ -32,7 +32,8 @@ from dynamo_py.replica.change_log import rows
 from dynamo_py.replica.change_log.clock import LogClock
 from dynamo_py.replica.change_log.rows import JOURNAL, Entry, JournalRow, PackedRow, Submission
 from dynamo_py.replica.store import RowStore
-from dynamo_py.storage.engine import KeyAddress, RowChange, with_prefix
+from dynamo_py.storage.engine import KeyAddress, RowChange, Space, with_prefix
+from dynamo_py.storage.prefetch import PageRead
 
 JOURNAL_BYTES_MAX = 512 * 1024
 """Size of the journal from which partitions are packed. A larger journal gives larger packed rows,
@@ -275,6 +276,13 @@ class EntryStore:
                 break
         lost = max(self._damaged.get(partition, {}).values(), default=0)
         return LogPage(found, until, lost if lost > since else 0)
+
+    def pages_after(self, partition: int, since: int) -> list[PageRead]:
+        """Return the stored rows that `read` is likely to need."""
+        if self.is_in_memory(partition, since):
+            return []
+        within = rows.packed_range(partition).after(rows.packed_key(partition, since))
+        return [PageRead(Space.META, rows.CHANGES, within, 4 * READ_ROWS)]
 
     def _parts(self, partition: int, since: int) -> Iterator[tuple[int, list[Entry]]]:
         """Yield runs of entries in time order, each with its last timestamp. Records damage."""

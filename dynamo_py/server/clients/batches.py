@@ -2,6 +2,7 @@
 
     collect   add the requests to the open batch of their kind, until the event loop's begin phase
     begin     drop the requests that have waited too long, and pass the others to the coordinator
+    defer     first split off the requests whose records are on disk, and begin them once loaded
     answer    reply to each group of requests that the coordinator has finished
 
 A request leaves its batch and continues in a task if it has to wait for something first (see
@@ -60,6 +61,8 @@ class ClientBatches:
         self, node: ServingNode, open_jobs: OpenJobs, replies: ClientReplies, tasks: ClientTasks
     ) -> None:
         self._coordinator = node.coordinator
+        self._prefetch = node.coordinator.prefetch
+        self._is_serving = node.is_serving
         self._open_jobs = open_jobs
         self._replies = replies
         self._tasks = tasks
@@ -106,14 +109,50 @@ class ClientBatches:
         left_s = min(deadlines) - now_s
         if left_s <= 0 or after_queue_wait(now_s - jobs[0].started_s, left_s, is_local=False):
             jobs = [job for job in jobs if not self._reject_if_late(job, ticket, now_s)]
-            if not jobs:
-                return
             deadlines = [job.deadline for job in jobs]
+        if self._prefetch.is_active:
+            jobs = self._defer_cold(jobs, ticket)
+        if jobs:
+            self._coordinate(jobs, ticket, max(deadlines) - now_s)
+
+    def _defer_cold(self, jobs: list[ClientJob], ticket: SharedTicket) -> list[ClientJob]:
+        """Defer the jobs whose records are not in memory, and return the others.
+
+        Jobs that only follow an earlier request for their key form a separate group. Otherwise, a
+        popular key would pass from one group of cold keys to the next forever.
+        """
+        prefetch = self._prefetch
+        requests: list[Any] = [job.message for job in jobs]
+        own = self._coordinator.own_addresses([request.key for request in requests])
+        claimed = [each for each in own.values() if each in prefetch.claims]
+        cold = prefetch.cold_among([each for each in own.values() if each not in prefetch.claims])
+        deferred: set[bytes] = set()
+        for addresses in filter(None, (claimed, cold)):
+            keys = {key for _, key in addresses}
+            group = [job for job, each in zip(jobs, requests, strict=True) if each.key in keys]
+            resume = partial(self._resume, group, ticket)
+            if prefetch.defer(resume, addresses, keeps_order=isinstance(requests[0], Put)):
+                deferred |= keys
+        return [job for job, each in zip(jobs, requests, strict=True) if each.key not in deferred]
+
+    def _resume(self, jobs: list[ClientJob], ticket: SharedTicket) -> None:
+        """Begin deferred jobs. None is shed for its wait, because that would waste the read."""
+        now_s, is_serving, ready = self._monotonic(), self._is_serving(), []
+        for job in jobs:
+            job.is_loaded = True
+            if is_serving and now_s < job.deadline and self._tasks.workers.is_running:
+                ready.append(job)
+            else:
+                self._tasks.resume(job, ticket)  # This drops or rejects the job.
+        if ready:
+            self._coordinate(ready, ticket, max([job.deadline for job in ready]) - now_s)
+
+    def _coordinate(self, jobs: list[ClientJob], ticket: SharedTicket, wait_s: float) -> None:
         unanswered = dict(enumerate(jobs))
         answer = partial(self._answer, unanswered, ticket)
         requests: list[Any] = [job.message for job in jobs]
         try:
-            unbatched = self._coordinator.begin(requests, answer, wait_s=max(deadlines) - now_s)
+            unbatched = self._coordinator.begin(requests, answer, wait_s=wait_s)
         except Exception as error:
             answer(list(unanswered), [refusal() for _ in unanswered])
             self._on_unexpected(error)

@@ -25,6 +25,7 @@ from dynamo_py.net.admission import OPERATORS_SHARE, Admission, RequestKind
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import OnReply, Refusal
 from dynamo_py.net.links.trio_link import Link
+from dynamo_py.observability import unexpected_errors
 from dynamo_py.regions.confirming import Confirmations
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import refusal_of
@@ -98,6 +99,7 @@ class ClientRequests:
         self._phases = node.phases
         self._coordinator = node.coordinator
         self._locks = locks
+        self._on_unexpected = node.on_unexpected
         self._waiting_readers = waiting_readers
         self._monotonic = node.monotonic
         self._activity = activity
@@ -276,12 +278,14 @@ class ClientRequests:
         return [job for at, job in enumerate(jobs) if at not in denied] if denied else jobs
 
     def _direct_read(self, job: ClientJob) -> None:
-        """Answer a direct read immediately from this node's replica, without asking other nodes.
+        """Answer a direct read from this node's replica, without asking other nodes.
 
         A client reads from two replicas. Only the read that returns the record is counted as a get.
         """
         asked = job.message
         assert isinstance(asked, GetCopy)
+        if self._coordinator.prefetch.is_active and self._defer_direct_read(job, asked.key):
+            return
         reply: Message | DynamoError
         try:
             if self._is_serving():
@@ -294,6 +298,27 @@ class ClientRequests:
         if asked.with_record and isinstance(reply, Copy) and reply.placement_digest:
             job.message = Get(asked.key, _DEFAULT_QUORUM, asked.ring)
             self._replies.measure((job,), (reply,))
+
+    def _defer_direct_read(self, job: ClientJob, key: bytes) -> bool:
+        """If the record is on disk, repeat the direct read once it is loaded, and return True."""
+        if job.is_loaded or not self._is_serving():
+            return False
+
+        def resume() -> None:
+            job.is_loaded = True
+            self._open_jobs.finish(ticket, (job,))
+            try:
+                self._direct_read(job)
+            except Exception as error:
+                self._replies.send((job,), (unexpected_errors.refusal(),))
+                self._on_unexpected(error)
+
+        addresses = list(self._coordinator.own_addresses([key]).values())
+        if not self._coordinator.prefetch.defer(resume, addresses):
+            return False
+        ticket = self._open_jobs.new_ticket()
+        self._open_jobs.add(ticket, 1)
+        return True
 
     def _has_other_requests(self) -> bool:
         """Return whether a batch is waiting, or this iteration has already seen a direct read."""

@@ -20,6 +20,7 @@ from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.client_loads import Client
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.wire.client.values import Put
+from dynamo_py.wire.key_requests import AGED
 from dynamo_py.wire.messages import Message
 
 
@@ -62,6 +63,13 @@ class ClientJob(msgspec.Struct, gc=False):
     is_forwarded: bool = False
     was_started: bool = False
     """Whether this put may already have been stored by a batch that ended with a `Retry`."""
+    is_loaded: bool = False
+    """Whether the request has already waited for its record to be read from disk."""
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether this is a write of which an earlier attempt may have been applied."""
+        return self.was_started or (isinstance(self.message, AGED) and self.message.attempt > 0)
 
     @property
     def client(self) -> Client:

@@ -33,7 +33,15 @@ from dynamo_py.wire.client.buckets import CountKeys, KeyCounts
 from dynamo_py.wire.client.changes import ReadChanges
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.regions import ConfirmEverywhere
-from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Scan, ScanPage, repeated
+from dynamo_py.wire.client.values import (
+    VALUES_MAX,
+    Get,
+    OverwriteMany,
+    Put,
+    Scan,
+    ScanPage,
+    repeated,
+)
 from dynamo_py.wire.key_requests import AGED, COORDINATED
 from dynamo_py.wire.messages import Message
 
@@ -108,6 +116,8 @@ class ClientTasks:
             return
         outcome: Message | DynamoError
         try:
+            if self._coordinator.prefetch.is_active:
+                await self._load(job)
             outcome = await self._carry_out(self._with_current_age(job), job)
         except DynamoError as error:
             outcome = without_frames(error)
@@ -119,6 +129,19 @@ class ClientTasks:
             self.drop(job, ticket, NodeUnavailable("this node has stopped"))
             raise
         self._end(job, ticket, outcome)
+
+    async def _load(self, job: ClientJob) -> None:
+        """Bring the job's records into memory, unless its batch has done that."""
+        if isinstance(job.message, OverwriteMany | RestoreMany):
+            keys = job.message.keys[:VALUES_MAX]
+        elif isinstance(job.message, GetOrPut) and not job.is_loaded:
+            keys = (job.message.key,)
+        else:
+            return
+        if self._is_serving():
+            await self._coordinator.load(keys)
+            if self._monotonic() >= job.deadline:
+                raise with_final_outcome(too_late(), has_earlier_attempt=job.is_repeated)
 
     def _end(self, job: ClientJob, ticket: SharedTicket, outcome: Message | DynamoError) -> None:
         # Finish first, so that an error while replying cannot leave the job in flight.

@@ -1,7 +1,7 @@
 """Decodes requests from other nodes, and dispatches each to its handler.
 
-Gossip and requests to this node's replicas are handled synchronously. Joins and forwarded client
-requests run in a task.
+Gossip and requests to this node's replicas are handled synchronously, unless they have to wait for
+the disk (`deferred_requests`). Joins and forwarded client requests run in a task.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.server.dispatch import OF_NODES, TRACED, one_table, without_trace
+from dynamo_py.server.peers.deferred_requests import DeferredRequests
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import DrainNode
@@ -85,6 +86,7 @@ class PeerRequests:
         has_node_certificate: Callable[[Connection], bool],
         on_audited: Callable[[list[bytes]], None],
         gate: ReplyGate,
+        deferred: DeferredRequests,
     ) -> None:
         self._replicas = replicas
         self._membership = membership
@@ -96,6 +98,7 @@ class PeerRequests:
         self._has_node_certificate = has_node_certificate
         self._on_audited = on_audited
         self._gate = gate
+        self._deferred, self._prefetch = deferred, deferred.prefetch
         self._reports: dict[type[Message], Report] = {
             **reports,
             GetTable: lambda asked: membership.state.message(),
@@ -136,10 +139,12 @@ class PeerRequests:
         """Handle a report or replica request that this node sends to itself, without the
         network."""
         report = self._reports.get(type(message))
-        if report is None:
-            self._replicas.answer(message, reply)
-        else:
+        if report is not None:
             reply(report(message))
+        elif self._prefetch.is_active:
+            self._deferred.answer_own(self._replicas.answer, message, reply)
+        else:
+            self._replicas.answer(message, reply)
 
     def _report(self, link: Link, frame: Frame, asked: Message) -> None:
         link.reply(frame, self._reports[type(asked)](asked))
@@ -160,10 +165,14 @@ class PeerRequests:
         link.reply(frame, Done())
 
     def _flush(self, link: Link, frame: Frame, flush: Flush) -> None:
-        # All earlier frames on this link have been handled. Closing the peer's older links ensures
-        # that none of their frames is handled later.
+        # All earlier frames on this link have been handled or deferred. Closing the peer's older
+        # links ensures that none of their frames is handled later.
         self._incoming_links.close_older(link)
-        link.reply(frame, Done())
+
+        def send(answer: Message | DynamoError) -> None:
+            link.reply(frame, to_message(answer) if isinstance(answer, DynamoError) else answer)
+
+        self._deferred.answer(lambda asked, reply: reply(Done()), flush, send, 0)
 
     def _refuse_election(self, link: Link, frame: Frame, asked: ElectFounder) -> None:
         link.reply(frame, to_message(WrongState("this node has a cluster: join it")))
@@ -185,7 +194,9 @@ class PeerRequests:
         arrived_s = self._monotonic() - frame.delay_ms / 1000 if is_waited_for else None
         reply: OnReply = partial(self._reply, link, frame, arrived_s)
         if is_single:
-            self._replicas.answer(message, lambda answer: reply(_as_single(answer)))
+            reply = partial(_reply_single, reply)
+        if self._prefetch.is_active:
+            self._deferred.answer(self._replicas.answer, message, reply, len(frame.body))
         else:
             self._replicas.answer(message, reply)
 
@@ -222,6 +233,10 @@ class PeerRequests:
 
 
 _ACKNOWLEDGED = (ReplicaAck, ReplicaAcks)
+
+
+def _reply_single(reply: OnReply, answer: Message | DynamoError) -> None:
+    reply(_as_single(answer))
 
 
 def _as_single(answer: Message | DynamoError) -> Message | DynamoError:

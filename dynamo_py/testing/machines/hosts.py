@@ -38,6 +38,7 @@ from dynamo_py.testing.machines.older_release import OlderNode, engine_at
 from dynamo_py.testing.machines.pages import PagedEngine
 from dynamo_py.testing.machines.processor import Processor
 from dynamo_py.testing.machines.randomness import Streams
+from dynamo_py.testing.machines.reads import SimulatedReads
 from dynamo_py.testing.machines.trace_hash import TraceHash
 from dynamo_py.testing.machines.virtual_time import Scheduler
 from dynamo_py.wire.levels import LEVEL
@@ -101,6 +102,8 @@ class Host:
         )
         self.disk_delays_s: list[float] = []
         """Extra delays. Their sum is added to the duration of each commit."""
+        self.read_delays_s: list[float] = []
+        """If there are any, reads miss the cache, and take their sum on average."""
         self.node: Node | None = None
         """The running node, or None while it is down or still starting."""
         self.exit_error: DynamoError | None = None
@@ -318,12 +321,12 @@ class Host:
             with self._world.scheduler.belonging_to(self.name):
                 # Use a separate task, because the current task does not belong to the host and is
                 # never paused.
-                async with trio.open_nursery() as nursery:  # noqa: ASYNC112
-                    nursery.start_soon(self._boot)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._boot, nursery)
             if not self._process.cancel_called:
                 await trio.sleep(RESTART_DELAY_S)
 
-    async def _boot(self) -> None:
+    async def _boot(self, nursery: trio.Nursery) -> None:
         """Run one process from start to exit."""
         if self._process.cancel_called:
             return  # The process crashed before its first step.
@@ -333,14 +336,15 @@ class Host:
         generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
         transport = self._world.network.transport(self.machine, self.processor)
         node_type = Node if self.level == LEVEL else partial(OlderNode, level=self.level)
-        look_up = self._world.network.look_up
+        reads = self._world.streams.named(f"reads {self.name}, boot {self.boots}")
         environment = Environment(
             self.clock,
             generator,
             transport,
             self._offload,
             phases=transport.phases,
-            look_up=look_up,
+            look_up=self._world.network.look_up,
+            disk_reads=partial(SimulatedReads, self.read_delays_s, reads, nursery),
         )
         files = self.disk.boot()
         self._world.on_disk_change(self)

@@ -8,10 +8,12 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from builders import build_gate
+from builders import build_gate, idle_prefetcher
 from dynamo_py.errors import NodeUnavailable, ProtocolError, WrongState
 from dynamo_py.net.links.incoming_links import IncomingLinks
+from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.server.dispatch import OF_NODES
+from dynamo_py.server.peers.deferred_requests import DeferredRequests
 from dynamo_py.server.peers.peer_requests import PeerRequests
 from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync, HintFigures, PairSync, Sync
@@ -114,6 +116,7 @@ class Room:
             on_time=lambda node, timestamp: None,
             has_node_certificate=lambda connection: True,
             gate=build_gate(),
+            deferred=DeferredRequests(idle_prefetcher(), cast(Any, None), raise_again),
             on_audited=lambda lines: None,
         )
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from builders import build_replica, build_replica_requests
+from builders import build_replica, build_replica_requests, idle_prefetcher
 from dynamo_py.causality import (
     Dot,
     HybridClock,
@@ -74,7 +74,6 @@ from dynamo_py.wire.peer.tombstones import (
 )
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, CopyProgress, GetSizes
 from ring import Ring
-from tests.helpers.builders import idle_prefetcher
 
 ME, OTHER = b"m" * 16, b"o" * 16
 KEY = b"b\0k"

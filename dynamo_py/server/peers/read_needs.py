@@ -1,0 +1,104 @@
+"""Lists the rows that a request to a replica reads, and the requests that it must not overtake."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import Enum, auto
+from itertools import islice
+from typing import NamedTuple
+
+from dynamo_py.feed.listing import SCANNED_ROWS
+from dynamo_py.replica.change_log.entries import EntryStore
+from dynamo_py.replica.paging import COUNTED_ROWS, ROWS_MAX, keys_of
+from dynamo_py.server.peers.exchange_requests import RECORDS_MAX
+from dynamo_py.storage.engine import ALL_KEYS, KeyAddress, Space, with_prefix
+from dynamo_py.storage.prefetch import PageRead
+from dynamo_py.wire.client.buckets import CountKeys
+from dynamo_py.wire.client.changes import PAGE_KEYS_MAX
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.anti_entropy import GetRecords
+from dynamo_py.wire.peer.ballots import Chosen
+from dynamo_py.wire.peer.change_log import GetLogEntries, ListChanges, ReadStates
+from dynamo_py.wire.peer.index import GetEntries
+from dynamo_py.wire.peer.regions import RegionPuts
+from dynamo_py.wire.peer.replicas import GetPage, HandOff, ReplicaGets, ReplicaPuts
+from dynamo_py.wire.peer.tombstones import Collect, InspectKeys
+
+LISTED_PARTITIONS_MAX = 16
+"""Maximum number of partitions whose first pages are loaded for one listing of changes."""
+
+
+class RequestOrder(Enum):
+    """The earlier requests for which a request waits."""
+
+    GET = auto()
+    """None."""
+    MERGE = auto()
+    """None, because merges commute."""
+    PAXOS = auto()
+    """Fences, which include promises, and Paxos requests for the same keys."""
+    READ = auto()
+    """Merges, Paxos requests and fences."""
+    FENCE = auto()
+    """The same as `READ`, but later requests wait for it. This is safe for any request."""
+
+
+class ReadNeeds(NamedTuple):
+    """Everything that a request waits for."""
+
+    order: RequestOrder
+    records: Sequence[KeyAddress] = ()
+    pages: Sequence[PageRead] = ()
+
+
+def needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
+    """Return the needs of a request, which has not been validated yet."""
+    match asked:
+        case ReplicaGets(gets=gets):
+            order = RequestOrder.PAXOS if gets and gets[0].ballot else RequestOrder.GET
+            return ReadNeeds(order, [(get.partition, get.key) for get in gets])
+        case ReplicaPuts(puts=puts):
+            order = RequestOrder.PAXOS if puts and puts[0].ballot else RequestOrder.MERGE
+            return ReadNeeds(order, [(p.partition, p.key) for p in puts if p.hinted_for is None])
+        case Chosen():
+            return ReadNeeds(RequestOrder.PAXOS, [each[:2] for each in asked.records])
+        case HandOff():
+            return ReadNeeds(RequestOrder.MERGE, [(asked.partition, asked.key)])
+        case RegionPuts():
+            return ReadNeeds(RequestOrder.MERGE, [row[:2] for row in asked.rows])
+        case Collect():
+            return ReadNeeds(RequestOrder.FENCE, [(asked.partition, row.key) for row in asked.rows])
+        case GetRecords() | InspectKeys():
+            keys = asked.keys[:RECORDS_MAX]
+            return ReadNeeds(RequestOrder.READ, [(asked.partition, key) for key in keys])
+        case ReadStates():
+            return ReadNeeds(RequestOrder.READ, asked.keys[:PAGE_KEYS_MAX])
+        case GetPage():
+            within, limit = keys_of(asked).after(asked.start), min(asked.limit, ROWS_MAX)
+            pages = [PageRead(Space.RECORDS, asked.partition, within, limit)]
+        case CountKeys():
+            within = ALL_KEYS.after(asked.start)
+            pages = [PageRead(Space.RECORDS, asked.partition, within, COUNTED_ROWS)]
+        case GetLogEntries():
+            pages = log.pages_after(asked.partition, asked.after)
+        case ListChanges():
+            pages = list(islice(_listed_pages(asked, log), LISTED_PARTITIONS_MAX))
+        case GetEntries():
+            pages = []  # Each of its reads depends on the previous read.
+        case _:
+            return ReadNeeds(RequestOrder.FENCE)
+    return ReadNeeds(RequestOrder.READ, (), pages)
+
+
+def _listed_pages(asked: ListChanges, log: EntryStore) -> Iterator[PageRead]:
+    offset, unscanned = asked.offset, set(asked.unscanned)
+    rows = min(asked.limit, PAGE_KEYS_MAX)
+    for partition, _, since in asked.partitions:
+        is_resumed = partition == offset.partition
+        if partition in unscanned:
+            within = with_prefix(asked.prefix).after(offset.key if is_resumed else b"")
+            yield PageRead(Space.RECORDS, partition, within, rows)
+            # The listing reaches later partitions only if partitions are small.
+            rows = max(SCANNED_ROWS, rows // 2)
+        else:
+            yield from log.pages_after(partition, max(since, offset.floor) if is_resumed else since)
