@@ -47,9 +47,8 @@ from dynamo_py.storage.engine import (
 )
 from dynamo_py.storage.engines.commit_log import CommitLog
 from dynamo_py.storage.engines.memtable import MISSING, Memtable, Missing
-from dynamo_py.storage.engines.scrub import WHOLE, TableScrub
+from dynamo_py.storage.engines.opening import open_tables
 from dynamo_py.storage.engines.sqlite import ROW_BYTES, SqliteTables
-from dynamo_py.storage.engines.sums import adding
 from dynamo_py.storage.overlay import cut, overlaid
 
 COUNTED_ROWS = {Space.RECORDS: 200, Space.HINTS: 25, Space.META: 25}
@@ -58,9 +57,6 @@ sample. For hints and metadata, only the size is estimated from the sample."""
 
 DROPPED_ROWS = 128
 """Number of rows removed from the memtable at a time. This blocks scans for about 0.1 ms."""
-
-IDLE_PAGES = 1024
-"""Minimum number of pages that one step of shrinking the file moves while there are no commits."""
 
 COMPACTING_LOG_BYTES_MAX = 16 * 1024 * 1024
 """Log size from which moving the log into the tables takes priority over compacting the file."""
@@ -102,15 +98,15 @@ class LoggedEngine:
         """The original number of rows in `_full`, and the number already moved to the tables."""
         self._is_compacting = False
         """Whether the next checkpoint steps compact the file instead of moving rows."""
-        self._shrunk_at = -1
-        """The sequence number at the last step that shrank the file, to detect an idle store."""
+        self._compacted_at = -1
+        """The sequence number at the last step of compacting, to detect an idle store."""
         with ExitStack() as opened:
-            self._tables = SqliteTables(path, opens_malformed=opens_malformed)
+            self._tables, self.scrub = open_tables(
+                Path(path), self._checkpoint_lock, opens_malformed=opens_malformed
+            )
             self._tables.is_replaced = lambda address: self._newer(*address) is not MISSING
             opened.callback(self._tables.close)
-            self.scrub = TableScrub(Path(path), self._tables, self._checkpoint_lock)
-            stored = self._tables.stats()
-            self._hints, self._hint_bytes = stored.hints, self._tables.hint_bytes
+            self._hints, self._hint_bytes = self._tables.total(Space.HINTS)
             self._sequence = self._tables.sequence
             self._log = CommitLog(Path(path), is_synced=durability == "commit")
             opened.callback(self._log.close)
@@ -123,7 +119,7 @@ class LoggedEngine:
             if self._log.complete_until is not None:
                 # A power failure may leave gaps among unsynced batches, even on an intact disk.
                 if durability == "commit" or self._sequence < self._tables.closed_at:
-                    self._tables.execute([(adding(1), (*WHOLE, self._log.lost_batches, 0))])
+                    self._tables.note_lost_batches(self._log.lost_batches)
                 # Empty the log now, because the numbers of its batches will be reused.
                 self._move_all()
                 self._tables.mark_closed(self._sequence)
@@ -140,7 +136,8 @@ class LoggedEngine:
 
     def allow_large_table(self) -> None:
         """Allow large values to be stored in a separate table, which release 0.1 cannot read."""
-        self._tables.allows_large_table = True
+        if isinstance(self._tables, SqliteTables):
+            self._tables.allows_large_table = True
 
     @property
     def durability(self) -> Durability:
@@ -153,6 +150,7 @@ class LoggedEngine:
             return DiskSpace.ALL  # The next commit will hit the same error, and report it.
         free_bytes = disk.f_bavail * disk.f_frsize
         reserve_bytes = min(RESERVE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 16)
+        more_bytes += self._tables.spare_bytes
         # The log's rows need the same space again in the tables, and so does the next segment.
         if free_bytes >= reserve_bytes + 2 * self._log.size_bytes + more_bytes:
             return DiskSpace.ALL
@@ -390,29 +388,18 @@ class LoggedEngine:
             self._moved_rows = 0
             with self._visibility_lock:
                 self._full = Memtable()
-            self._is_compacting = self._has_large_to_move or self._tables.should_shrink
+            self._is_compacting = self._tables.needs_compacting(has_room=self._has_room)
             return self._is_compacting
 
     @property
-    def _has_large_to_move(self) -> bool:
-        # A moved value takes twice its size on disk until its old pages are freed.
-        return self._tables.has_large_to_move and self.disk_space() is DiskSpace.ALL
+    def _has_room(self) -> bool:
+        return self.disk_space() is DiskSpace.ALL
 
     def _compact(self, rows: int) -> None:
-        """Run one step of compacting the SQLite file.
-
-        The first steps move large values that an earlier release stored inline into their own
-        table. Later steps return free pages to the file system.
-        """
-        if self._has_large_to_move:
-            self._tables.move_large(rows)
-        else:
-            is_idle = self._sequence == self._shrunk_at
-            self._shrunk_at = self._sequence
-            # Moving a page takes about as long as writing a row.
-            self._tables.shrink(max(rows, IDLE_PAGES) if is_idle else rows)
+        is_idle, self._compacted_at = self._sequence == self._compacted_at, self._sequence
+        self._tables.compact(rows, has_room=self._has_room, is_idle=is_idle)
         self._tables.checkpoint()
-        self._is_compacting = self._has_large_to_move or self._tables.should_shrink
+        self._is_compacting = self._tables.needs_compacting(has_room=self._has_room)
 
     def _set_full(self) -> None:
         """Hand the recent memtable to the next checkpoint, and start an empty recent memtable."""
@@ -436,8 +423,7 @@ class LoggedEngine:
         """Check the counts, for tests. This takes O(rows), and requires an empty log."""
         self._tables._check()
         assert not self._full.batches + self._recent.batches, "some is in the log"
-        stored = self._tables.stats()
-        assert (stored.hints, self._tables.hint_bytes) == (self._hints, self._hint_bytes)
+        assert self._tables.total(Space.HINTS) == (self._hints, self._hint_bytes)
         assert self._tables.sequence == self._sequence
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
 from typing import NamedTuple, Protocol, runtime_checkable
@@ -40,6 +40,7 @@ from dynamo_py.storage.engines.sqlite_file import (
     translated_in_use,
 )
 from dynamo_py.storage.engines.sums import LOST_BATCHES, NO_SPACE, SUMS_SCHEMA, adding
+from dynamo_py.storage.engines.tables import SortedTables
 
 PART_ROWS = 8
 """Number of rows that take about as long to verify as starting and finishing a part."""
@@ -114,6 +115,13 @@ class PartScrub(Protocol):
         """Make the sums match a part."""
 
 
+class FollowingScrub(PartScrub, Protocol):
+    """A scrub of tables that checkpoints change between its steps."""
+
+    def following(self, changes: Sequence[RowChange]) -> AbstractContextManager[None]:
+        """Account for the changes that are applied within the block."""
+
+
 @runtime_checkable
 class ScrubbedEngine(Protocol):
     """An engine whose rows are in pages that can be damaged."""
@@ -121,7 +129,7 @@ class ScrubbedEngine(Protocol):
     scrub: PartScrub
 
 
-class _Scan:
+class ScrubPosition:
     """The progress through one part."""
 
     def __init__(self, part: StorePart) -> None:
@@ -132,6 +140,17 @@ class _Scan:
         self.excess = 0
         """How far the stored checksums of the bad rows exceed the checksums of their contents."""
 
+    def follow(self, changes: Sequence[RowChange], tables: SortedTables) -> None:
+        """Count the changes to rows that have been passed, before ``tables`` applies them."""
+        for change in changes:
+            address = change.space, change.partition, change.key
+            if address[:2] == self.part and change.key <= self.last_key:
+                if (old := tables.stored_checksum(*address)) is not None:
+                    self.rows, self.checksums = self.rows - 1, self.checksums - old
+                if change.value is not None:
+                    self.rows += 1
+                    self.checksums += checksum(*address, change.value)
+
 
 class TableScrub:
     """Scrubs the tables of one engine. Its methods raise `StorageError` unless it means damage."""
@@ -140,7 +159,7 @@ class TableScrub:
         self._path = path.absolute()  # Each step opens it, and the program may change directory.
         self._tables = tables
         self._lock = checkpoint_lock
-        self._scan: _Scan | None = None
+        self._scan: ScrubPosition | None = None
         self._left = 0
         """The number of small rows that the current step may still read."""
         self._surplus: dict[StorePart, tuple[int, int]] = {}
@@ -223,7 +242,7 @@ class TableScrub:
     def _continue(self, reader: sqlite3.Connection, part: StorePart) -> Integrity | None:
         """Verify more rows of a part. Return None if some remain."""
         if self._scan is None or self._scan.part != part:
-            self._scan = _Scan(part)
+            self._scan = ScrubPosition(part)
         scan, space = self._scan, Space(part.space)
         previous_key = scan.last_key
         for row in reader.execute(ROWS_AFTER[space], (part.partition, scan.last_key)):
@@ -260,7 +279,7 @@ class TableScrub:
         # A malformed index or change log stays in use, because its unreadable pages raise errors.
         return Integrity.DIFFERS if part.space == Space.META else Integrity.MALFORMED
 
-    def _compare(self, reader: sqlite3.Connection, scan: _Scan) -> Integrity:
+    def _compare(self, reader: sqlite3.Connection, scan: ScrubPosition) -> Integrity:
         query = f"SELECT coalesce(rows | 0, 0), coalesce(checksums | 0, 0) FROM sums {_OF_PART}"
         rows, checksums = reader.execute(query, scan.part).fetchone() or (0, 0)
         self._surplus.pop(scan.part, None)
@@ -295,15 +314,8 @@ class TableScrub:
         The caller must hold the checkpoint lock.
         """
         scan, self._scan = self._scan, None  # After a failure, the part starts again.
-        for change in changes if scan else ():
-            assert scan is not None
-            address = change.space, change.partition, change.key
-            if address[:2] == scan.part and change.key <= scan.last_key:
-                if (old := self._tables.stored_checksum(*address)) is not None:
-                    scan.rows, scan.checksums = scan.rows - 1, scan.checksums - old
-                if change.value is not None:
-                    scan.rows += 1
-                    scan.checksums += checksum(*address, change.value)
+        if scan is not None:
+            scan.follow(changes, self._tables)
         yield
         self._scan = scan
 

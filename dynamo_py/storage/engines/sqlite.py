@@ -70,12 +70,15 @@ from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
 from dynamo_py.storage.engines.sums import (
     CLAIM_WRITES,
     COUNT_CHANGE,
+    LOST_BATCHES,
     MARK_CLOSED,
+    NO_SPACE,
     STORED_CHECKSUM,
     SUMS_SCHEMA,
     adding,
     prepare_sums,
 )
+from dynamo_py.storage.engines.tables import estimated_stats
 
 CHANGES_PER_STATEMENT_MAX = 4096
 """Maximum number of changes per statement. Each needs 5 of the 32,766 variables SQLite allows."""
@@ -99,6 +102,8 @@ With 8 KiB pages, SQLite keeps a row of up to 2,030 bytes, including its key, in
 ROW_BYTES = 1024
 """Number of value bytes that take about as long to write as one additional row."""
 
+IDLE_PAGES = 1024
+"""Minimum number of pages that one step of shrinking the file moves while there are no commits."""
 FREE_PAGES = 128
 """Number of free pages that the file keeps for reuse, in addition to an eighth of all its pages."""
 
@@ -298,6 +303,9 @@ class SqliteTables:
     to another program or has an unsupported format. In both cases, the file is left unchanged.
     """
 
+    spare_bytes = 0
+    """SQLite changes its file in place, so it needs no space to reorganize it."""
+
     def __init__(self, path: Path | str, *, opens_malformed: bool = False) -> None:
         self._path = Path(path)
         self._pool = ReaderPool(self._path)
@@ -350,11 +358,6 @@ class SqliteTables:
         """Return the recorded number of rows in a space, and the size of their keys and values."""
         totals = self._totals()
         return totals.rows[space], totals.bytes[space]
-
-    @property
-    def hint_bytes(self) -> int:
-        """The total size of the hints in the tables. See `Engine.hint_bytes`."""
-        return self._totals().bytes[Space.HINTS]
 
     # --- reading: the event loop's thread -------------------------------------------------
 
@@ -575,32 +578,17 @@ class SqliteTables:
     def stats_after(
         self, changes: Sequence[RowChange], weights: Mapping[Space, float]
     ) -> EngineStats:
-        """Estimate the result of `stats` after a set of changes, of which ``changes`` is a sample.
-
-        ``weights`` gives, for each space, the number of changes that one sampled change represents.
-        """
+        """Estimate the result of `stats` after a set of changes. See `estimated_stats`."""
         lengths = [(_LENGTH[change.space], (change.partition, change.key)) for change in changes]
         # Use one snapshot, because a checkpoint may be writing these changes concurrently.
         found = self._reader.each_row([*((_TOTAL, (space.value,)) for space in Space), *lengths])
-        rows, sizes = {}, {}
+        totals = {}
         for space, total in zip(Space, found, strict=False):
             if total is None or not (type(total[0]) is type(total[1]) is int):
                 raise marked_damage(self._path, "one of its totals is lost")
-            rows[space], sizes[space] = total
-        for change, held in zip(changes, found[len(Space) :], strict=True):
-            weight = weights[change.space]
-            if held is not None:
-                rows[change.space] -= weight
-                sizes[change.space] -= weight * (len(change.key) + held[0])
-            if change.value is not None:
-                rows[change.space] += weight
-                sizes[change.space] += weight * (len(change.key) + len(change.value))
-        # A sample with many deletes can represent more rows than exist.
-        return EngineStats(
-            records=max(0, round(rows[Space.RECORDS])),
-            hints=max(0, round(rows[Space.HINTS])),
-            bytes=max(0, round(sum(sizes.values()))),
-        )
+            totals[space] = total
+        held_bytes = [row[0] if row else None for row in found[len(Space) :]]
+        return estimated_stats(totals, changes, held_bytes, weights)
 
     def _totals(self) -> _Totals:
         """Return the cached totals, after rereading them if a batch has changed them."""
@@ -811,6 +799,10 @@ class SqliteTables:
         if sequence != self.closed_at:
             self.execute([(statement, (sequence,)) for statement in MARK_CLOSED])
 
+    def note_lost_batches(self, count: int) -> None:
+        """Record that the commit log has lost batches, for the scrub to report."""
+        self.execute([(adding(1), (NO_SPACE, LOST_BATCHES, count, 0))])
+
     def execute(self, statements: Sequence[tuple[str, Sequence[object]]]) -> None:
         """Run statements that change only the totals and the sums, in one transaction."""
         with self._transaction():
@@ -844,6 +836,18 @@ class SqliteTables:
             # Any other mode would wait for that program, which could be an hour-long backup.
             self._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         self._pool.wait_for_reads()  # Later reads ignore the log, so the next write can reset it.
+
+    def needs_compacting(self, *, has_room: bool) -> bool:
+        """Return whether `compact` has work."""
+        return (self.has_large_to_move and has_room) or self.should_shrink
+
+    def compact(self, rows: int, *, has_room: bool, is_idle: bool) -> None:
+        """Run one step of `move_large`, or of `shrink` if no value can be moved."""
+        # A moved value takes twice its size on disk until its old pages are freed.
+        if self.has_large_to_move and has_room:
+            self.move_large(rows)
+        else:  # Moving a page takes about as long as writing a row.
+            self.shrink(max(rows, IDLE_PAGES) if is_idle else rows)
 
     @property
     def should_shrink(self) -> bool:

@@ -1,0 +1,95 @@
+"""Fills the tables of a stopped node with small records, many times faster than puts would.
+
+Start the node once, so that it founds or joins its cluster, and stop it. Then call `fill`. The key
+with a given number is `key_of(number)`, and its value is `value_of(number)`. Nodes that are filled
+with the same arguments have identical records. The change log and the indexes get no entries.
+"""
+
+from __future__ import annotations
+
+import random
+from array import array
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from dynamo_py.causality.codec import encode_record
+from dynamo_py.causality.hlc import timestamp_at
+from dynamo_py.causality.siblings import Record, Sibling
+from dynamo_py.causality.version_vector import Dot, VersionVector
+from dynamo_py.storage.directory import DATABASE_FILE
+from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engines.sqlite import CHANGES_PER_STATEMENT_MAX, SqliteTables
+from ring.hashing import partitions_of
+
+BUCKET = "bench"
+VALUE_BYTES = 100
+HASHED_KEYS = 250_000
+"""Number of keys that are assigned to their partitions in memory at a time."""
+
+_KEY = "k%09d"
+_OFFSETS = 1_000_003
+_NOISE = random.Random(0).randbytes(_OFFSETS + VALUE_BYTES)
+"""The source of the values, which must not be compressible."""
+
+
+def key_of(number: int) -> str:
+    """Return the key with this number."""
+    return _KEY % number
+
+
+def value_of(number: int) -> bytes:
+    """Return the value that `fill` gives the key with this number."""
+    start = number * 7919 % _OFFSETS
+    return _NOISE[start : start + VALUE_BYTES]
+
+
+def fill(
+    directory: Path,
+    keys: int,
+    *,
+    bucket: str = BUCKET,
+    partitions: int = 256,
+    only: Iterable[int] | None = None,
+) -> None:
+    """Store the keys numbered from 0 to ``keys - 1``, or ``only`` those in certain partitions."""
+    pattern = f"{bucket}\0{_KEY}".encode()
+    dot = Dot(2**62 + 1, 1, 1)
+    sibling = Sibling(dot, value_of(0), timestamp_at(1_750_000_000_000), b"filled directly.")
+    before, after = encode_record(Record(VersionVector((dot,)), (sibling,))).split(value_of(0))
+    space = Space.RECORDS
+    with (
+        TemporaryDirectory(dir=directory.parent) as lists,
+        closing(SqliteTables(directory / DATABASE_FILE)) as tables,
+    ):
+        _list_by_partition(Path(lists), pattern, keys, partitions)
+        for partition in range(partitions) if only is None else sorted(only):
+            for numbers in _listed(Path(lists, str(partition))):
+                tables.apply(
+                    [
+                        RowChange(space, partition, pattern % n, before + value_of(n) + after)
+                        for n in numbers
+                    ]
+                )
+            tables.checkpoint()
+        tables.sync()
+
+
+def _list_by_partition(lists: Path, pattern: bytes, keys: int, partitions: int) -> None:
+    """Write the numbers of each partition's keys to a file, in order."""
+    for first in range(0, max(1, keys), HASHED_KEYS):
+        numbers = range(first, min(keys, first + HASHED_KEYS))
+        found = [array("I") for _ in range(partitions)]
+        hashed = partitions_of([pattern % number for number in numbers], partitions)
+        for number, partition in zip(numbers, hashed, strict=True):
+            found[partition].append(number)
+        for partition, its_numbers in enumerate(found):
+            with (lists / str(partition)).open("ab") as file:
+                its_numbers.tofile(file)
+
+
+def _listed(path: Path) -> Iterator[array[int]]:
+    with path.open("rb") as file:
+        while content := file.read(array("I").itemsize * CHANGES_PER_STATEMENT_MAX):
+            yield array("I", content)
