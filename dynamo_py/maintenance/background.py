@@ -20,7 +20,7 @@ from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.maintenance.anti_entropy.scheduler import ExchangeScheduler
-from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
+from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder, save_trees
 from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.change_log.trimming import LogTrimmer
 from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
@@ -225,6 +225,7 @@ class Background:
             ("bootstrap", self.bootstrap.run),
             ("hash trees", self.tree_builder.run),
             ("renewal of hash trees", self.tree_builder.renew),
+            ("saving of hash trees", partial(save_trees, self._copies.saved_trees)),
             ("digests of ranges", self.tree_builder.read_ranges),
             ("leaf reader", self.leaf_reader.run),
             ("anti-entropy", self.exchange_scheduler.run),

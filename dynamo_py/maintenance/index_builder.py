@@ -2,6 +2,7 @@
 
 *Building* adds the entries for records that were written before their field was indexed. *Sweeping*
 removes the entries that no longer match a record. Both read one page of rows per throttle permit.
+After an index was removed, the sweep reads only the entries of that index.
 
 If a `find` needs an index that is not complete yet, building bypasses the throttle, because that
 `find` waits for the build.
@@ -20,12 +21,13 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.maintenance.pages import Pages
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
-from dynamo_py.replica.index.index import ENTRIES, key_of_row, marker_of
+from dynamo_py.replica.index.index import ENTRIES, key_of_row, marker_of, rows_of_part
 from dynamo_py.replica.index.index_parts import COMPLETE, IndexParts
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, Space, with_prefix
 from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.terms import HEADER_INDEX
 
 PAGE_ROWS = 100
 """Number of records read, or of index entries checked against their records, per throttle
@@ -109,8 +111,24 @@ class IndexBuilder:
 
     async def _sweep(self) -> None:
         """Remove the index entries that no longer match their records."""
+        dropped = self._parts.dropped
+        if not dropped:
+            await self._sweep_range(ALL_KEYS, is_unused=False)
+        for bucket, name in dropped:
+            # The index may exist again, or share its entries with an HTTP header of the same name.
+            is_used = (bucket, name) in self._parts.parts or name.startswith(HEADER_INDEX)
+            for within in rows_of_part((bucket, name)):
+                await self._sweep_range(within, is_unused=not is_used)
+            markers = with_prefix(marker_of(bucket.encode() + SEPARATOR))
+            await self._sweep_range(markers, is_unused=False)
+        if not self._changed.is_set() and self._parts.dropped == dropped:
+            self._is_repairing = False
+            self._parts.mark_swept()
+
+    async def _sweep_range(self, within: KeyRange, *, is_unused: bool) -> None:
+        """Sweep a range of entries. If it ``is_unused``, remove them without reading records."""
         copies = self._copies
-        read = partial(copies.store.scan, Space.META, ENTRIES, limit=PAGE_ROWS)
+        read = partial(copies.store.scan, Space.META, ENTRIES, limit=PAGE_ROWS, within=within)
         known: dict[bytes, _ExpectedEntries] = {}
         has_removed = False
         async for page in Pages(self._permit, read):
@@ -122,6 +140,9 @@ class IndexBuilder:
             before, known = known, {}
             changes: list[RowChange] = []
             for row in (*(key for key, _ in page.rows), *page.damaged_keys):
+                if is_unused:
+                    changes.append(RowChange(Space.META, ENTRIES, row, None))
+                    continue
                 key = key_of_row(row)
                 if key not in known:
                     known[key] = self._expected_entries(key, before.get(key))
@@ -136,9 +157,6 @@ class IndexBuilder:
         if has_removed:
             # After a downgrade, release 0.3 does not rebuild an entry whose removal is in the log.
             copies.store.start_checkpoint()
-        if not self._changed.is_set():
-            self._is_repairing = False
-            self._parts.mark_swept()
 
     def _expected_entries(self, key: bytes, earlier: _ExpectedEntries | None) -> _ExpectedEntries:
         """Return a key's correct index entries, reusing ``earlier`` if the record is unchanged."""

@@ -3,9 +3,9 @@
 Every write adds to its bucket's growth. Sizes are kept by partition: a partition is counted once,
 page by page, and a write updates the count if the pages have already passed its key.
 
-A cluster member counts the pages from which it builds its Merkle trees, so it knows all partitions
-without reading anything twice. A single node has no trees. When it is first asked, it reads a
-bounded sample of whole partitions, and assumes that the others are alike.
+A cluster member counts the pages from which it builds its Merkle trees, and saves the sizes with
+the trees. A single node has no trees. When it is first asked, it reads a bounded sample of whole
+partitions, and assumes that the others are alike.
 """
 
 from __future__ import annotations
@@ -89,6 +89,18 @@ class BucketMeter:
             for key, record in page.rows:
                 _add(counted.sizes, key.partition(SEPARATOR)[0], len(key) + len(record))
             counted.cursor = page.next_start
+
+    def of_partition(self, partition: int) -> dict[bytes, int] | None:
+        """Return the sizes of the buckets in a partition, or None if it is not fully counted."""
+        return self._partitions[partition].sizes if self._cursor(partition) is None else None
+
+    def restore(
+        self, partition: int, sizes: dict[bytes, int], growth: Iterable[tuple[bytes, int]]
+    ) -> None:
+        """Resume from a result of `of_partition`, and the bytes that keys have gained since."""
+        self._partitions[partition] = _Partition(None, sizes)
+        for key, added in growth:
+            _add(sizes, key.partition(SEPARATOR)[0], added)
 
     def reset(self) -> None:
         """Discard the sizes. Call this if records may have changed without `note_changes`."""

@@ -20,6 +20,7 @@ from dynamo_py.replica.store import PROPOSAL
 from dynamo_py.replica.tombstones.collection_candidates import is_gone_at
 from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.tombstones.inspections import Inspections
+from dynamo_py.replica.trees.saved_trees import SavedTrees
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.environment import Environment
@@ -90,7 +91,7 @@ class StoredCopies:
             before_fields=storage.allow_fields,
         )
         self._report_reads_to_trees()
-        self.trees.on_page.subscribe(self.replica.bucket_sizes.count_page)
+        self.saved_trees = SavedTrees(self.store, self.trees, self.replica.bucket_sizes)
         self.change_log = self._open_change_log(clock)
         self.replica.records.is_alone = True  # Until the node learns of another member.
         if config.peer_listen is None:
@@ -159,6 +160,7 @@ class StoredCopies:
     def _report_reads_to_trees(self) -> None:
         self.replica.on_unreadable.subscribe(self.trees.damage_found)
         self.replica.on_scanned.subscribe(self.trees.add_recovered)
+        self.trees.on_page.subscribe(self.replica.bucket_sizes.count_page)
 
     def _is_delete(self, change: RowChange) -> bool:
         """Return whether a change is still accepted when the disk is nearly full.
@@ -180,5 +182,6 @@ class StoredCopies:
 
     def _check(self) -> None:
         self.change_log._check()
+        self.saved_trees._check()
         for each in (self.store, self.replica, self.trees, self.inspections, self.due):
             each._check()

@@ -60,6 +60,8 @@ class PendingChanges:
 
     def __init__(self) -> None:
         self._batches: deque[PendingBatch] = deque()
+        self._dropped = 0
+        """The number of batches that have left the queue."""
         self.size_bytes = 0
         """An upper bound on the size of all batches. A row that changed twice counts twice."""
 
@@ -96,6 +98,10 @@ class PendingChanges:
         batches = self._batches
         return len(batches) > 1 or (bool(batches) and bool(batches[0].callbacks))
 
+    def serials(self) -> range:
+        """Return the serial numbers of the batches, which count all batches that were queued."""
+        return range(self._dropped, self._dropped + len(self._batches))
+
     @property
     def oldest(self) -> PendingBatch:
         """The batch that is in flight, or will be committed next. The queue must not be empty."""
@@ -113,12 +119,14 @@ class PendingChanges:
         assert batch is self._batches[0]
         assert batch.is_in_flight
         self._batches.popleft()
+        self._dropped += 1
         self.size_bytes -= batch.size_bytes
 
     def drop_all(self) -> list[PendingBatch]:
         """Remove all batches, and return them, oldest first."""
         dropped = list(self._batches)
         self._batches.clear()
+        self._dropped += len(dropped)
         self.size_bytes = 0
         return dropped
 

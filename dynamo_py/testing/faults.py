@@ -582,7 +582,7 @@ def rot(injector: FaultInjector) -> Course:
     space, partition, key = row
     yield f"rot: {host.name}, {space.name.lower()} {partition} {key!r}"
     if host.node is not None:
-        # Make the node rebuild its Merkle trees, as after a restart, which detects damaged records.
+        # Make the node rebuild its Merkle trees, as it does weekly, which detects damaged records.
         host.node.trees.mark_all_dirty()
 
 

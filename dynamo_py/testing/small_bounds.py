@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 
-SMALL_BOUNDS: dict[str, dict[str, int]] = {
+SMALL_BOUNDS: dict[str, dict[str, float]] = {
     "config": {"LARGE_VALUE_BYTES": 2048},
     "client.routing.bulk": {"VALUES_MAX": 3},
     "client.scans.finding": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
@@ -41,8 +41,15 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "replica.change_log.rows": {"PACKED_ENTRIES": 2},
     "replica.hints": {"COUNT_ROWS": 2},
     "replica.index.index": {"ENTRIES_MAX": 1, "OVERSIZED_KEYS_MAX": 4, "OVERSIZED_BYTES_MAX": 400},
-    "replica.trees.range_digests": {"RANGE_KEYS": 2, "LARGE_REPLICA_KEYS": 6, "RANGES_MAX": 3},
+    "replica.trees.range_digests": {"RANGE_KEYS": 2, "SPAN_PARTS": 2, "RANGES_MAX": 3},
     "replica.replica": {"LOOKED_UP_TOGETHER": 2},
+    "replica.trees.saved_trees": {
+        "SAVED_KEYS_MIN": 1,
+        "JOURNAL_BYTES": 0,
+        "IMAGE_SHARE": 0.02,
+        "STEP_ROWS": 3,
+    },
+    "replica.trees.tree_journal": {"HEAD_EDITS_MAX": 2, "READ_ROWS": 3},
     "replica.trees.trees": {"PAGE_ROWS": 3},
     "server.peers.exchange_requests": {"RECORDS_BYTES_MAX": 100},
     "storage.pending": {"BATCH_CHANGES_MAX": 2},
@@ -55,11 +62,12 @@ SMALL_CACHE = {
     "storage.prefetch": {"WARM_RECORDS": 8, "WARM_PAGES": 2},
 }
 """The overrides with which a node caches only five records, and soon stops prefetching."""
+SAVED_TREES = {"replica.trees.saved_trees": {"SAVED_KEYS_MIN": 1}}
+"""Makes nodes save the Merkle trees of tiny replicas, as they do for large replicas."""
 _IMPORTED = {
     "LARGE_VALUE_BYTES",
     "BATCH_BYTES_MAX",
     "RANGE_KEYS",
-    "LARGE_REPLICA_KEYS",
     "RANGES_MAX",
 }
 """The constants that other modules import by name, so that they must be overridden there too."""

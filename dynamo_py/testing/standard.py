@@ -14,7 +14,7 @@ invariants. The `StandardRun` determines everything, so the same parameters give
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeAlias
@@ -57,7 +57,7 @@ from dynamo_py.testing.region_loss import RegionLoss
 from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation
-from dynamo_py.testing.small_bounds import SMALL_CACHE, small_bounds
+from dynamo_py.testing.small_bounds import SAVED_TREES, SMALL_CACHE, small_bounds
 from dynamo_py.testing.topology import (
     FIXED,
     MIXED,
@@ -164,7 +164,7 @@ def run_standard(run: StandardRun) -> Report:
     chosen = MIXES.get(run.workloads)
     mix = chosen() if chosen else standard_mix(data_types=has_data_types)
     with (
-        small_bounds() if SMALL in kinds else nullcontext(),
+        small_bounds() if SMALL in kinds else small_bounds(SAVED_TREES),
         small_bounds(SMALL_CACHE if READS in kinds else {}),
     ):
         return sim.run(lambda _: _Execution(sim, run, kinds, mix, conditions, topology).run_all())

@@ -80,6 +80,8 @@ LEVEL_WITH_SCRUBS = 4
 """The first level at which nodes verify their stored data."""
 LEVEL_WITH_VITALS = 4
 """The first level at which nodes probe their disks and links."""
+LEVEL_WITH_SPANS = 4
+"""The first level at which anti-entropy compares spans of key ranges, from wide to narrow."""
 UNKNOWN_LEVEL = -1
 """The placeholder level for a member that has not been up since this node started."""
 

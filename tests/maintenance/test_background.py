@@ -17,6 +17,7 @@ from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.tombstones.due_index import DueIndex
+from dynamo_py.replica.trees.saved_trees import SavedTrees
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.loop.signal import Signal
@@ -62,6 +63,7 @@ class World:
             store=store,
             replica=replica,
             trees=self.trees,
+            saved_trees=SavedTrees(store, self.trees, replica.bucket_sizes),
             due=DueIndex(store, after_s=0),
             index=empty_index(store),
             change_log=ChangeLog(store, hybrid_now=int, wall_ms=int),

@@ -48,7 +48,7 @@ BUDGET = {
     "get": 260,
     "overwrite": 742,
     "put with a ttl": 753,
-    "concurrent puts": 4800,
+    "concurrent puts": 4300,
     "concurrent gets": 2825,
 }
 """The most calls that each operation may take. The last two are for `TOGETHER` requests."""

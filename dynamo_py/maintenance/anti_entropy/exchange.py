@@ -7,17 +7,17 @@ The node that starts the exchange does all the work, and the peer only answers r
 2. Compare the inner hashes, and then the leaves below the inner hashes that differ.
 3. Wait for `SETTLE_S`, and compare the leaves again if a root has changed meanwhile. A write in
    flight makes two replicas differ for a moment.
-4. Send the digests of this node's records in the leaves that differ, one key range at a time. The
+4. Find the key ranges that differ, so that neither replica has to be read in full
+   (`dynamo_py.replica.trees.range_digests`).
+5. For each of these ranges, send the digests of this node's records in the leaves that differ. The
    peer lists its records that match none of these digests.
-5. Fetch the records for which this node is behind, and push the records for which the peer is
+6. Fetch the records for which this node is behind, and push the records for which the peer is
    behind. `dynamo_py.replica.trees.repair_plan` decides the direction for each record.
 
-The traffic therefore grows with the size of the difference, not with the size of the partition
-(docs/design/anti-entropy.md; DeCandia et al. 2007, section 4.7).
+The traffic therefore grows with the size of the difference, and only with the logarithm of the size
+of the partition (docs/design/anti-entropy.md; DeCandia et al. 2007, section 4.7).
 
-There are two special cases. Large replicas compare digests of key ranges instead of leaves, so that
-neither replica has to be read in full (`dynamo_py.replica.trees.range_digests`). An empty replica
-skips steps 2 to 5, and copies the peer's records page by page.
+An empty replica skips steps 2 to 6, and copies the peer's records page by page.
 
 When `AntiEntropy.exchange` returns, all fetched records are committed on this node and all pushed
 records are committed on the peer, except for the records that it counts as failed. If it raises,
@@ -38,7 +38,7 @@ from dynamo_py.causality.hlc import AHEAD_MS_MAX
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import Damaged, NodeUnavailable, StorageError
+from dynamo_py.errors import Damaged, NodeUnavailable, ProtocolError, StorageError
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafRange, read_leaves
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.peer_calls import ANSWER_S, M, ask, send, wait_reply
@@ -50,23 +50,25 @@ from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.trees.hash_tree import FANOUT, LEAVES, digest_of
 from dynamo_py.replica.trees.range_digests import (
-    LARGE_REPLICA_KEYS,
     RANGES_MAX,
     KeysAfter,
     adjoined,
     differing_ranges,
+    differing_spans,
+    overlapping,
 )
 from dynamo_py.replica.trees.repair_plan import differing, newest_ms, plan_repair, reused_dots
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import HEAD
-from dynamo_py.wire.levels import LEVEL_WITH_RANGE_SUMS, UNKNOWN_LEVEL
+from dynamo_py.wire.levels import LEVEL_WITH_RANGE_SUMS, LEVEL_WITH_SPANS, UNKNOWN_LEVEL
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.anti_entropy import (
     GetLeaves,
     GetRangeSums,
     GetRecords,
     GetRoots,
+    GetSpanSums,
     GetTree,
     LeafRow,
     Leaves,
@@ -75,6 +77,7 @@ from dynamo_py.wire.peer.anti_entropy import (
     RangeSums,
     Records,
     Roots,
+    SpanSums,
     TreeHashes,
 )
 from dynamo_py.wire.peer.replicas import (
@@ -123,7 +126,7 @@ records. Together they keep one step to a millisecond or two."""
 
 SMALL_RECORDS = 256
 """A replica with at most this many records sends all its record digests (2 KiB) instead of
-descending the Merkle tree. It skips steps 2 and 3 of the exchange."""
+descending the Merkle tree. It skips steps 2 to 4 of the exchange."""
 
 _TREE_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 1.0, 1.0)
 """Pauses between retries of a `GetTree` request while the peer is building its tree."""
@@ -345,8 +348,6 @@ class _Exchange:
             elif records <= SMALL_RECORDS:
                 if not (self._is_settling and await self._becomes_equal(size_bytes)):
                     await self._repair_leaves([])
-            elif records >= LARGE_REPLICA_KEYS and self._peer_level >= LEVEL_WITH_RANGE_SUMS:
-                await self._repair_ranges(roots)
             else:
                 inner = await self._differing_children(0, [0])
                 if inner:
@@ -378,14 +379,19 @@ class _Exchange:
     async def _repair_below(self, inner: list[int], roots: tuple[int, int | None]) -> None:
         """Repair the leaves that differ below these inner nodes."""
         leaves = await self._differing_children(1, inner)
-        if (
-            leaves
-            and len(leaves) <= (REMOTE_SETTLING_MAX if self._puller else FANOUT)
-            and self._is_settling
-        ):
+        is_few = len(leaves) <= (REMOTE_SETTLING_MAX if self._puller else FANOUT)
+        if leaves and is_few and self._is_settling:
             leaves = await self._still_differing(leaves, roots)
-        if leaves:
-            await self._repair_leaves(leaves)
+        if not leaves:
+            return
+        ranges = await self._differing_ranges()
+        if len(ranges) > (len(leaves) if is_few else 1) and self._is_settling:
+            await trio.sleep(SETTLE_S)
+            if await self._roots() != roots:  # See `_still_differing`.
+                ranges = overlapping(ranges, await self._differing_ranges())
+        for start, end in adjoined(ranges):
+            # A long list of leaves would take more bytes than the digests that it saves.
+            await self._repair_leaves(leaves if len(leaves) <= LEAVES // 2 else [], start, end)
 
     async def _differing_children(self, level: int, indices: list[int]) -> list[int]:
         """Return the children of the nodes ``indices`` on ``level`` that differ in the trees."""
@@ -424,18 +430,38 @@ class _Exchange:
                 break
         return leaves
 
-    async def _repair_ranges(self, roots: tuple[int, int | None]) -> None:
-        """Repair each key range that differs separately, so that no replica is read in full."""
-        ranges = await self._differing_ranges()
-        if ranges and self._is_settling:
-            await trio.sleep(SETTLE_S)
-            if await self._roots() != roots:  # See `_still_differing`.
-                again = await self._differing_ranges()
-                ranges = [each for each in ranges if each in again]
-        for start, end in adjoined(ranges):
-            await self._repair_leaves([], start, end)
+    # --- finding the key ranges that differ -----------------------------------------------------
 
     async def _differing_ranges(self) -> list[KeysAfter]:
+        """Return sorted key ranges that contain all differences."""
+        if self._peer_level >= LEVEL_WITH_SPANS:
+            return await self._narrowed((b"", None))
+        if self._peer_level >= LEVEL_WITH_RANGE_SUMS:
+            return await self._differing_among_all()
+        return [(b"", None)]
+
+    async def _narrowed(self, span: KeysAfter) -> list[KeysAfter]:
+        """Return the narrowest parts of a differing span that both replicas can compare."""
+        builder = self._anti_entropy.tree_builder
+        bounds = (await builder.wait_ranges(self._partition)).divide(span)
+        if bounds == list(span):
+            return [span]
+
+        async def ask_digests() -> list[int | None]:
+            message = GetSpanSums(self._partition, self._placement_digest, bounds)
+            return (await self._ask(message, SpanSums)).digests
+
+        theirs = await self._retry_until_built(ask_digests)
+        if len(theirs) != len(bounds):
+            raise ProtocolError(f"expected {len(bounds)} digests, received {len(theirs)}")
+        mine = (await builder.wait_ranges(self._partition)).digests_until(bounds)
+        parts = differing_spans(bounds, mine, theirs)
+        if parts == [span]:
+            return parts
+        return [each for part in parts for each in await self._narrowed(part)]
+
+    async def _differing_among_all(self) -> list[KeysAfter]:
+        """Compare the digests of all ranges, with a peer of release 0.3 or 0.4."""
         found = []
         start: bytes | None = b""
         while start is not None:
@@ -445,9 +471,8 @@ class _Exchange:
                 return (await self._ask(message, RangeSums)).ranges
 
             theirs = await self._retry_until_built(ask_ranges)
-            await self._anti_entropy.tree_builder.wait_built(self._partition)
-            mine = self._anti_entropy.tree_builder.trees.ranges(self._partition, start, RANGES_MAX)
-            differing, start = differing_ranges(mine, theirs, start)
+            mine = await self._anti_entropy.tree_builder.wait_ranges(self._partition)
+            differing, start = differing_ranges(mine.page(start, RANGES_MAX), theirs, start)
             found += differing
         return found
 

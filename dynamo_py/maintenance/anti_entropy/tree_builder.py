@@ -5,7 +5,10 @@ from __future__ import annotations
 import trio
 
 from dynamo_py.maintenance.throttle import Throttle
+from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.trees.hash_tree import HashTree
+from dynamo_py.replica.trees.range_digests import RangeDigests
+from dynamo_py.replica.trees.saved_trees import SavedTrees
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.loop.signal import Signal
 
@@ -15,6 +18,20 @@ RENEW_S = 7 * 24 * 3600.0
 RANGES_S = 5.0
 """Interval between checks for key ranges that writes have split, and whose digests must be
 recomputed. Because of the delay, many writes to one range cost only one scan."""
+
+SAVE_S = 2.0
+"""Interval between checks for trees that should be saved."""
+
+
+async def save_trees(saved: SavedTrees) -> None:
+    """Save new trees and keep their journal short, until cancelled.
+
+    Like a checkpoint, this has to keep up with the writes, so it does not wait for the throttle.
+    """
+    while True:
+        await trio.sleep(SAVE_S)
+        while saved.step((commits := Commits()).add()):
+            await commits.wait()
 
 
 class TreeBuilder:
@@ -70,3 +87,8 @@ class TreeBuilder:
         while (tree := self.trees.tree(partition)) is None:
             await self._built.wait()
         return tree
+
+    async def wait_ranges(self, partition: int) -> RangeDigests:
+        """Like `wait_built`, but return the partition's range digests."""
+        await self.wait_built(partition)
+        return self.trees.by_partition[partition].ranges

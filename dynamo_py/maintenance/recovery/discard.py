@@ -18,7 +18,6 @@ import trio
 from dynamo_py.maintenance.pages import Pages
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
-from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.strong.proposals import Proposals
@@ -44,7 +43,7 @@ async def discard_all(
             for partition in range(partitions):
                 if space is Space.HINTS or partition not in kept:
                     proposals.drop(partition)
-                    discarded += await _discard(copies.store, space, partition)
+                    discarded += await _discard(copies, space, partition)
     finally:
         copies.index.parts.mark_stale()
         copies.due.rebuild()
@@ -53,11 +52,12 @@ async def discard_all(
     return discarded
 
 
-async def _discard(store: RowStore, space: Space, partition: int) -> int:
-    discarded = 0
+async def _discard(copies: StoredCopies, space: Space, partition: int) -> int:
+    store, discarded = copies.store, 0
     read = partial(store.scan, space, partition, limit=PAGE_ROWS)
     async for page in Pages(trio.lowlevel.checkpoint, read):
         keys = [*(key for key, _ in page.rows), *page.damaged_keys]
         discarded += len(keys)
+        copies.trees.mark_dirty(partition)  # A crash must not leave a saved tree with these keys.
         await commit(store, [RowChange(space, partition, key, None) for key in keys])
     return discarded

@@ -6,6 +6,7 @@
     secondary index     no replica is in sync                  the index is built again
     change log          no replica is in sync                  the log starts again
     due index           unaffected                             the index is built again
+    saved hash trees    unaffected                             the trees are saved again
     other metadata      the replica is not in sync             the replica bootstraps again
     hints               unaffected                             none
     an unknown part     no replica is in sync                  all of the above
@@ -27,6 +28,7 @@ from dynamo_py.replica.change_log.rows import CHANGES
 from dynamo_py.replica.index.index import ENTRIES
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.replica.trees.tree_journal import TREES
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
@@ -35,6 +37,7 @@ DESCRIBED_MAX = 10
 """Maximum number of parts that a report describes."""
 
 _INDEX, _CHANGE_LOG = StorePart(Space.META, ENTRIES), StorePart(Space.META, CHANGES)
+_TREES = StorePart(Space.META, TREES)
 _PROBLEMS = {
     Integrity.BAD_ROWS: "rows fail their checksums",
     Integrity.DIFFERS: "rows are missing or outdated",
@@ -46,7 +49,12 @@ log = get_logger(__name__)
 
 def description_of(part: StorePart, verdict: Integrity) -> str:
     """Describe the damage of a part, as in ``a page is malformed in the change log``."""
-    names = {WHOLE: "the store", _INDEX: "the secondary index", _CHANGE_LOG: "the change log"}
+    names = {
+        WHOLE: "the store",
+        _INDEX: "the secondary index",
+        _CHANGE_LOG: "the change log",
+        _TREES: "the saved hash trees",
+    }
     if part in names:
         name = names[part]
     elif part.space != Space.META:
@@ -176,6 +184,8 @@ class KnownDamage:
             return self.start_remedy(_INDEX) and self.start_remedy(_CHANGE_LOG)
         if part == _INDEX:
             self._index_builder.start_again()
+        elif part == _TREES:
+            copies.saved_trees.discard_all()
         elif part == _CHANGE_LOG:
             copies.change_log.clock.skip_lost_promises()
             copies.change_log.start_again()

@@ -343,6 +343,12 @@ def _merged(one: EntryPage, other: EntryPage, asked: GetEntries) -> EntryPage:
     return EntryPage(entries, end)
 
 
+def rows_of_part(part_id: PartId) -> list[KeyRange]:
+    """Return the ranges that hold the entries of one index, one for each layout."""
+    stem = "\0".join(part_id).encode()
+    return [with_prefix(stem + SEPARATOR), with_prefix(stem + b",")]
+
+
 def marker_of(key: bytes) -> bytes:
     """Return the entry that marks the record of a routing key as oversized."""
     bucket, _, own_key = key.partition(SEPARATOR)

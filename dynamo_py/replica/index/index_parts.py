@@ -57,6 +57,8 @@ class _Row(msgspec.Struct, frozen=True, array_like=True):
     parts: dict[str, Part]
     """The parts, keyed by the bucket name and the field name, joined with a NUL."""
     is_swept: bool
+    dropped: list[PartId] = []
+    """See `IndexParts.dropped`. Release 0.4 ignores this field, and sweeps the whole index."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -94,12 +96,14 @@ class IndexParts:
         self.parts: dict[PartId, Part] = {}
         self.is_swept = True
         """Whether the index is free of stale entries, which no longer match their records."""
+        self.dropped: list[PartId] = []
+        """The only parts that have stale entries. If this is empty, any part may have some."""
         row, number = _stored(self._store, _ROW, _rows), _stored(self._store, _BATCH, _numbers)
         if row is None and not self._has_fields:
             self.parts = dict(_WITHOUT_FIELDS)
         elif row is not None and number == self._store.sequence:
             self.parts = {_parse_part_id(name): part for name, part in row.parts.items()}
-            self.is_swept = row.is_swept
+            self.is_swept, self.dropped = row.is_swept, row.dropped
         else:
             self.is_swept = row is None
         self.is_stored = row is not None
@@ -154,18 +158,18 @@ class IndexParts:
     def mark_stale(self) -> None:
         """Record that the index may contain stale entries, which no longer match their records."""
         if self.is_stored:
-            self.is_swept = False
+            self.is_swept, self.dropped = False, []
             self.save()
 
     def mark_unbuilt(self) -> None:
         """Record that any entry may be missing or stale."""
         self.parts = {part_id: Part(part.codec) for part_id, part in self.parts.items()}
-        self.is_swept = False
+        self.is_swept, self.dropped = False, []
         self.save()
 
     def mark_swept(self) -> None:
         """Record that all stale entries have been removed from the index."""
-        self.is_swept = True
+        self.is_swept, self.dropped = True, []
         self.save()
 
     def want(self, codecs: Mapping[PartId, str]) -> bool:
@@ -185,7 +189,8 @@ class IndexParts:
             if wanted.get(part_id) == part.codec
         }
         self._waited_for &= parts.keys()
-        if len(parts) < len(self.parts):
+        if len(parts) < len(self.parts) and (self.is_swept or self.dropped):
+            self.dropped = sorted({*self.dropped, *(self.parts.keys() - parts.keys())})
             self.is_swept = False
         for part_id, codec in wanted.items():
             if part_id not in parts:
@@ -207,7 +212,7 @@ class IndexParts:
             self.is_stored = True
             self._number_batches(_batch_number_row)
         parts = {"\0".join(part_id): part for part_id, part in self.parts.items()}
-        return RowChange(Space.META, 0, _ROW, _encode(_Row(parts, self.is_swept)))
+        return RowChange(Space.META, 0, _ROW, _encode(_Row(parts, self.is_swept, self.dropped)))
 
 
 def _parse_part_id(name: str) -> PartId:

@@ -43,7 +43,7 @@ def digest_of(key: bytes, record: bytes) -> int:
     if len(record) >= LARGE_VALUE_BYTES:
         return DigestInSteps(key, record).digest()
     # The length prefix ensures that no other key and record produce the same bytes.
-    return mmh3.hash64(b"".join((len(key).to_bytes(4, "big"), key, record)), signed=False)[0]
+    return mmh3.hash64(len(key).to_bytes(4) + key + record)[0] & 0xFFFF_FFFF_FFFF_FFFF
 
 
 class DigestInSteps:
@@ -73,42 +73,22 @@ class DigestInSteps:
 class HashTree:
     """The Merkle tree of one replica of a partition."""
 
-    __slots__ = ("_changed", "_inner", "_leaves", "_root")
+    __slots__ = ("_inner", "known_root", "leaves")
 
     def __init__(self) -> None:
-        self._leaves = array("Q", bytes(LEAVES * 8))
-        self._inner = array("Q", bytes(FANOUT * 8))
-        self._changed = 0
-        """A bit mask of the inner nodes whose leaves have changed since their hash was computed."""
-        self._root: int | None = EMPTY_HASH
-        """The cached root hash. Many partitions are compared more often than they are written."""
-
-    def replace(self, key: bytes, old: bytes | None, new: bytes | None, old_digest: int = 0) -> int:
-        """Replace the record of ``key`` in the tree, and return the XOR of both records' digests.
-
-        None means that there is no record. Pass the digest of ``old`` as ``old_digest`` if you know
-        it. Takes O(len(old) + len(new)).
-        """
-        change = 0
-        if old is not None:
-            change = old_digest or digest_of(key, old)
-        if new is not None:
-            change ^= digest_of(key, new)
-        self.add(key, change)
-        return change
-
-    def add(self, key: bytes, change: int) -> None:
-        """XOR a record's digest into the key's leaf. Adding the same digest again removes it."""
-        leaf = leaf_of(key)
-        self._leaves[leaf] ^= change
-        self._changed |= 1 << leaf // FANOUT
-        self._root = None
+        self.leaves = array("Q", bytes(LEAVES * 8))
+        self._inner = [EMPTY_HASH] * FANOUT
+        self.known_root: int | None = EMPTY_HASH
+        """The cached root hash, which must be set to None whenever a leaf changes."""
 
     def root(self) -> int:
-        """Return the root hash, which is `EMPTY_HASH` for an empty tree. O(changed leaves)."""
-        if self._root is None:
-            self._root = _hash_of(_big_endian(self._updated_inner()))
-        return self._root
+        """Return the root hash, which is `EMPTY_HASH` for an empty tree."""
+        if self.known_root is None:
+            leaves = packed(self.leaves)
+            starts = range(0, len(leaves), _CHILDREN_BYTES)
+            self._inner = [_hash_of(leaves[at : at + _CHILDREN_BYTES]) for at in starts]
+            self.known_root = _hash_of(packed(self._inner))
+        return self.known_root
 
     def children(self, level: int, index: int) -> list[int]:
         """Return the `FANOUT` child hashes of the root (level 0) or an inner node (level 1).
@@ -116,37 +96,34 @@ class HashTree:
         Raises `IndexError` for any other node.
         """
         if level == 0 and index == 0:
-            return self._updated_inner().tolist()
+            self.root()
+            return self._inner.copy()
         if level == 1 and 0 <= index < FANOUT:
-            return self._leaves[index * FANOUT : (index + 1) * FANOUT].tolist()
+            return self.leaves[index * FANOUT : (index + 1) * FANOUT].tolist()
         raise IndexError(f"no inner node {index} on level {level}")
 
-    def _updated_inner(self) -> array[int]:
-        """Rehash the inner nodes whose leaves have changed, and return all inner hashes."""
-        changed, self._changed = self._changed, 0
-        # Under load nearly all inner nodes change, so the leaves are converted in one step.
-        leaves = _big_endian(self._leaves) if changed else b""
-        while changed:
-            inner = changed.bit_length() - 1
-            changed ^= 1 << inner
-            start = inner * _CHILDREN_BYTES
-            self._inner[inner] = _hash_of(leaves[start : start + _CHILDREN_BYTES])
-        return self._inner
-
     def _check(self) -> None:
-        assert len(self._leaves) == LEAVES == FANOUT**LEAF_LEVEL
-        inner = [_hash_of(_big_endian(self.children(1, index))) for index in range(FANOUT)]
+        assert len(self.leaves) == LEAVES == FANOUT**LEAF_LEVEL
+        inner = [_hash_of(packed(self.children(1, index))) for index in range(FANOUT)]
         assert self.children(0, 0) == inner
-        assert self.root() == _hash_of(_big_endian(inner))
-        assert (self.root() == EMPTY_HASH) == (not any(self._leaves))
+        assert self.root() == _hash_of(packed(inner))
+        assert (self.root() == EMPTY_HASH) == (not any(self.leaves))
 
 
-def _big_endian(hashes: Iterable[int]) -> bytes:
+def packed(hashes: Iterable[int]) -> bytes:
     """Encode hashes as big-endian numbers of 8 bytes each."""
     copy = array("Q", hashes)
     if sys.byteorder == "little":
         copy.byteswap()
     return copy.tobytes()
+
+
+def unpacked(encoded: bytes) -> array[int]:
+    """Decode the result of `packed`."""
+    hashes = array("Q", encoded)
+    if sys.byteorder == "little":
+        hashes.byteswap()
+    return hashes
 
 
 def _hash_of(children: bytes) -> int:

@@ -1,4 +1,4 @@
-"""Digests of key ranges, with which two large replicas locate their differences. No I/O.
+"""Digests of key ranges, with which two replicas locate their differences. No I/O.
 
 The keys of a Merkle tree leaf are scattered over the whole partition, so reading one leaf means
 scanning the whole replica. A range of consecutive keys can be read on its own. On average, one key
@@ -6,50 +6,41 @@ in `RANGE_KEYS` marks the end of a range, depending only on the key's hash. Repl
 keys therefore have the same ranges, regardless of the order of writes. As with a leaf, the digest
 of a range is the XOR of its records' digests.
 
-A new key that ends a range splits an existing range in two. The digests of both parts are unknown
-until they are reread (`RangeDigests.next_unknown`). No reread is needed if the new key is the
-greatest so far. So keys that arrive in ascending order, as they do when a new replica is copied,
-are never reread. Each range takes about 100 bytes of memory.
+A new boundary key is *uncut* until the records before it have been reread. The range around it
+stays whole meanwhile, so every digest is always known. No reread is needed if the new key is the
+greatest so far, as it is when a new replica is copied. Each range takes about 70 bytes of memory.
+
+The digest of a *span* of adjacent ranges is the XOR of their digests. Two replicas divide a span
+that differs into `SPAN_PARTS` parts, and repeat that with the parts that differ. These upper levels
+are computed on demand, so they add nothing to the cost of a write.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from array import array
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Container, Iterable, Iterator, Sequence
+from functools import reduce
+from itertools import pairwise
+from operator import xor
 
-import msgspec
-
-from dynamo_py.replica.trees.hash_tree import digest_of, leaf_of
+from dynamo_py.replica.trees.hash_tree import leaf_of
 
 RANGE_KEYS = 256
 """Average number of keys in a range, about two scan pages. It must divide the number of leaves."""
 
-LARGE_REPLICA_KEYS = 8192
-"""Minimum number of keys for a replica to be compared by ranges. Smaller replicas are compared by
-their Merkle tree leaves, because scanning them takes less than a second."""
+SPAN_PARTS = 8
+"""Maximum number of parts into which one request divides a span."""
 
 RANGES_MAX = 2000
 """Maximum number of ranges in one reply, which then has about 100 KB."""
 
 RangeDigest = tuple[bytes | None, int | None]
-"""A range's last key (None if it is unbounded) and its digest (None while that is unknown)."""
-
+"""A range's last key (None if it is unbounded) and its digest. Releases before 0.5 send None for
+the digest of a range that they have yet to reread."""
 
 KeysAfter = tuple[bytes, bytes | None]
 """A key range as (exclusive start, inclusive end). An end of None means that it is unbounded."""
-
-
-class UnreadRange(msgspec.Struct):
-    """A range whose digest is being recomputed by a scan.
-
-    Writes to keys that the scan has already passed update the partial digest directly.
-    """
-
-    cursor: bytes
-    """The last key that the scan has read."""
-    end: bytes | None
-    """The last key of the range, or None if the range is unbounded."""
-    digest: int = 0
 
 
 def ends_range(key: bytes) -> bool:
@@ -60,92 +51,131 @@ def ends_range(key: bytes) -> bool:
 class RangeDigests:
     """The key ranges of one replica, with a digest for each range."""
 
-    __slots__ = ("_digests", "_ends", "_greatest")
+    __slots__ = ("digests", "ends", "greatest", "uncut")
 
     def __init__(self) -> None:
-        self._ends: list[bytes] = []
+        self.ends: list[bytes] = []
         """The last key of each range, except for the final range, which is unbounded."""
-        self._digests: list[int | UnreadRange] = [0]
-        self._greatest = b""
+        self.digests = array("Q", [0])
+        self.uncut: list[bytes] = []
+        """The sorted boundary keys that are not in `ends` yet."""
+        self.greatest = b""
         """The greatest key that was ever added."""
 
-    def add(self, key: bytes, change: int) -> None:
-        """XOR a record's digest into the key's range. Adding the same digest again removes it."""
-        if key > self._greatest:
-            self._greatest = key
-        at = bisect_left(self._ends, key)
-        digest = self._digests[at]
-        if isinstance(digest, int):
-            self._digests[at] = digest ^ change
-        elif key <= digest.cursor:
-            digest.digest ^= change
-
     def split(self, key: bytes) -> None:
-        """Split a range at a new boundary key. Call this just before you `add` that key."""
-        at = bisect_left(self._ends, key)
-        self._ends.insert(at, key)
-        if key > self._greatest:
-            if isinstance(unread := self._digests[at], UnreadRange):
-                unread.end = key
-            self._digests.append(0)
-        else:
-            self._digests[at : at + 1] = [self._unread(at), self._unread(at + 1)]
+        """Note a new boundary key, before its record is added."""
+        if key > self.greatest:
+            self.ends.append(key)
+            self.digests.append(0)
+        elif _index(self.ends, key) is None and _index(self.uncut, key) is None:
+            insort(self.uncut, key)
 
     def join(self, key: bytes) -> None:
-        """Join the two ranges around the boundary ``key``, because that key was removed."""
-        at = bisect_left(self._ends, key)
-        del self._ends[at]
-        before, after = self._digests[at : at + 2]
-        if isinstance(before, int) and isinstance(after, int):
-            self._digests[at : at + 2] = [before ^ after]
-        else:
-            self._digests[at : at + 2] = [self._unread(at)]
+        """Remove the boundary at ``key``."""
+        if (at := _index(self.ends, key)) is not None:
+            del self.ends[at]
+            digest = self.digests.pop(at)
+            self.digests[at] ^= digest
+        elif (at := _index(self.uncut, key)) is not None:
+            del self.uncut[at]
 
-    def _unread(self, at: int) -> UnreadRange:
-        return UnreadRange(self._ends[at - 1] if at else b"", self._end(at))
+    def start_of(self, key: bytes) -> bytes:
+        """Return the key after which the range of ``key`` starts."""
+        at = bisect_left(self.ends, key)
+        return self.ends[at - 1] if at else b""
 
-    def _end(self, at: int) -> bytes | None:
-        return self._ends[at] if at < len(self._ends) else None
+    def cut(self, key: bytes, digest: int) -> None:
+        """End a range at ``key``, given the digest of the records from `start_of` up to ``key``.
 
-    def next_unknown(self) -> UnreadRange | None:
-        """Return the first range whose digest is unknown, or None if all digests are known."""
-        return next((each for each in self._digests if isinstance(each, UnreadRange)), None)
-
-    def take(
-        self, unread: UnreadRange, rows: Iterable[tuple[bytes, bytes]], reached: bytes | None
-    ) -> None:
-        """Add the next scanned rows to the digest of a range that is being reread.
-
-        ``reached`` is the last key that the scan has covered. None means that the scan has reached
-        the end of the range, so its digest is now known.
+        A long range is reread in pages, with a cut after each. The next cut removes a boundary
+        that only marked such progress.
         """
-        for key, record in rows:
-            unread.digest ^= digest_of(key, record)
-        if reached is not None:
-            unread.cursor = reached
-        else:
-            self._digests[self._digests.index(unread)] = unread.digest
+        self.join(key)
+        start, at = self.start_of(key), bisect_left(self.ends, key)
+        self.digests[at] ^= digest
+        self.digests.insert(at, digest)
+        self.ends.insert(at, key)
+        if start and not ends_range(start):
+            self.join(start)
 
     def page(self, start: bytes, limit: int) -> list[RangeDigest]:
         """Return up to ``limit`` ranges that follow ``start``, with their digests.
 
         ``start`` is the last key of a range, or empty to start with the first range.
         """
-        first = bisect_left(self._ends, start + b"\0") if start else 0
-        return [
-            (self._end(at), digest if isinstance(digest, int) else None)
-            for at, digest in enumerate(self._digests[first : first + limit], first)
-        ]
+        first = bisect_right(self.ends, start)
+        ends = [*self.ends[first : first + limit], None]
+        return list(zip(ends, self.digests[first : first + limit], strict=False))
+
+    def divide(self, span: KeysAfter) -> list[bytes | None]:
+        """Return the bounds of up to `SPAN_PARTS` similar parts of a span, including its own."""
+        start, end = span
+        first = bisect_right(self.ends, start)
+        stop = len(self.ends) if end is None else bisect_left(self.ends, end)
+        step = (stop - first) // SPAN_PARTS + 1
+        return [start, *self.ends[first + step - 1 : stop : step], end]
+
+    def digests_until(self, bounds: Iterable[bytes | None]) -> list[int | None]:
+        """Return the running digest at each of the ascending ``bounds``. O(ranges between them).
+
+        It is None at a bound that is no boundary here, and 0 at the first bound that is.
+        """
+        found: list[int | None] = []
+        reached, digest = None, 0
+        for bound in bounds:
+            count = self._ranges_until(bound)
+            if count is None or count < (reached or 0):
+                found.append(None)
+                continue
+            if reached is not None:
+                digest = reduce(xor, self.digests[reached:count], digest)
+            reached = count
+            found.append(digest)
+        return found
+
+    def _ranges_until(self, bound: bytes | None) -> int | None:
+        if not bound:
+            return len(self.digests) if bound is None else 0
+        at = _index(self.ends, bound)
+        return None if at is None else at + 1
 
     def _check(self) -> None:
-        assert self._ends == sorted(set(self._ends))
-        assert all(ends_range(key) for key in self._ends)
-        assert len(self._digests) == len(self._ends) + 1
-        for at, digest in enumerate(self._digests):
-            if isinstance(digest, UnreadRange):
-                start = self._ends[at - 1] if at else b""
-                assert digest.end == self._end(at)
-                assert digest.cursor >= start
+        assert self.ends == sorted(set(self.ends))
+        assert self.uncut == sorted(set(self.uncut) - set(self.ends))
+        assert all(key <= self.greatest for key in self.ends + self.uncut)
+        assert len(self.digests) == len(self.ends) + 1
+
+
+def _index(keys: list[bytes], key: bytes) -> int | None:
+    at = bisect_left(keys, key)
+    return at if keys[at : at + 1] == [key] else None
+
+
+def differing_spans(
+    bounds: Sequence[bytes | None], mine: Sequence[int | None], theirs: Sequence[int | None]
+) -> list[KeysAfter]:
+    """Return the parts of a span that may differ, given both replicas' `digests_until` its bounds.
+
+    The parts on both sides of a bound that either replica lacks are compared as a single part.
+    """
+    gaps = [None if a is None or b is None else a ^ b for a, b in zip(mine, theirs, strict=True)]
+    kept = [at for at, gap in enumerate(gaps) if gap is not None or at in (0, len(gaps) - 1)]
+    return [
+        (bounds[first] or b"", bounds[last])
+        for first, last in pairwise(kept)
+        if gaps[first] is None or gaps[first] != gaps[last]
+    ]
+
+
+def overlapping(ranges: Iterable[KeysAfter], others: Sequence[KeysAfter]) -> list[KeysAfter]:
+    """Return the ``ranges`` that share keys with ``others``, which are sorted and disjoint."""
+    starts = [start for start, _ in others]
+    found = []
+    for start, end in ranges:
+        before = len(starts) if end is None else bisect_left(starts, end)
+        if before and ((last := others[before - 1][1]) is None or last > start):
+            found.append((start, end))
+    return found
 
 
 def differing_ranges(

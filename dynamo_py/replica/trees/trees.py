@@ -5,6 +5,7 @@ page at a time (`build_page`). A write during the scan updates the tree if the s
 passed its key (`note_changes`). Otherwise, the scan will read the new record later.
 
     no tree --want--> building --end of the scan--> built
+    no tree --restore (`dynamo_py.replica.trees.saved_trees`)--> built
     any tree --mark_dirty (damage found, or a commit failed)--> building, from the first key
 
 A large record is hashed in steps (`build_page`), so that it does not block the event loop. Its tree
@@ -14,7 +15,7 @@ A damaged record is left out of its tree, and `is_built` returns False for that 
 anti-entropy exchange can still use the tree to fetch the record from other replicas.
 
 Each tree takes 8 KiB of memory, or 2 MiB in total on a node that holds all of 256 partitions. The
-range digests (`dynamo_py.replica.trees.range_digests`) add half a byte per record.
+range digests (`dynamo_py.replica.trees.range_digests`) add a third of a byte per record.
 
 Invariant: a built tree matches the records that are visible in the store, including pending
 changes.
@@ -22,23 +23,26 @@ changes.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import nlargest
 from operator import itemgetter
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.store import RowStore
-from dynamo_py.replica.trees.hash_tree import DigestInSteps, HashTree
-from dynamo_py.replica.trees.range_digests import (
-    LARGE_REPLICA_KEYS,
-    RANGE_KEYS,
-    RangeDigest,
-    RangeDigests,
-    ends_range,
+from dynamo_py.replica.trees.hash_tree import DigestInSteps, HashTree, digest_of
+from dynamo_py.replica.trees.range_digests import RANGE_KEYS, RangeDigests
+from dynamo_py.replica.trees.replica_tree import (
+    ADDED,
+    CUT,
+    DEFERRED,
+    REMOVED,
+    REPLACED,
+    RESOLVED,
+    ReplicaTree,
+    TreeEdit,
 )
-from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import ABOVE_ALL, ALL_KEYS, DamagedStore, RowPage, Space
 
@@ -53,50 +57,6 @@ UNHASHED_MAX = 4
 """Maximum number of large records waiting to be hashed. Each stays in memory while it waits."""
 
 
-class _Tree:
-    """One replica's Merkle tree, range digests and size.
-
-    ``cursor`` is the last key that the building scan has read, or None if the scan has finished.
-    """
-
-    __slots__ = ("bytes", "cursor", "damaged", "groups", "hashes", "keys", "ranges")
-
-    def __init__(self) -> None:
-        self.hashes = HashTree()
-        self.ranges = RangeDigests()
-        self.groups: Counter[bytes] = Counter()
-        """The number of range boundaries in each group of a sorted bucket, to estimate its size."""
-        self.cursor: bytes | None = b""
-        self.damaged: set[bytes] = set()
-        """The keys that the tree omits, because the scan could not read their records."""
-        self.keys = 0
-        self.bytes = 0
-        """The total size of the keys and records."""
-
-    def add(self, key: bytes, record: bytes) -> None:
-        """Count and hash a record that the scan has read."""
-        self.count(key, len(record), 1)
-        self.ranges.add(key, self.hashes.replace(key, None, record))
-
-    def count(self, key: bytes, record_bytes: int, sign: int) -> None:
-        """Update the sizes and range boundaries for a key that is added (1) or removed (-1).
-
-        Call this before you hash the change.
-        """
-        self.keys += sign
-        self.bytes += sign * (len(key) + record_bytes)
-        if ends_range(key):
-            if sign < 0:
-                self.ranges.join(key)
-            else:
-                self.ranges.split(key)
-            if is_sorted(key):
-                group = group_of(key)
-                self.groups[group] += sign
-                if not self.groups[group]:
-                    del self.groups[group]
-
-
 class Trees:
     """A Merkle tree for each requested partition. Use it only from the event loop's thread."""
 
@@ -104,86 +64,126 @@ class Trees:
         """``on_damage`` is called with the partition when a scan finds a damaged record."""
         self._store = store
         self._on_damage = on_damage
-        self._trees: dict[int, _Tree] = {}
+        self.by_partition: dict[int, ReplicaTree] = {}
+        """The trees that are built or being built. Do not add or remove any directly."""
         self._unhashed: dict[tuple[int, bytes], DigestInSteps] = {}
         """Large records that are not yet hashed into their trees, by partition and key."""
         self.on_wanted: Subscribers[[]] = Subscribers()
         """Called when a tree needs to be built."""
         self.on_page: Subscribers[[int, bytes, RowPage]] = Subscribers()
         """Called with the partition, the start key and each page from which a tree is built."""
+        self.on_edits: Subscribers[[list[TreeEdit]]] = Subscribers()
+        """Called with the edits of saved trees."""
+        self.on_unsaved: Subscribers[[int]] = Subscribers()
+        """Called with the partition of a saved tree that changes without an edit."""
+        self.on_all_dirty: Subscribers[[]] = Subscribers()
+        """Called before all trees are rebuilt."""
 
     # --- changes --------------------------------------------------------------------------------
 
     def note_changes(self, changes: Iterable[RecordChange]) -> None:
-        """Update the trees after the store has accepted ``changes``."""
-        trees = self._trees
+        """Update the trees, directly after the store has accepted ``changes``."""
+        trees, unhashed = self.by_partition, self._unhashed
+        edits: list[TreeEdit] = []
         for change in changes:
-            tree, key = trees.get(change.partition), change.key
+            partition, key, old, new = change.partition, change.key, change.before, change.after
+            tree = trees.get(partition)
             if tree is None or not (tree.cursor is None or key <= tree.cursor):
                 continue
-            old, new = change.before, change.after
             if tree.damaged and key in tree.damaged:
                 tree.damaged.remove(key)
                 old = None  # The tree omits the record, even if it has become readable again.
             if old is not None and new is not None:
-                tree.bytes += len(new) - len(old)
+                kind, grown_bytes = REPLACED, len(new) - len(old)
             elif new is not None:
-                tree.count(key, len(new), 1)
+                kind, grown_bytes = ADDED, len(key) + len(new)
             elif old is not None:
-                tree.count(key, len(old), -1)
+                kind, grown_bytes = REMOVED, -len(key) - len(old)
             else:
                 continue  # A damaged record was removed, which the tree does not include.
-            if self._unhashed or (new is not None and len(new) >= LARGE_VALUE_BYTES):
-                self._hash_large(change.partition, key, old, new, change.before_digest)
-            else:
-                tree.ranges.add(key, tree.hashes.replace(key, old, new, change.before_digest))
+            if unhashed or (new is not None and len(new) >= LARGE_VALUE_BYTES):
+                old, new = self._defer_large(partition, key, old, new)
+            digest = 0 if old is None else change.before_digest or digest_of(key, old)
+            if new is not None:
+                digest ^= digest_of(key, new)
+            tree.change(kind, key, digest, grown_bytes)
+            if tree.is_saved:
+                edits.append((partition, kind, key, digest, grown_bytes))
+        if edits:
+            self.on_edits(edits)
 
-    def _hash_large(
-        self, partition: int, key: bytes, old: bytes | None, new: bytes | None, old_digest: int
+    def note_run(
+        self, partition: int, keys: Sequence[bytes], records: Sequence[bytes], sign: int
     ) -> None:
-        """Hash a change into its tree, but defer the hashing of ``new`` if it is large.
+        """Like `note_changes`, for records that are all new (``sign`` is 1) or all removed (-1).
+
+        They need not be stored atomically, because the saved tree is discarded and saved again.
+        """
+        tree = self.by_partition.get(partition)
+        if tree is None:
+            return
+        self._unsave(partition)
+        rows = zip(keys, records, strict=True)
+        if self.is_built(partition):
+            tree.change_all(sign, rows)
+        elif sign == ADDED:
+            self.note_changes(RecordChange(partition, key, None, new, None) for key, new in rows)
+        else:
+            self.note_changes(RecordChange(partition, key, old, None, None) for key, old in rows)
+
+    def _defer_large(
+        self, partition: int, key: bytes, old: bytes | None, new: bytes | None
+    ) -> tuple[bytes | None, bytes | None]:
+        """Defer the hashing of ``new`` if it is large, and return the records to hash now.
 
         If ``old`` was itself still waiting to be hashed, it is simply discarded.
         """
         if self._unhashed.pop((partition, key), None) is not None:
+            self._report(partition, RESOLVED, key)
             old = None
         if new is not None and len(new) >= LARGE_VALUE_BYTES and len(self._unhashed) < UNHASHED_MAX:
             self._unhashed[partition, key] = DigestInSteps(key, new)
+            self._report(partition, DEFERRED, key)
             self.on_wanted()
             new = None
-        tree = self._trees[partition]
-        tree.ranges.add(key, tree.hashes.replace(key, old, new, old_digest))
+        return old, new
 
     def _hash_more(self, partition: int) -> None:
         """Hash the next part of one of the partition's waiting large records."""
-        for (its_partition, key), digest in self._unhashed.items():
-            if its_partition == partition:
-                if not digest.step():
-                    tree = self._trees[partition]
-                    tree.hashes.add(key, digest.digest())
-                    tree.ranges.add(key, digest.digest())
-                    del self._unhashed[partition, key]
-                return
+        for key in self.unhashed(partition)[:1]:
+            if not self._unhashed[partition, key].step():
+                digest = self._unhashed.pop((partition, key)).digest()
+                self.by_partition[partition].change(REPLACED, key, digest, 0)
+                self._report(partition, REPLACED, key, digest)
+                self._report(partition, RESOLVED, key)
 
-    def _drop_unhashed(self, partition: int) -> None:
-        for address in [each for each in self._unhashed if each[0] == partition]:
-            del self._unhashed[address]
+    def _report(self, partition: int, kind: int, key: bytes, digest: int = 0) -> None:
+        if self.by_partition[partition].is_saved:
+            self.on_edits([(partition, kind, key, digest, 0)])
 
-    def _is_complete(self, partition: int, tree: _Tree) -> bool:
+    def _unsave(self, partition: int) -> None:
+        tree = self.by_partition.get(partition)
+        if tree is not None and tree.is_saved:
+            tree.is_saved = False
+            self.on_unsaved(partition)
+
+    def unhashed(self, partition: int) -> list[bytes]:
+        """Return the keys of the partition's large records that are waiting to be hashed."""
+        return [key for each, key in self._unhashed if each == partition]
+
+    def _is_complete(self, partition: int, tree: ReplicaTree) -> bool:
         """Return whether the scan has finished and all large records have been hashed."""
-        is_hashed = not any(each == partition for each, _ in self._unhashed)
-        return tree.cursor is None and is_hashed
+        return tree.cursor is None and not self.unhashed(partition)
 
     def mark_dirty(self, partition: int) -> None:
         """Rebuild the partition's tree, because it may include records that were lost."""
-        if partition in self._trees:
-            self._trees[partition] = _Tree()
-            self._drop_unhashed(partition)
-            self.on_wanted()
+        if partition in self.by_partition:
+            self.drop(partition)
+            self.want(partition)
 
     def damage_found(self, partition: int, keys: Iterable[bytes]) -> None:
         """Rebuild the tree if it includes one of these records, which a read has found damaged."""
-        tree = self._trees.get(partition)
+        tree = self.by_partition.get(partition)
         if tree is not None and any(
             key not in tree.damaged and (tree.cursor is None or key <= tree.cursor) for key in keys
         ):
@@ -191,43 +191,52 @@ class Trees:
 
     def add_recovered(self, partition: int, rows: Iterable[tuple[bytes, bytes]]) -> None:
         """Add each of ``rows`` to the tree if an earlier read of its record had failed."""
-        tree = self._trees.get(partition)
+        tree = self.by_partition.get(partition)
         if tree is not None and tree.damaged:
             for key, record in rows:
                 if key in tree.damaged:
                     tree.damaged.remove(key)
-                    tree.add(key, record)
+                    tree.change_all(ADDED, [(key, record)])
 
     def mark_all_dirty(self) -> None:
         """Rebuild all trees, because a failed commit has lost records that they include."""
-        for partition in list(self._trees):
+        self.on_all_dirty()
+        for partition in list(self.by_partition):
             self.mark_dirty(partition)
 
     def drop(self, partition: int) -> None:
         """Free the tree of a partition that this node no longer holds."""
-        self._trees.pop(partition, None)
-        self._drop_unhashed(partition)
+        self._unsave(partition)
+        self.by_partition.pop(partition, None)
+        for key in self.unhashed(partition):
+            del self._unhashed[partition, key]
 
     # --- building -------------------------------------------------------------------------------
 
+    def restore(self, partition: int, tree: ReplicaTree, unhashed: Mapping[bytes, bytes]) -> None:
+        """Use a saved tree, which lacks only the digests of the large records ``unhashed``."""
+        self.by_partition[partition] = tree
+        for key, record in unhashed.items():
+            self._unhashed[partition, key] = DigestInSteps(key, record)
+
     def want(self, partition: int) -> None:
         """Request that the partition's tree be built, unless it already exists."""
-        if partition not in self._trees:
-            self._trees[partition] = _Tree()
+        if partition not in self.by_partition:
+            self.by_partition[partition] = ReplicaTree()
             self.on_wanted()
 
     @property
     def partitions(self) -> list[int]:
         """The sorted partitions whose trees are built or being built."""
-        return sorted(self._trees)
+        return sorted(self.by_partition)
 
     def unbuilt(self) -> list[int]:
         """Return the sorted partitions whose trees are still being built."""
-        return sorted(p for p, tree in self._trees.items() if not self._is_complete(p, tree))
+        return sorted(p for p, tree in self.by_partition.items() if not self._is_complete(p, tree))
 
     def is_building(self, partition: int) -> bool:
         """Return whether the partition's tree is still being built."""
-        tree = self._trees.get(partition)
+        tree = self.by_partition.get(partition)
         return tree is not None and not self._is_complete(partition, tree)
 
     def build_page(self, partition: int) -> None:
@@ -235,7 +244,7 @@ class Trees:
 
         A step scans one page of records or, after the scan, hashes part of a large record.
         """
-        tree = self._trees.get(partition)
+        tree = self.by_partition.get(partition)
         if tree is None or tree.cursor is None:
             self._hash_more(partition)
             return
@@ -243,30 +252,34 @@ class Trees:
             page = self._store.scan(Space.RECORDS, partition, tree.cursor, PAGE_ROWS)
         except DamagedStore:  # Trying again would keep the other trees from being built.
             page = RowPage((), damaged_keys=(ABOVE_ALL,))
-        for key, record in page.rows:
-            tree.add(key, record)
+        tree.change_all(ADDED, page.rows)
         self.on_page(partition, tree.cursor, page)
         tree.cursor = page.next_start
         if page.damaged_keys:
             tree.damaged.update(page.damaged_keys)
             self._on_damage(partition)
 
-    def read_range(self, partition: int) -> bool:
-        """Reread one page of a key range whose digest is unknown, because a write has split it.
+    def next_uncut(self, partition: int) -> tuple[bytes, bytes] | None:
+        """Return the keys after which and up to which `read_range` has to read, if any."""
+        tree = self.by_partition.get(partition)
+        if tree is None or not tree.ranges.uncut or not self._is_complete(partition, tree):
+            return None
+        end = tree.ranges.uncut[0]
+        return tree.ranges.start_of(end), end
 
-        Returns whether there was such a range. This applies only to large replicas, because small
-        replicas are never compared by ranges.
-        """
-        tree = self._trees.get(partition)
-        if tree is None or tree.keys < LARGE_REPLICA_KEYS or not self._is_complete(partition, tree):
+    def read_range(self, partition: int) -> bool:
+        """Reread one page before a new range boundary. Return whether there was such a boundary."""
+        if (uncut := self.next_uncut(partition)) is None:
             return False
-        unread = tree.ranges.next_unknown()
-        if unread is None:
-            return False
-        within = ALL_KEYS.until(unread.end)
-        page = self._store.scan(Space.RECORDS, partition, unread.cursor, PAGE_ROWS, within)
-        included = [row for row in page.rows if row[0] not in tree.damaged]
-        tree.ranges.take(unread, included, page.next_start)
+        tree, (start, end), digest = self.by_partition[partition], uncut, 0
+        page = self._store.scan(Space.RECORDS, partition, start, PAGE_ROWS, ALL_KEYS.until(end))
+        for key, record in page.rows:
+            if key not in tree.damaged:
+                digest ^= digest_of(key, record)
+        if page.next_start is not None and start < page.next_start < end:
+            end = page.next_start
+        tree.ranges.cut(end, digest)
+        self._report(partition, CUT, end, digest)
         if page.damaged_keys:
             self.damage_found(partition, page.damaged_keys)
             self._on_damage(partition)
@@ -276,7 +289,7 @@ class Trees:
 
     def is_built(self, partition: int) -> bool:
         """Return whether the tree is complete and omits no damaged record."""
-        tree = self._trees.get(partition)
+        tree = self.by_partition.get(partition)
         return tree is not None and self._is_complete(partition, tree) and not tree.damaged
 
     def tree(self, partition: int) -> HashTree | None:
@@ -284,17 +297,15 @@ class Trees:
 
         If there is no tree, this call requests it. The tree omits damaged records.
         """
-        tree = self._trees.get(partition)
+        tree = self.by_partition.get(partition)
         if tree is None:
             self.want(partition)
             return None
         return tree.hashes if self._is_complete(partition, tree) else None
 
-    def ranges(self, partition: int, start: bytes, limit: int) -> list[RangeDigest]:
-        """Return the range digests after ``start``, or an empty list if the tree is not built."""
-        tree = self._trees.get(partition)
-        is_complete = tree is not None and self._is_complete(partition, tree)
-        return tree.ranges.page(start, limit) if tree is not None and is_complete else []
+    def ranges(self, partition: int) -> RangeDigests | None:
+        """Like `tree`, but return the partition's range digests."""
+        return None if self.tree(partition) is None else self.by_partition[partition].ranges
 
     def largest_groups(self, count: int) -> list[tuple[bytes, int]]:
         """Return the ``count`` largest groups of sorted buckets, with their estimated key counts.
@@ -307,7 +318,7 @@ class Trees:
         samples = LARGE_GROUP_KEYS // RANGE_KEYS
         found = (
             (group, ends * RANGE_KEYS)
-            for tree in self._trees.values()
+            for tree in self.by_partition.values()
             for group, ends in tree.groups.items()
             if ends >= samples
         )
@@ -315,34 +326,34 @@ class Trees:
 
     def size(self, partition: int) -> tuple[int, int]:
         """Return the replica's number of keys and size in bytes, as far as it has been scanned."""
-        tree = self._trees.get(partition)
-        return (0, 0) if tree is None else (tree.keys, tree.bytes)
+        tree = self.by_partition.get(partition)
+        return (0, 0) if tree is None else (tree.keys, tree.size_bytes)
 
     # --- checking -------------------------------------------------------------------------------
 
     def _check(self) -> None:
-        for partition in self._trees:
+        for partition in self.by_partition:
             if self.is_built(partition):
                 self._check_tree(partition)
 
     def _check_tree(self, partition: int) -> None:
         """Assert that a built tree equals a new tree from a full scan."""
-        fresh = _Tree()
+        fresh, kept = ReplicaTree(), self.by_partition[partition]
+        digests = [0] * len(kept.ranges.digests)
         start: bytes | None = b""
         while start is not None:
             page = self._store.scan(Space.RECORDS, partition, start, PAGE_ROWS)
             if page.damaged_keys:
                 return  # No read or build has found the damage yet, so the tree has the record.
+            fresh.change_all(ADDED, page.rows)
             for key, record in page.rows:
-                fresh.add(key, record)
+                digests[bisect_left(kept.ranges.ends, key)] ^= digest_of(key, record)
             start = page.next_start
-        kept = self._trees[partition]
         assert fresh.hashes.root() == kept.hashes.root(), f"partition {partition}"
-        assert (fresh.keys, fresh.bytes) == (kept.keys, kept.bytes), f"partition {partition}"
+        assert (fresh.keys, fresh.size_bytes) == (kept.keys, kept.size_bytes), (
+            f"partition {partition}"
+        )
         assert fresh.groups == kept.groups, f"partition {partition}"
         kept.ranges._check()
-        pages = (tree.ranges.page(b"", fresh.keys + 1) for tree in (fresh, kept))
-        pairs = zip(*pages, strict=True)
-        for (end, digest), (its_end, its_digest) in pairs:
-            assert end == its_end, f"partition {partition}"
-            assert its_digest in (digest, None), f"partition {partition}"
+        assert digests == kept.ranges.digests.tolist(), f"partition {partition}"
+        assert {*fresh.ranges.ends} <= {*kept.ranges.ends, *kept.ranges.uncut}

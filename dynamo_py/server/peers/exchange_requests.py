@@ -3,7 +3,7 @@
 `dynamo_py.server.peers.replica_requests` has already checked each request's placement digest,
 except for `GetRoots`, which has a separate digest for each partition. Requests for Merkle tree
 hashes and for records are answered immediately, with replies of bounded size. Requests for leaves
-are answered in the background, because listing leaves reads the whole partition.
+are answered in the background, because listing leaves reads many records.
 """
 
 from __future__ import annotations
@@ -21,17 +21,21 @@ from dynamo_py.wire.peer.anti_entropy import (
     GetRangeSums,
     GetRecords,
     GetRoots,
+    GetSpanSums,
     GetTree,
     RangeSum,
     RangeSums,
     Records,
     Roots,
+    SpanSums,
     TreeHashes,
 )
 
 RECORDS_BYTES_MAX = 256 * 1024
 """Approximate maximum size of the records in one reply. The peer requests the rest separately."""
 RECORDS_MAX = 200
+BOUNDS_MAX = 256
+"""Maximum number of bounds in one `GetSpanSums`."""
 
 
 class ExchangeRequests:
@@ -54,6 +58,7 @@ class ExchangeRequests:
         self.handlers: NodeHandlers = {
             GetTree: lambda asked, reply: reply(self._hashes(asked)),
             GetRangeSums: lambda asked, reply: reply(self._range_sums(asked)),
+            GetSpanSums: lambda asked, reply: reply(self._span_sums(asked)),
             GetRecords: lambda asked, reply: reply(self._records(asked)),
         }
 
@@ -82,8 +87,15 @@ class ExchangeRequests:
         return TreeHashes([hash_ for index in indices for hash_ in tree.children(level, index)])
 
     def _range_sums(self, asked: GetRangeSums) -> RangeSums:
-        ranges = self._trees.ranges(asked.partition, asked.start, RANGES_MAX)
-        return RangeSums([RangeSum(*each) for each in ranges])
+        ranges = self._trees.ranges(asked.partition)
+        page = [] if ranges is None else ranges.page(asked.start, RANGES_MAX)
+        return RangeSums([RangeSum(*each) for each in page])
+
+    def _span_sums(self, asked: GetSpanSums) -> SpanSums:
+        if len(asked.bounds) > BOUNDS_MAX:
+            raise InvalidRequest(f"{len(asked.bounds)} bounds, at most {BOUNDS_MAX} are allowed")
+        ranges = self._trees.ranges(asked.partition)
+        return SpanSums([] if ranges is None else ranges.digests_until(asked.bounds))
 
     def _records(self, asked: GetRecords) -> Records:
         rows: list[tuple[bytes, bytes]] = []

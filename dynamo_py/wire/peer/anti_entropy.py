@@ -76,7 +76,8 @@ class RangeSum(NamedTuple):
 
     end: bytes | None
     """The last routing key in the range, or None if the range has no upper bound. A key ends a
-    range if its Merkle tree leaf number is a multiple of 256."""
+    range if its Merkle tree leaf number is a multiple of 256. While a node divides a range, it may
+    omit such a key, or end a range at another key."""
     digest: Counter | None
     """The XOR of the digests of the records in the range, or None if it is currently unknown."""
 
@@ -101,6 +102,29 @@ class GetRangeSums(Request[RangeSums], frozen=True):
     start: bytes
     """The routing key after which the first requested range starts. Empty to start at the beginning
     of the partition."""
+
+
+@message(229, since=4)
+class SpanSums(Message, frozen=True):
+    """The reply to `GetSpanSums`."""
+
+    digests: list[Counter | None]
+    """One entry for each bound, which is None if no range of this replica starts or ends there.
+    Otherwise, it is the XOR of the digests of the records after the first usable bound, and up to
+    this bound. The list is empty if the Merkle tree has not been built yet."""
+
+
+@node_request(228, changes_state=False, since=4)
+class GetSpanSums(Request[SpanSums], frozen=True):
+    """Request the digests of spans of adjacent key ranges, to narrow down a difference."""
+
+    partition: Counter
+    """The partition number."""
+    placement_digest: int
+    """The sender's placement digest for the partition."""
+    bounds: list[bytes | None]
+    """At most 256 ascending routing keys that end ranges. An empty key is the start of the
+    partition, and None is its end."""
 
 
 class LeafRow(NamedTuple):

@@ -34,7 +34,6 @@ from dynamo_py.maintenance.anti_entropy.exchange import (
     _chunks,
 )
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.trees.range_digests import LARGE_REPLICA_KEYS
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.wire.levels import LEVEL_WITH_RANGE_SUMS
@@ -43,6 +42,7 @@ from dynamo_py.wire.peer.anti_entropy import (
     GetRangeSums,
     GetRecords,
     GetRoots,
+    GetSpanSums,
     GetTree,
 )
 from dynamo_py.wire.peer.replicas import GetPage, ReplicaPuts
@@ -59,6 +59,12 @@ steps = st.lists(
     ),
     max_size=25,
 )
+
+
+def set_peer_level(pair: ReplicaPair, level: int) -> None:
+    view, peer = pair.sides[0].view, pair.sides[1].node
+    nodes = {**view.nodes, peer: replace(view.nodes[peer], level=level)}
+    pair.sides[0].view = dataclasses.replace(view, nodes=nodes)
 
 
 def apply(pair: ReplicaPair, step: tuple[str, int, int, int]) -> None:
@@ -162,13 +168,17 @@ def test_no_key_is_lost_wherever_ranges_and_answers_end(monkeypatch, known_max, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("level", "kind"), [(3, GetRangeSums), (4, GetSpanSums)])
 @given(st.integers(0, 2**32), st.booleans(), st.integers(0, 1500), st.integers(0, 700))
 @settings(max_examples=10, deadline=None)
-def test_copies_become_the_union_of_both_by_ranges_of_keys(seed, is_read, mine, theirs):
+def test_copies_become_the_union_of_both_by_ranges_of_keys(
+    level, kind, seed, is_read, mine, theirs
+):
     """Whether or not the ranges that writes have split were read again."""
 
     async def test(pair):
         generator = random.Random(seed)
+        set_peer_level(pair, level)
         pair.write_on_both(700)
         for side in pair.sides:
             await side.tree_builder.wait_built(PARTITION)
@@ -180,28 +190,23 @@ def test_copies_become_the_union_of_both_by_ranges_of_keys(seed, is_read, mine, 
                 pass
         names = {*pair.sides[0].rows(), *pair.sides[1].rows()}
         await pair.exchange()
-        assert any(isinstance(message, GetRangeSums) for message in pair.asked) == (
-            mine + theirs > 0
-        )
+        assert any(isinstance(message, kind) for message in pair.asked) == (mine + theirs > 0)
         assert pair.sides[0].rows() == pair.sides[1].rows()
         assert set(pair.sides[0].rows()) == names
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dynamo_py.maintenance.anti_entropy.exchange.LARGE_REPLICA_KEYS", 0)
-        patch.setattr("dynamo_py.replica.trees.trees.LARGE_REPLICA_KEYS", 0)
-        play(test)
+    play(test)
 
 
 # --- cost ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_of_a_large_copy_only_ranges_that_differ_are_read(monkeypatch):
+def test_only_ranges_that_differ_are_read(monkeypatch):
     async def test(pair):
-        pair.write_on_both(LARGE_REPLICA_KEYS)
+        pair.write_on_both(4000)
         for side in pair.sides:
             await side.tree_builder.wait_built(PARTITION)
-        for number in (10, 2000, 8000):
+        for number in (10, 2000, 3000):
             apply(pair, ("write", 0, number, 1))
         read = []
         scan = Replica.scan
@@ -214,10 +219,11 @@ def test_of_a_large_copy_only_ranges_that_differ_are_read(monkeypatch):
         monkeypatch.setattr(Replica, "scan", counted)
         found = await pair.exchange()
         assert (found.differences, found.pushed) == (3, 3)
-        assert sum(read) < 2 * LARGE_REPLICA_KEYS / 2
+        assert sum(read) < 4000
         assert {type(each) for each in pair.asked} == {
             GetRoots,
-            GetRangeSums,
+            GetTree,
+            GetSpanSums,
             GetLeaves,
             ReplicaPuts,
         }
@@ -228,13 +234,8 @@ def test_of_a_large_copy_only_ranges_that_differ_are_read(monkeypatch):
 @pytest.mark.slow
 def test_a_large_copy_is_compared_by_leaves_with_a_node_that_knows_no_ranges():
     async def test(pair):
-        pair.write_on_both(LARGE_REPLICA_KEYS)
-        me, peer = (side.node for side in pair.sides)
-        nodes = pair.sides[0].view.nodes
-        older = replace(nodes[peer], level=LEVEL_WITH_RANGE_SUMS - 1)
-        pair.sides[0].view = dataclasses.replace(
-            pair.sides[0].view, nodes={me: nodes[me], peer: older}
-        )
+        pair.write_on_both(4000)
+        set_peer_level(pair, LEVEL_WITH_RANGE_SUMS - 1)
         apply(pair, ("write", 0, 10, 1))
         assert (await pair.exchange()).pushed == 1
         assert not any(isinstance(message, GetRangeSums) for message in pair.asked)

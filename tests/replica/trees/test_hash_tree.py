@@ -16,6 +16,7 @@ from dynamo_py.replica.trees.hash_tree import (
     digest_of,
     leaf_of,
 )
+from dynamo_py.replica.trees.replica_tree import ADDED, REMOVED, ReplicaTree
 from ring import partition_of, position_of
 
 keys = st.binary(min_size=1, max_size=6)
@@ -24,10 +25,9 @@ changes = st.lists(st.tuples(keys, st.none() | records), max_size=40)
 
 
 def tree_of(rows: Iterable[tuple[bytes, bytes]]) -> HashTree:
-    tree = HashTree()
-    for key, record in rows:
-        tree.replace(key, None, record)
-    return tree
+    tree = ReplicaTree()
+    tree.change_all(ADDED, rows)
+    return tree.hashes
 
 
 def leaves_of(tree: HashTree) -> list[int]:
@@ -44,10 +44,13 @@ def model(rows: dict[bytes, bytes]) -> list[int]:
 
 @given(changes)
 def test_an_updated_tree_equals_a_new_tree_of_the_same_rows(made):
-    tree, rows = HashTree(), {}
+    updated, rows = ReplicaTree(), {}
+    tree = updated.hashes
     for key, new in made:
-        tree.replace(key, rows.pop(key, None), new)
+        if key in rows:
+            updated.change_all(REMOVED, [(key, rows.pop(key))])
         if new is not None:
+            updated.change_all(ADDED, [(key, new)])
             rows[key] = new
     assert leaves_of(tree) == model(rows)
     assert tree.root() == tree_of(reversed(rows.items())).root()
@@ -84,9 +87,7 @@ def test_a_node_without_records_below_it_has_the_empty_hash():
 
 
 def test_the_root_is_the_same_as_in_release_0_3():
-    tree = HashTree()
-    for number in range(100):
-        tree.replace(b"key %d" % number, None, b"record")
+    tree = tree_of((b"key %d" % number, b"record") for number in range(100))
     assert tree.root() == 2571479257013664179
 
 

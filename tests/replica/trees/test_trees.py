@@ -24,6 +24,7 @@ from dynamo_py.errors import Damaged, DiskFull
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.trees.hash_tree import EMPTY_HASH, STEP_BYTES, HashTree, digest_of
 from dynamo_py.replica.trees.range_digests import ends_range
+from dynamo_py.replica.trees.replica_tree import ADDED, ReplicaTree
 from dynamo_py.replica.trees.trees import PAGE_ROWS, Trees
 from dynamo_py.replica.writes import Write
 from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, RowPage, Space
@@ -69,10 +70,9 @@ def record(number: int) -> bytes:
 
 
 def root_of(*rows: tuple[bytes, bytes]) -> int:
-    tree = HashTree()
-    for key, encoded in rows:
-        tree.replace(key, None, encoded)
-    return tree.root()
+    tree = ReplicaTree()
+    tree.change_all(ADDED, rows)
+    return tree.hashes.root()
 
 
 def key_of(number: int) -> bytes:
@@ -213,7 +213,7 @@ def test_a_built_tree_is_that_of_a_full_scan_after_any_changes(make_node, steps)
     assert home.tree().root() == root_of(*home.store.scan(Space.RECORDS, P, b"", 99).rows)
     while read_range(home):
         pass
-    assert None not in [digest for _, digest in home.trees.ranges(P, b"", 99)]
+    assert not home.trees.ranges(P).uncut
     home.trees._check()
 
 
@@ -222,7 +222,7 @@ def test_keys_that_come_in_order_are_not_read_again(home):
     home.build()
     for number in range(3000):
         home.merge(key_of(number), 1)
-    assert len(home.trees.ranges(P, b"", 99)) > 5
+    assert len(home.trees.ranges(P).ends) > 5
     assert not read_range(home)
     home.trees._check()
 
@@ -230,7 +230,6 @@ def test_keys_that_come_in_order_are_not_read_again(home):
 def read_range(home: Home) -> bool:
     """Read a page of two rows."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dynamo_py.replica.trees.trees.LARGE_REPLICA_KEYS", 0)
         patch.setattr("dynamo_py.replica.trees.trees.PAGE_ROWS", 2)
         return home.trees.read_range(P)
 
@@ -319,7 +318,7 @@ def test_the_check_finds_a_record_that_is_in_the_tree_alone(home):
 def test_a_dropped_tree_is_freed_and_not_built_again(home):
     home.trees.want(P)
     home.trees.drop(P)
-    assert home.trees._trees == {}
+    assert home.trees.by_partition == {}
     home.trees.mark_dirty(P)
     home.trees.build_page(P)
     assert home.trees.unbuilt() == []

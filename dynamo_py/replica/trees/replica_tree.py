@@ -1,0 +1,144 @@
+"""One replica's Merkle tree, range digests and size, and the edits that change them. No I/O.
+
+After its scan, a tree changes only through edits. An image of the tree and all later edits
+therefore give the current tree (`dynamo_py.replica.trees.saved_trees`).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+import msgspec
+from mmh3 import hash64
+
+from dynamo_py.replica.trees.hash_tree import LEAVES, HashTree, digest_of, packed, unpacked
+from dynamo_py.replica.trees.range_digests import RANGE_KEYS, RangeDigests
+from dynamo_py.ring import group_of, is_sorted
+
+TreeEdit: TypeAlias = tuple[int, int, bytes, int, int]
+"""A partition, a kind, a key, a digest, and the number of bytes by which the replica grows.
+
+The numbers of the kinds are stored on disk. The first three are also the change in the number of
+keys, and their digest is the XOR of the digests of the old and the new record."""
+
+REMOVED: Final = -1
+REPLACED: Final = 0
+ADDED: Final = 1
+CUT: Final = 2
+"""The key now ends a range, which has the digest."""
+DEFERRED: Final = 3
+"""The key's record is large, and the tree does not have its digest yet."""
+RESOLVED: Final = 4
+"""The deferred record has been hashed or replaced."""
+SAVED: Final = 5
+"""The tree equals the stored image whose checksum is the digest."""
+DISCARDED: Final = 6
+"""The stored image must no longer be used."""
+
+
+class TreeImage(msgspec.Struct, frozen=True, array_like=True):
+    """The stored form of a `ReplicaTree`."""
+
+    leaves: bytes
+    ends: list[bytes]
+    digests: bytes
+    uncut: list[bytes]
+    greatest: bytes
+    groups: dict[bytes, int]
+    keys: int
+    size_bytes: int
+    bucket_sizes: dict[bytes, int] | None
+
+
+class ReplicaTree:
+    """One replica's Merkle tree, range digests and size."""
+
+    __slots__ = (
+        "cursor",
+        "damaged",
+        "groups",
+        "hashes",
+        "is_saved",
+        "keys",
+        "ranges",
+        "size_bytes",
+    )
+
+    def __init__(self) -> None:
+        self.hashes = HashTree()
+        self.ranges = RangeDigests()
+        self.groups: Counter[bytes] = Counter()
+        """The number of range boundaries in each group of a sorted bucket, to estimate its size."""
+        self.cursor: bytes | None = b""
+        """The last key that the building scan has read, or None if the scan has finished."""
+        self.damaged: set[bytes] = set()
+        """The keys that the tree omits, because the scan could not read their records."""
+        self.is_saved = False
+        """Whether the store has an image of the tree, so that all edits must be stored too."""
+        self.keys = 0
+        self.size_bytes = 0
+        """The total size of the keys and records."""
+
+    def change(self, kind: int, key: bytes, digest: int, grown_bytes: int) -> None:
+        """Apply an edit of the kind `ADDED`, `REPLACED` or `REMOVED`."""
+        # Every replica runs this for every put, so it inlines `leaf_of` and `ends_range`.
+        hashes, ranges, leaf = self.hashes, self.ranges, hash64(key)[1] % LEAVES
+        hashes.leaves[leaf] ^= digest
+        hashes.known_root = None
+        self.size_bytes += grown_bytes
+        if kind:
+            self.keys += kind
+            if not leaf % RANGE_KEYS:
+                self._change_boundary(kind, key)
+            if key > ranges.greatest:
+                ranges.greatest = key
+        ranges.digests[bisect_left(ranges.ends, key)] ^= digest
+
+    def _change_boundary(self, kind: int, key: bytes) -> None:
+        if kind == ADDED:
+            self.ranges.split(key)
+        else:
+            self.ranges.join(key)
+        if is_sorted(key):
+            group = group_of(key)
+            self.groups[group] += kind
+            if not self.groups[group]:
+                del self.groups[group]
+
+    def change_all(self, kind: int, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        """Add (`ADDED`) or remove (`REMOVED`) keys with their records."""
+        change = self.change
+        for key, record in rows:
+            change(kind, key, digest_of(key, record), kind * (len(key) + len(record)))
+
+    def image(self, bucket_sizes: dict[bytes, int] | None) -> TreeImage:
+        """Return the stored form of a complete tree. Encode it before the tree changes."""
+        assert self.cursor is None, "the scan has finished"
+        assert not self.damaged, "an image would hide the damage"
+        ranges = self.ranges
+        return TreeImage(
+            packed(self.hashes.leaves),
+            ranges.ends,
+            packed(ranges.digests),
+            ranges.uncut,
+            ranges.greatest,
+            dict(self.groups),
+            self.keys,
+            self.size_bytes,
+            bucket_sizes,
+        )
+
+    @classmethod
+    def from_image(cls, image: TreeImage) -> ReplicaTree:
+        """Return the tree that ``image`` was made from."""
+        tree = cls()
+        tree.hashes.leaves, tree.hashes.known_root = unpacked(image.leaves), None
+        tree.ranges.ends, tree.ranges.digests = image.ends, unpacked(image.digests)
+        tree.ranges.uncut, tree.ranges.greatest = image.uncut, image.greatest
+        tree.groups.update(image.groups)
+        tree.keys, tree.size_bytes = image.keys, image.size_bytes
+        tree.cursor, tree.is_saved = None, True
+        return tree

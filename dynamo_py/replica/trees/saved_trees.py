@@ -1,0 +1,254 @@
+"""Keeps the Merkle trees in the store, so that a restart does not have to read the records.
+
+A saved tree consists of an *image*, and of the later edits in the journal
+(`dynamo_py.replica.trees.tree_journal`). An image counts only if the journal has a `SAVED` edit
+with its checksum, and no `DISCARDED` edit after that. Any other tree is built by a scan.
+
+The journal is kept short by saving the tree with the oldest image again, and then removing the rows
+that no image needs. An image also holds the partition's bucket sizes, which come from the same scan
+as the tree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from dynamo_py.errors import Damaged, Overloaded, StorageError
+from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.store import OnCommit
+from dynamo_py.replica.trees.hash_tree import digest_of
+from dynamo_py.replica.trees.replica_tree import (
+    CUT,
+    DEFERRED,
+    DISCARDED,
+    RESOLVED,
+    SAVED,
+    ReplicaTree,
+    TreeEdit,
+    TreeImage,
+)
+from dynamo_py.replica.trees.tree_journal import HEAD, TREES, BatchedStore, TreeJournal
+from dynamo_py.replica.trees.trees import Trees
+from dynamo_py.storage.engine import RowChange, Space
+
+SAVED_KEYS_MIN = 200
+SAVED_BYTES_MIN = 1024 * 1024
+"""A tree is saved once its replica has this many keys or bytes. A smaller replica is scanned in one
+step, which is not worth an image of 8 KiB and an edit for each write."""
+JOURNAL_BYTES = 2 * 1024 * 1024
+"""Size to which the journal may always grow, which is about 60,000 edits with short keys."""
+IMAGE_SHARE = 0.5
+"""The journal may also grow to this share of all images. The bytes of images that are written for
+each edit therefore do not grow with the store."""
+STEP_ROWS = 64
+"""Maximum number of rows that one step removes or examines."""
+
+_UNUSABLE = (Damaged, StorageError, msgspec.MsgspecError)
+_NEW_HEAD = RowChange(Space.META, TREES, HEAD, None)
+"""A change that only causes a batch, because each batch replaces it with the current head."""
+_encode = msgspec.msgpack.Encoder().encode
+_decode_image = msgspec.msgpack.Decoder(TreeImage).decode
+
+log = get_logger(__name__)
+
+
+class SavedSizes(Protocol):
+    """The subset of `dynamo_py.replica.bucket_sizes.BucketMeter` that `SavedTrees` uses."""
+
+    def of_partition(self, partition: int) -> dict[bytes, int] | None:
+        """Return the sizes of the buckets in a partition, or None if they are unknown."""
+        ...
+
+    def restore(
+        self, partition: int, sizes: dict[bytes, int], growth: Iterable[tuple[bytes, int]]
+    ) -> None:
+        """Resume from a result of `of_partition`, and the bytes that keys have gained since."""
+        ...
+
+
+class _StoredImage(NamedTuple):
+    row: int
+    """The first row of the journal that the image needs."""
+    checksum: int
+    size_bytes: int
+
+
+class SavedTrees:
+    """Loads and saves a node's trees. Create it before any change is submitted to the store."""
+
+    def __init__(self, store: BatchedStore, trees: Trees, bucket_sizes: SavedSizes) -> None:
+        self._store, self._trees, self._bucket_sizes = store, trees, bucket_sizes
+        self._journal = TreeJournal(store)
+        self._images: dict[int, _StoredImage] = {}
+        """The valid images by partition, oldest first."""
+        self._is_in_use = False
+        self._sweep_start: bytes | None = None
+        """The key after which the store may have unused rows, or None if it has none."""
+        trees.on_edits.subscribe(self._journal.add)
+        trees.on_unsaved.subscribe(self._discard)
+        trees.on_all_dirty.subscribe(self.discard_all)
+        try:
+            if (head := store.get(Space.META, TREES, HEAD)) is None:
+                return
+            self._load(head)
+        except _UNUSABLE as error:
+            log.info("the saved hash trees are built again", reason=str(error))
+            self._journal.clear()
+        # An outdated head must be replaced too, or the store's batches could reach its number.
+        self._use()
+
+    def _use(self) -> None:
+        if not self._is_in_use:
+            self._is_in_use, self._sweep_start = True, b""
+            self._store.number_batches(self._journal.rows_for_batch)
+
+    # --- loading --------------------------------------------------------------------------------
+
+    def _load(self, head: bytes) -> None:
+        found: dict[int, tuple[int, int, list[TreeEdit]]] = {}
+        for row, edits in self._journal.read(head):
+            for edit in edits:
+                partition, kind, _, digest, _ = edit
+                if kind in (SAVED, DISCARDED):
+                    found.pop(partition, None)
+                    if kind == SAVED:
+                        found[partition] = row, digest, []
+                elif partition in found:
+                    found[partition][2].append(edit)
+        for partition, saved in found.items():
+            try:
+                self._load_tree(partition, *saved)
+            except _UNUSABLE:  # The image may be readable later, but it will lack edits then.
+                self._journal.add([(partition, DISCARDED, b"", 0, 0)])
+
+    def _load_tree(self, partition: int, row: int, checksum: int, edits: list[TreeEdit]) -> None:
+        encoded = self._stored(Space.META, TREES, _image_key(partition))
+        if _checksum(encoded) != checksum:
+            raise Damaged("the image is outdated")
+        image = _decode_image(encoded)
+        tree, deferred = ReplicaTree.from_image(image), set()
+        for _, kind, key, digest, grown_bytes in edits:
+            if kind == CUT:
+                tree.ranges.cut(key, digest)
+            elif kind == DEFERRED:
+                deferred.add(key)
+            elif kind == RESOLVED:
+                deferred.discard(key)
+            else:
+                tree.change(kind, key, digest, grown_bytes)
+        unhashed = {key: self._stored(Space.RECORDS, partition, key) for key in sorted(deferred)}
+        self._trees.restore(partition, tree, unhashed)
+        self._images[partition] = _StoredImage(row, checksum, len(encoded))
+        if image.bucket_sizes is not None:
+            growth = ((key, grown_bytes) for _, _, key, _, grown_bytes in edits if grown_bytes)
+            self._bucket_sizes.restore(partition, image.bucket_sizes, growth)
+
+    def _stored(self, space: Space, partition: int, key: bytes) -> bytes:
+        if (value := self._store.get(space, partition, key)) is None:
+            raise Damaged("a row is missing")
+        return value
+
+    # --- discarding -----------------------------------------------------------------------------
+
+    def _discard(self, partition: int) -> None:
+        del self._images[partition]
+        self._journal.add([(partition, DISCARDED, b"", 0, 0)])
+        with suppress(StorageError, Overloaded):  # The edit still precedes any later write.
+            self._store.submit([RowChange(Space.META, TREES, _image_key(partition), None)], _ignore)
+
+    def discard_all(self) -> None:
+        """Stop relying on any stored row. The trees in memory stay, and are saved again."""
+        for partition in self._images:
+            self._trees.by_partition[partition].is_saved = False
+        self._images.clear()
+        self._journal.clear()
+        if self._is_in_use:
+            self._sweep_start = b""
+
+    # --- saving ---------------------------------------------------------------------------------
+
+    def step(self, on_commit: OnCommit) -> bool:
+        """Submit the next piece of work, or return False if there is none. Store errors propagate.
+
+        Wait for ``on_commit`` before the next step.
+        """
+        journal = self._journal
+        oldest = next(iter(self._images), None)
+        needed = journal.numbers.stop if oldest is None else self._images[oldest].row
+        if needed > journal.numbers.start:
+            rows = journal.trim(min(needed, journal.numbers.start + STEP_ROWS))
+            self._store.submit(rows, on_commit)
+        elif oldest is not None and self._is_journal_long():
+            self._save(oldest, on_commit)
+        elif (unsaved := self._next_unsaved()) is not None:
+            self._save(unsaved, on_commit)
+        elif self._sweep_start is not None:
+            self._sweep(self._sweep_start, on_commit)
+        elif journal.unwritten and not self._store.pending_batches():
+            self._store.submit([_NEW_HEAD], on_commit)
+        else:
+            return False
+        return True
+
+    def _is_journal_long(self) -> bool:
+        size_bytes = self._journal.size_bytes
+        image_sizes = (image.size_bytes for image in self._images.values())
+        return size_bytes > JOURNAL_BYTES and size_bytes > IMAGE_SHARE * sum(image_sizes)
+
+    def _next_unsaved(self) -> int | None:
+        if self._store.refusal is None:  # The reserve of a full disk is not for new images.
+            for partition, tree in self._trees.by_partition.items():
+                is_savable = not tree.is_saved and tree.cursor is None and not tree.damaged
+                if is_savable and (
+                    tree.keys >= SAVED_KEYS_MIN or tree.size_bytes >= SAVED_BYTES_MIN
+                ):
+                    return partition
+        return None
+
+    def _save(self, partition: int, on_commit: OnCommit) -> None:
+        tree, old = self._trees.by_partition[partition], self._images.get(partition)
+        encoded = _encode(tree.image(self._bucket_sizes.of_partition(partition)))
+        image = _StoredImage(self._journal.numbers.stop, _checksum(encoded), len(encoded))
+        row = RowChange(Space.META, TREES, _image_key(partition), encoded)
+        self._use()
+        is_unchanged = old is not None and old.checksum == image.checksum
+        self._store.submit([_NEW_HEAD if is_unchanged else row], on_commit)
+        edits: list[TreeEdit] = [(partition, SAVED, b"", image.checksum, 0)]
+        edits += [(partition, DEFERRED, key, 0, 0) for key in self._trees.unhashed(partition)]
+        self._journal.add(edits)
+        self._images.pop(partition, None)
+        self._images[partition], tree.is_saved = image, True
+
+    def _sweep(self, start: bytes, on_commit: OnCommit) -> None:
+        """Remove a page of the rows that a discarded journal or a crash has left behind."""
+        self._sweep_start = None  # A page that cannot be read is left to the scrub.
+        page = self._store.scan(Space.META, TREES, start, STEP_ROWS)
+        used, in_journal = {HEAD, *map(_image_key, self._images)}, self._journal.keys
+        keys = (*(key for key, _ in page.rows), *page.damaged_keys)
+        unused = [key for key in keys if key and key not in used and key not in in_journal]
+        self._store.submit([RowChange(Space.META, TREES, key, None) for key in unused], on_commit)
+        self._sweep_start = page.next_start
+
+    def _check(self) -> None:
+        self._journal._check()
+        trees = self._trees.by_partition
+        assert self._images.keys() == {each for each in trees if trees[each].is_saved}
+        numbers = self._journal.numbers
+        rows = [numbers.start, *(image.row for image in self._images.values()), numbers.stop]
+        assert rows == sorted(rows), "the journal has the edits of every image"
+
+
+def _image_key(partition: int) -> bytes:
+    return b"t" + partition.to_bytes(4)
+
+
+def _checksum(encoded: bytes) -> int:
+    return digest_of(b"", encoded)
+
+
+def _ignore(error: object) -> None:
+    """Ignore a commit's result. After a failure, all trees are discarded."""
