@@ -20,6 +20,7 @@ from dynamo_py.config.values import Bounds, Changeable, Setting, converted
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.log import Format, Level
 
+BACKGROUND_BUDGET_MS = 10.0
 KEY_BYTES_MAX = 64 * 1024
 VALUE_BYTES_MAX = 16 * 1024 * 1024
 LARGE_VALUE_BYTES = 256 * 1024
@@ -230,6 +231,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = 10.0
     """Seconds before anti-entropy compares two replicas again after it has found them equal.
     Increase it if many idle nodes share one machine."""
+    background_budget_ms: Annotated[float, Bounds(0, 60_000), AT_RUNTIME] = BACKGROUND_BUDGET_MS
+    """Milliseconds that background work, such as transfers, repairs and backups, may add to the p99
+    latency of client requests. Increase it to finish such work sooner on a busy node. With 0, the
+    work runs at its minimum rate while the node has clients."""
     forget_after_s: Annotated[float, Bounds(0, 31_536_000), AT_RUNTIME, "--forget-after"] = 60.0
     """Minimum number of seconds to keep a tombstone, the record of a deleted key. It must be longer
     than the time for which any client retries one request."""

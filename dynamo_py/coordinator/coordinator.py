@@ -121,6 +121,7 @@ class Coordinator:
         self.monotonic = dependencies.clock.monotonic
         self.wall_ms = dependencies.clock.wall_ms
         self.planner = planner
+        self.pace = dependencies.pace
         self.is_voting = is_voting
         is_durable = config.durability == "commit"
         self.gets = GetCoordinator(own_copies, dependencies, config.coordinator)

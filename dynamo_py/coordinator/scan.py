@@ -67,20 +67,6 @@ from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
 
 LIMIT_MAX = 200
 """Maximum number of keys in a page. A node reads and merges that many in about two milliseconds."""
-BACKGROUND_ROWS_MIN, BACKGROUND_ROWS_MAX = 32, 64
-ROWS_BY_RATE = 0.5
-"""While a node has other clients, a page that is read as background work is limited to this factor
-times `Pace.rate` records, between `BACKGROUND_ROWS_MIN` and `BACKGROUND_ROWS_MAX`.
-
-Gets and puts wait behind such a page on two nodes. If that slows them down, pages have to become
-shorter as well as less frequent.
-"""
-BACKGROUND_PAGES_PER_S_MAX = 60
-"""Maximum rate of such pages while a node has other clients.
-
-The throttle alone tolerates a p99 latency that is milliseconds higher, which doubles the p99 of a
-fast cluster. That is acceptable for repairs, but a backup is less urgent and runs every day.
-"""
 EMPTY_PAGES_MAX = 32
 """Maximum number of additional pages read for one reply, as long as no key has a value."""
 VOTE_S = 0.25
@@ -198,8 +184,6 @@ class ScanCoordinator:
         """
         self._get_all = get_all
         self._pace = pace
-        self._background_due_s = -math.inf
-        """The earliest time for the next page of background work, while there are other clients."""
         self._phases = phases
         self._peers = peers
         self.hedging = Hedging(hedge_s)
@@ -252,7 +236,9 @@ class ScanCoordinator:
         if scan.cut:
             required = majority(len(primaries))
         if scan.patient and self._pace is not None:
-            rows = await self._wait_for_background_page(self._pace, rows)
+            await self._pace.deferrable_permit()
+            if self._pace.rate < math.inf:  # Clients would wait behind a longer page.
+                rows = min(rows, LIMIT_MAX)
         answers = await self._pages(view, scan, rows, required, deadline, received)
         now_ms = decode_cut_id(scan.cut).time_ms if scan.cut else self._wall_ms()
         pages = list(answers.by_node.values())
@@ -286,18 +272,6 @@ class ScanCoordinator:
         if is_degraded and any(page.has_loss or page.damaged for page in pages):
             return msgspec.structs.replace(built, is_damaged=view.has_one_replica(scan.partition))
         return built
-
-    async def _wait_for_background_page(self, pace: Pace, rows: int) -> int:
-        """Wait until a page of background work may be read, and return its number of records."""
-        await pace.permit()
-        rate = pace.rate
-        if rate == math.inf:
-            return rows
-        # Reserve the time slot before waiting, so that two scans never get the same slot.
-        due_s = max(trio.current_time(), self._background_due_s)
-        self._background_due_s = due_s + 1 / BACKGROUND_PAGES_PER_S_MAX
-        await trio.sleep_until(due_s)
-        return min(rows, BACKGROUND_ROWS_MAX, max(BACKGROUND_ROWS_MIN, int(rate * ROWS_BY_RATE)))
 
     def _build_page(
         self,

@@ -25,6 +25,7 @@ from dynamo_py.maintenance.change_log.handover import LogHandover
 from dynamo_py.maintenance.change_log.trimming import LogTrimmer
 from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
 from dynamo_py.maintenance.index_builder import IndexBuilder
+from dynamo_py.maintenance.long_jobs import LongJobs
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
 from dynamo_py.maintenance.ownership_transfer.departing_logs import DepartingLogs
 from dynamo_py.maintenance.ownership_transfer.former_logs import FormerLogs
@@ -86,13 +87,13 @@ class Background:
         """
         self._copies, self._membership, self._up = copies, membership, frozenset[bytes]()
         replica = copies.replica
-        self.throttle = throttle = Throttle()
+        self.throttle = throttle = Throttle(config.background_budget_ms)
         self.tree_builder = TreeBuilder(copies.trees, throttle)
         self.leaf_reader = LeafReader(replica, throttle, on_unexpected)
         self.anti_entropy = AntiEntropy(
             replica, self.tree_builder, peers, self._view, throttle, clock=clock
         )
-        self.index_builder = IndexBuilder(copies, throttle.permit, self._view)
+        self.index_builder = IndexBuilder(copies, throttle.deferrable_permit, self._view)
         self.due_builder = DueIndexBuilder(
             copies.due, copies.store, throttle.permit, self._view, clock.wall_ms
         )
@@ -165,6 +166,16 @@ class Background:
             wall_ms=clock.wall_ms,
         )
         replicas.on_in_sync.subscribe(self.scrubber.on_in_sync)
+        self._watch_jobs(replicas, clock)
+
+    def _watch_jobs(self, replicas: InSyncReplicas, clock: Clock) -> None:
+        self.jobs = jobs = LongJobs(clock.monotonic)
+        jobs.watch("transfer", "token", lambda: self.sender.tokens_left)
+        jobs.watch("cleanup", "partition", lambda: self.cleanup.partitions_left)
+        jobs.watch("refill", "partition", lambda: len(replicas.incomplete()))
+        jobs.watch("index build", "partition", self.index_builder.partitions_left)
+        jobs.watch("tree build", "partition", lambda: len(self._copies.trees.unbuilt()))
+        jobs.watch("scrub", "row", lambda: self.scrubber.rows_left)
 
     def _on_rollback(self) -> None:
         self._copies.change_log.stop_all()
@@ -250,7 +261,8 @@ class Background:
                 nursery.start_soon(run, "scrub", self.scrubber.run)
 
     def configure(self, config: NodeConfig) -> None:
-        """Apply new settings for anti-entropy, tombstone collection and the change log."""
+        """Apply new settings to the throttle and the background loops."""
+        self.throttle.set_budget(config.background_budget_ms)
         self.log_trimmer.config = config
         self.exchange_scheduler.set_interval(config.exchange_interval_s)
         self._copies.due.set_age(config.forget_after_s)
@@ -329,4 +341,5 @@ class Background:
             each._check()
         self.exchange_scheduler._check()
         self.hint_delivery._check()
+        self.throttle._check()
         self.anti_entropy.peers.in_flight._check()

@@ -68,6 +68,11 @@ class IndexBuilder:
             if self._parts.want(view.buckets.indexed()):
                 self._changed.set()
 
+    def partitions_left(self) -> int:
+        """Return the number of partitions that remain to be indexed, summed over all indexes."""
+        partitions = self._view().ring.partitions
+        return sum(max(0, partitions - part.built) for part in self._parts.parts.values())
+
     def start_again(self) -> None:
         """Build all indexes again, because their entries are damaged."""
         self._is_repairing = True

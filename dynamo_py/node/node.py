@@ -349,6 +349,7 @@ class Node:
             check_may_move=self.background.scrubber.damage.check_may_move,
         )
         self.background.tombstone_collector.sweeps.pause_while(self.regions.is_catching_up)
+        self.background.jobs.watch("region fill", "partition", self.regions.partitions_to_fill)
 
     def _subscribe_and_join(self) -> None:
         """Subscribe the parts to each other's events, and start acting as a member."""

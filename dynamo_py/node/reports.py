@@ -91,6 +91,7 @@ class NodeReports:
             self._background.step_preparation.stored_counts,
             self._background.step_preparation.work,
             is_damaged=bool(damage),
+            jobs=self._background.jobs.sample(),
         )
 
     def metrics(self) -> dict[str, float]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import trio
 
@@ -26,12 +26,14 @@ async def why_undelivered(
     *,
     until_s: float,
     needs_all: bool = False,
+    on_left: Callable[[int], object] = lambda partitions: None,
 ) -> str:
     """Return "" if ``target`` has the records that ``source`` had at ``until_s``, or else why not.
 
     The nodes compare the remaining partitions in the background, so call this repeatedly with the
     same ``until_s``, which is a time on trio's clock. A partition is delivered if all its live
     primaries in ``source`` say so, and they are a majority. With ``needs_all``, none may be down.
+    ``on_left`` receives the number of undelivered partitions.
     """
     placement, nodes = view.placement_in(source), view.nodes_in(source)
     asked = GetDelivered(target, int((trio.current_time() - until_s) * 1000))
@@ -54,6 +56,7 @@ async def why_undelivered(
         needed = [node for node in each.primaries if needs_all or node in view.up]
         is_delivered = all(partition in delivered.get(node, ()) for node in needed)
         left += not is_delivered or len(needed) < majority(len(each.primaries))
+    on_left(left)
     if not left:
         return ""
     if damaged:

@@ -63,6 +63,11 @@ class RegionLifecycle:
         """For each changing region, the roll call that began before its first step."""
         self.blocked: dict[str, str] = {}
         """The reason that each region's change has not finished, by region id."""
+        self._unfilled: dict[RegionEntry, int] = {}
+
+    def partitions_to_fill(self) -> int:
+        """Return the number of partitions that new regions lack, if this node is opening them."""
+        return sum(self._unfilled.get(each, 0) for each in self._membership.view.regions.present)
 
     async def run(self) -> None:
         """Advance the regions that are filling or leaving, until cancelled."""
@@ -78,6 +83,7 @@ class RegionLifecycle:
                 await trio.sleep(POLL_S)
             else:
                 self._ready_s, self._fresh_s, self._roll_calls, self.blocked = {}, {}, {}, {}
+                self._unfilled = {}
                 await changed.wait()
 
     async def _advance(self, view: ClusterView, entry: RegionEntry) -> None:
@@ -120,11 +126,14 @@ class RegionLifecycle:
             if why := await _first_reason(view, sorted(view.up), self._why_uninformed):
                 return why
             self._ready_s[entry] = trio.current_time()
-        until_s = self._ready_s[entry]
+        until_s, left = self._ready_s[entry], list[int]()
         reasons = [
-            await why_undelivered(self._peers, view, source, entry.id, until_s=until_s)
+            await why_undelivered(
+                self._peers, view, source, entry.id, until_s=until_s, on_left=left.append
+            )
             for source in _open_regions(view)
         ]
+        self._unfilled[entry] = sum(left)
         return "; ".join(filter(None, reasons))
 
     async def _why_needed(self, view: ClusterView, entry: RegionEntry) -> str:

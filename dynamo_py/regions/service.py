@@ -83,6 +83,7 @@ class RegionService:
         relay = Relay(anti_entropy.replica, self._peers, self._view, in_sync_replicas.is_voting)
         self._pulls = Pulls(anti_entropy, relay)
         self._lifecycle = RegionLifecycle(membership, self._peers)
+        self.partitions_to_fill = self._lifecycle.partitions_to_fill
         self.waiting_nodes = WaitingNodes(anti_entropy.clock.monotonic)
         self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
             RegionPuts: relay.answer,

@@ -19,9 +19,6 @@ from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of, 
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.scan import (
-    BACKGROUND_PAGES_PER_S_MAX,
-    BACKGROUND_ROWS_MAX,
-    BACKGROUND_ROWS_MIN,
     EMPTY_PAGES_MAX,
     LIMIT_MAX,
     READ_AHEAD_ROWS,
@@ -29,6 +26,8 @@ from dynamo_py.coordinator.scan import (
     ScanCoordinator,
 )
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet
+from dynamo_py.maintenance.rate_control import RATE_MIN
+from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.wire.client.values import ALL, Quorum, Scan
 from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
 
@@ -260,17 +259,17 @@ def test_however_pages_are_cut_every_live_key_of_any_replica_comes_once(held, li
     assert trio.run(main) == sorted((held[0] | held[1]) - dead)
 
 
-@pytest.mark.parametrize(
-    ("rate", "rows", "pause_s"),
-    [
-        (math.inf, LIMIT_MAX, 0),
-        (1000, BACKGROUND_ROWS_MAX, 1 / BACKGROUND_PAGES_PER_S_MAX),
-        (25, BACKGROUND_ROWS_MIN, 1 / BACKGROUND_PAGES_PER_S_MAX),
-    ],
-)
-async def test_background_pages_are_short_and_spaced_only_while_there_are_clients(
-    rate, rows, pause_s, autojump_clock
-):
+def paced(rate: float) -> Throttle:
+    """Return a throttle that is either unlimited or at its minimum rate."""
+    throttle = Throttle()
+    throttle.set_budget(0)
+    if rate < math.inf:
+        throttle.record_latency(0.001)
+    return throttle
+
+
+@pytest.mark.parametrize("rate", [math.inf, RATE_MIN])
+async def test_background_pages_are_full_and_spaced_only_by_the_throttle(rate, autojump_clock):
     asked = []
 
     class Recording(TwoReplicas):
@@ -280,7 +279,7 @@ async def test_background_pages_are_short_and_spaced_only_while_there_are_client
 
     replicas = cast(Any, Recording([{b"a"}, {b"a"}], [1, 1], set()))
     clock = cast(Any, SimpleNamespace(monotonic=trio.current_time, wall_ms=lambda: 0))
-    pace = SimpleNamespace(permit=trio.lowlevel.checkpoint, rate=rate)
+    pace = paced(rate)
     scanner = ScanCoordinator(
         replicas, clock, hedge_s=0.05, get_all=None, pace=pace, phases=idle_phases
     )
@@ -292,14 +291,14 @@ async def test_background_pages_are_short_and_spaced_only_while_there_are_client
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(read_page)
-    assert asked == [(pytest.approx(number * pause_s), rows) for number in range(3)]
+    assert asked == [(pytest.approx(number / rate), LIMIT_MAX) for number in range(3)]
 
 
 async def test_paced_scans_over_many_tombstones_reply_before_their_deadline(autojump_clock):
     dead = {b"%03d" % number for number in range(2 * EMPTY_PAGES_MAX)}
     replicas = cast(Any, TwoReplicas([dead, dead], [1, 1], dead))
     clock = cast(Any, SimpleNamespace(monotonic=trio.current_time, wall_ms=lambda: 0))
-    pace = SimpleNamespace(permit=trio.lowlevel.checkpoint, rate=1000)
+    pace = paced(RATE_MIN)
     scanner = ScanCoordinator(
         replicas, clock, hedge_s=0.05, get_all=None, pace=pace, phases=idle_phases
     )

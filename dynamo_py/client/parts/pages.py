@@ -81,5 +81,5 @@ class ReadAhead:
         self._pages[partition].append(page)
         self._buffered_bytes += sum(map(len, page.records))
         if page.next_start is not None and len(page.keys) < RECORDS_PAGE_KEYS // 2:
-            # Nodes shorten pages if they are serving other clients, or if the values are large.
+            # Nodes shorten pages of large values. Up to 0.4, they also do so beside other clients.
             self._may_read_ahead = False

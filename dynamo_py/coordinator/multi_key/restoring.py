@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from hashlib import blake2b
 
+import trio
 from msgspec.structs import replace
 
 from dynamo_py.causality import (
@@ -72,6 +73,8 @@ from dynamo_py.wire.keys import split_routing_key, text_or_bytes
 
 ATTEMPTS_MAX = 5
 """Maximum number of attempts to restore a key that other clients keep changing."""
+STEP_KEYS = 32
+"""Number of keys that are restored per throttle permit."""
 
 
 class Restorer:
@@ -81,18 +84,30 @@ class Restorer:
         self._coordinator = coordinator
         self._wall_ms = coordinator.wall_ms
 
-    async def restore(self, message: RestoreMany, *, deadline: float) -> RestoredMany:
-        """Restore each key. The failure of one key does not stop the others."""
+    async def restore(
+        self, message: RestoreMany, *, deadline: float, is_paced: bool
+    ) -> RestoredMany:
+        """Restore each key. The failure of one key does not stop the others.
+
+        With ``is_paced``, this is background work for the first half of its time.
+        """
         if len(message.saved) > VALUES_MAX:
             raise InvalidRequest(f"{len(message.saved)} keys at once: at most {VALUES_MAX}")
         outcomes: dict[int, int | DynamoError] = {}
-        left = dict(enumerate(message.saved))
-        for _ in range(ATTEMPTS_MAX):
-            outcomes |= await self._restore(left, message, deadline)
-            changed = {n for n in left if isinstance(outcomes[n], ConditionFailed)}
-            left = {n: left[n] for n in changed}
-            if not left:
-                break
+        saved, pace = list(enumerate(message.saved)), self._coordinator.pace if is_paced else None
+        halfway_s = trio.current_time() + (deadline - self._coordinator.monotonic()) / 2
+        while saved:
+            count = len(saved)
+            if pace is not None:
+                with trio.move_on_at(halfway_s):
+                    await pace.deferrable_permit()
+                    count = STEP_KEYS
+            left, saved = dict(saved[:count]), saved[count:]
+            for _ in range(ATTEMPTS_MAX):
+                outcomes |= await self._restore(left, message, deadline)
+                left = {n: left[n] for n in left if isinstance(outcomes[n], ConditionFailed)}
+                if not left:
+                    break
         raise_if_refused(outcomes.values())
         ordered = [outcomes[n] for n in range(len(message.saved))]
         return RestoredMany(

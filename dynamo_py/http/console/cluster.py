@@ -69,6 +69,7 @@ class ClusterPage(ConsolePage):
             "copies": found.copies,
             "ring": f"{self.node.view.client_digest:x}",
             "nodes": [_node(node) for node in status.nodes],
+            "jobs": _jobs(status),
             "regions": [each._asdict() for each in found.regions],
             "staged": staged_changes(self.node.view.members),
             "waiting": status.waiting_for,
@@ -124,6 +125,11 @@ def _node(node: Any) -> dict[str, Any]:
         *("disk_full", "ahead_ms", "region"),
     )
     return {name: getattr(node, name) for name in names}
+
+
+def _jobs(status: Status) -> list[dict[str, Any]]:
+    jobs = [{"node": node.name, **job._asdict()} for node in status.nodes for job in node.jobs]
+    return jobs[:ROWS_MAX]
 
 
 def _grouped(

@@ -76,6 +76,8 @@ class Scrubber:
         self._requested = self._started = self._finished = self._first_run - 1
         """The ids of the latest runs that have reached each of these stages."""
         self._rows_before = self._run_rows = self._run_rows_total = 0
+        self.rows_left = 0
+        """The approximate number of rows that the running scrub still has to verify."""
         self._failure = ""
         """The error that has interrupted the scrubs, until they have caught up again."""
         self._work = Signal()
@@ -235,7 +237,10 @@ class Scrubber:
         rows = STEP_ROWS if is_throttled else STARTUP_ROWS_MAX
         suspects = self._suspects.intersection(queue)
         self._suspects -= suspects
+        states = (self._states[part] for part in queue if part in self._states)
+        rows_end = tables.rows_read + sum(max(0, state.rows) for state in states)
         while queue:
+            self.rows_left = max(0, rows_end - tables.rows_read)
             if is_throttled:
                 await self._permit()
             verdicts = await self._offload(
@@ -248,7 +253,8 @@ class Scrubber:
             is_needed = self._suspects or self._unremedied or self._requested > self._finished
             if may_yield and verdicts and is_needed:
                 self._suspects |= suspects.intersection(queue)
-                return
+                break
+        self.rows_left = 0
 
     async def _note(self, tables: PartScrub, verdicts: list[tuple[StorePart, Integrity]]) -> None:
         now_ms, changed = self._wall_ms(), []

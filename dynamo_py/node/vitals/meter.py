@@ -78,6 +78,7 @@ class VitalsMeter:
             while True:
                 self._disk.sample(self._clock.monotonic())
                 self._links.sample()
+                self._background.jobs.sample()
                 self._note_progress()
                 await trio.sleep(SAMPLE_S)
 

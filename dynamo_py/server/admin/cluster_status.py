@@ -98,6 +98,7 @@ class ClusterStatus:
             ahead_ms,
             view.regions[seen.region].name,
             found is not None and found.is_damaged,
+            tuple(found.jobs) if found else (),
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -45,6 +46,8 @@ from dynamo_py.wire.client.values import (
 from dynamo_py.wire.key_requests import AGED, COORDINATED
 from dynamo_py.wire.messages import Message
 
+CLIENTS_GONE_S = 2.0
+"""Time without gets and puts after which a restore is no longer paced."""
 SCAN_PAUSE_MAX_S = 0.05
 """Maximum time for which a scan page is delayed to leave CPU time for gets and puts."""
 
@@ -71,6 +74,7 @@ class ClientTasks:
         self._open_jobs = open_jobs
         self._replies = replies
         self._turns = turns
+        self._answered, self._answered_s = 0, -math.inf
         self._bulk_writer = BulkWriter(node.coordinator)
         self._finder = finder
         self._feed = feed
@@ -179,7 +183,9 @@ class ClientTasks:
             case OverwriteMany():
                 return await self._bulk_writer.overwrite(message, deadline=deadline)
             case RestoreMany():
-                reply = await Restorer(self._coordinator).restore(message, deadline=deadline)
+                reply = await Restorer(self._coordinator).restore(
+                    message, deadline=deadline, is_paced=self._has_other_clients()
+                )
                 await self._confirmations.confirm_skipped(message, reply, deadline)
                 return reply
             case ConfirmEverywhere():
@@ -190,6 +196,15 @@ class ClientTasks:
                 return await self._feed.read(message, deadline=deadline)
             case _:  # The admin handler also rejects messages that are not client requests.
                 return await self._administration(message, deadline, job.user)
+
+    def _has_other_clients(self) -> bool:
+        """Return whether this node has recently answered gets or puts.
+
+        The throttle cannot tell, because replicas count a restore's own writes as client requests.
+        """
+        if self._replies.answered != self._answered:
+            self._answered, self._answered_s = self._replies.answered, self._monotonic()
+        return self._monotonic() < self._answered_s + CLIENTS_GONE_S
 
     async def _measured_page(self, asked: Paged, job: ClientJob) -> Message:
         """Return one page, and record the work that it took, even if it fails."""
@@ -206,7 +221,7 @@ class ClientTasks:
 
     async def _page_in_turn(self, asked: Paged, job: ClientJob, work: PageWork) -> Message:
         if isinstance(asked, Scan) and asked.patient:  # The throttle already paces such pages.
-            return await self._page_with_pause(asked, job, work)
+            return await self._page(asked, job, work)
         arrived_s = self._monotonic()
         try:
             turn = await self._turns.take(*job.client, job.source, job.deadline)

@@ -76,6 +76,22 @@ class GetRing(Request[Ring], frozen=True):
 UNKNOWN_AGE = -1
 
 
+class JobFigures(NamedTuple):
+    """The progress of one long background job on one node."""
+
+    kind: str
+    """``transfer``, ``cleanup``, ``refill``, ``region fill``, ``index build``, ``tree build`` or
+    ``scrub``. Later releases may add kinds."""
+    unit: str
+    """The unit of work, such as ``partition`` or ``row``."""
+    left: Counter
+    """The number of units that remain."""
+    per_hour: Counter
+    """The recent rate in units per hour, or 0 if it is not known yet."""
+    eta_s: Counter | None
+    """The remaining time at that rate, if it is known."""
+
+
 @part(fields_before=(14, 19, 19, 20))
 class NodeStatus(Message, frozen=True):
     """The status of one member, as seen by the replying node.
@@ -132,6 +148,8 @@ class NodeStatus(Message, frozen=True):
     """The name of the node's region. Its tokens belong to that region's ring."""
     is_damaged: bool = False
     """Whether the node's store has known damage, which one of the status's warnings describes."""
+    jobs: tuple[JobFigures, ...] = ()
+    """The long background jobs that are running on the node."""
 
 
 @message(19, fields_before=(8,))

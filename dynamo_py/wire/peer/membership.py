@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from dynamo_py.wire.client.buckets import BucketEntry
+from dynamo_py.wire.client.cluster import JobFigures
 from dynamo_py.wire.messages import (
     Address,
     Counter,
@@ -365,6 +366,8 @@ class NodeFacts(Message, frozen=True):
     """The node's remaining work for a change of the number of replicas, or empty if it has none."""
     is_damaged: bool = False
     """Whether the node's store has known damage, which one of its ``warnings`` describes."""
+    jobs: list[JobFigures] = []
+    """The long background jobs that are running on the node."""
 
 
 @node_request(22, changes_state=False)

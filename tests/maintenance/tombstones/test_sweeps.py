@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.maintenance import throttle
+from dynamo_py.maintenance import rate_control, throttle
 from dynamo_py.maintenance.tombstones import sweeps
 from dynamo_py.maintenance.tombstones.due_builder import DueIndexBuilder
 from dynamo_py.replica.commits import commit
@@ -111,7 +111,8 @@ async def test_the_index_keeps_nothing_of_keys_that_are_gone_or_permanent(sim, b
 @pytest.mark.slow
 def test_purging_keeps_up_with_writes_although_the_throttle_grants_almost_nothing(monkeypatch):
     for name in ("RATE_MIN", "RATE_MAX"):
-        monkeypatch.setattr(throttle, name, 1.0)
+        monkeypatch.setattr(rate_control, name, 1.0)
+    monkeypatch.setattr(throttle, "RATE_MIN", 1.0)
     monkeypatch.setattr(sweeps, "KEYS_MAX", 10)
 
     async def main(sim):

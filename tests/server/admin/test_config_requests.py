@@ -147,6 +147,7 @@ async def test_a_request_is_passed_on_to_the_node_that_it_names():
 
 async def test_a_node_uses_each_setting_that_can_be_changed_while_it_runs(tmp_path):
     wanted = {
+        "background_budget_ms": 50.0,
         "backup_age_s_max": 60.0,
         "change_log_bytes": 2**21,
         "change_log_s": 30.0,
@@ -192,6 +193,7 @@ async def test_a_node_uses_each_setting_that_can_be_changed_while_it_runs(tmp_pa
             assert coordinator.gets.config == coordinator.puts.config == node.config.coordinator
             assert coordinator.gets.hedging.hedge_s == coordinator._scans.hedging.hedge_s == 0.2
             assert scheduler._interval_s == 5.0
+            assert node.background.throttle._control.budget_s == 0.05
             assert node.background.log_trimmer.config == node.config
             assert node.replica.hints.bytes_max == 2**21
             assert node.requests._admission.requests_max == 7

@@ -19,6 +19,7 @@ from dyn_cli.framework.bulk_options import (
 )
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store_in_trio
+from dyn_cli.framework.estimates import ProgressEstimate
 from dyn_cli.framework.failures import ExitStatus, OutputFailed, Refused, TimedOut
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 from dyn_cli.framework.output import Answer, counted, note
@@ -203,11 +204,13 @@ async def _save(
     from dynamo_py.errors import DynamoError
 
     resume_hint = ", and it goes on" if resumes and not is_incremental else ""
+    estimate = ProgressEstimate()
     with progress_line("reading keys") as show:
 
         def on_progress(progress: BackupProgress) -> None:
             share = progress.partitions_done / progress.partitions
-            show(f"{counted(progress.keys, 'key')} saved, {share:.0%} of the ring")
+            suffix = estimate.suffix(share, progress.keys)
+            show(f"{counted(progress.keys, 'key')} saved, {share:.0%} of the ring{suffix}")
 
         run = BackupRun(
             store.low_level.requests,

@@ -16,6 +16,7 @@ from dyn_cli.backups import backup_report, restore_report
 from dyn_cli.framework.bulk_options import WAIT_S, describe_faults
 from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store_in_trio
+from dyn_cli.framework.estimates import ProgressEstimate
 from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note, table_text
@@ -149,7 +150,7 @@ class _Run:
             wanted,
             expected,
             wait_s=self._wait_s,
-            on_progress=lambda step, keys: self._show(f"{counted(keys, 'key')} {step}"),
+            on_progress=_progress_reporter(lambda text: self._show(text)),
         )
         arguments = (requests.cluster_id, manifest.cluster_id, manifest.began, wanted)
         self._progress_path = state_folder() / f"restoring-{digest_of(arguments)}.json"
@@ -289,3 +290,19 @@ class _Run:
                     "this replaces or deletes keys: add --force, since there is no terminal to ask"
                 )
             click.confirm("Replace and delete these keys?", abort=True, err=True)
+
+
+def _progress_reporter(show: Callable[[str], None]) -> Callable[[str, int], None]:
+    """Return a function that shows the number of keys that a step of the restore has handled."""
+    estimate, current, total = ProgressEstimate(), "", 0
+
+    def report(step: str, keys: int) -> None:
+        nonlocal estimate, current, total
+        if step != current:
+            estimate, current = ProgressEstimate(), step
+        if step == "checked":
+            total = keys
+        share = keys / total if total and step != "deleted" else 0.0
+        show(f"{counted(keys, 'key')} {step}{estimate.suffix(share, keys)}")
+
+    return report

@@ -11,6 +11,7 @@ import click
 from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, lag_fields, note_lag
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
+from dyn_cli.framework.estimates import ProgressEstimate
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, Refused
 from dyn_cli.framework.key_options import bucket_option, checked_bucket_if_any
 from dyn_cli.framework.options import Settings
@@ -104,6 +105,7 @@ def export(
     chosen = format or format_of(file)
     if chosen is None:
         raise usage_error(f"{file}: end its name in .jsonl, .csv or .parquet, or add --format")
+    estimate = ProgressEstimate()
     with progress_line(f"exporting bucket {bucket}") as show:
         exporter = Exporter(
             file,
@@ -111,7 +113,9 @@ def export(
             bucket,
             os.fsencode(prefix),
             wait_s=settings.timeout_s or WAIT_S,
-            on_progress=lambda done: show(f"{counted(done.keys, 'key')} written"),
+            on_progress=lambda done: show(
+                f"{counted(done.keys, 'key')} written{estimate.suffix(done.share, done.keys)}"
+            ),
         )
         done = with_store(settings, exporter.run, timeout_s=None)
     note_lag(done.lag)

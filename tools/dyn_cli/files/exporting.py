@@ -67,6 +67,11 @@ class Exported(msgspec.Struct):
     is_damaged: bool = False
     """Whether the export is degraded because an only replica is damaged."""
 
+    @property
+    def share(self) -> float:
+        """The fraction of the partitions that are complete."""
+        return sum(key is None for key in self.read.values()) / max(1, self.partitions)
+
 
 class Exporter:
     """One run of the `export` command, which writes the keys of a bucket to a file."""

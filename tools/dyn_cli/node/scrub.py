@@ -8,6 +8,7 @@ import click
 
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store
+from dyn_cli.framework.estimates import ProgressEstimate
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 from dyn_cli.framework.output import Answer, counted
@@ -26,6 +27,7 @@ def scrub(settings: Settings, node: str | None) -> Answer:
     Nodes also do this by themselves once a day. The exit status is 1 if a node has found damage.
     --timeout limits only the wait for a node that does not answer.
     """
+    estimate = ProgressEstimate()
     with progress_line("scrubbing") as show:
         try:
             report = with_store(
@@ -34,7 +36,7 @@ def scrub(settings: Settings, node: str | None) -> Answer:
                     store.low_level.requests,
                     [node] if node else [],
                     wait_s=settings.timeout_s or REQUEST_TIMEOUT_S,
-                    on_progress=lambda share: show(f"{share:.0%} verified"),
+                    on_progress=lambda share: show(f"{share:.0%} verified{estimate.suffix(share)}"),
                 ),
                 timeout_s=None,
             )

@@ -171,6 +171,13 @@ function work(found) {
     found.findings.length > 0 &&
       h("section", null, h("h2", null, "Findings"), h("ul", null, found.findings.map((each) =>
         h("li", null, h("strong", null, `${each.severity}: `, name(each.culprit)), " — ", name(each.evidence), ". Remedy: ", name(each.remedy), ".")))),
+    found.jobs?.length > 0 &&
+      table("Background jobs", [["Node"], ["Job"], ["Remaining", "n"], ["Rate", "n minor"], ["Time left", "n"]],
+        found.jobs.map((job) => ({ cells: [
+          name(job.node), name(job.kind), count(job.left, job.unit),
+          job.per_hour >= 300 ? `${number(Math.round(job.per_hour / 60))}/min` : job.per_hour ? `${job.per_hour}/h` : "?",
+          job.eta_s === null ? "?" : span(job.eta_s),
+        ] }))),
     found.moving.length > 0 &&
       table("Data transfers", [["From"], ["To"], ["Copied"], ["Rate", "n minor"], ["Time left", "n"]],
         found.moving.map((move) => ({ cells: [

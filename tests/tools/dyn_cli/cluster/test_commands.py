@@ -65,6 +65,7 @@ def test_status_json_has_every_figure_and_null_for_unknown_ones(admin, capsys):
     ]
     assert document["waiting_for"] == ["n2 is down"]
     assert document["nodes"][0] == {
+        "jobs": [],
         "region": "main",
         "name": "n1",
         "id": "00" * 16,

@@ -1,0 +1,41 @@
+"""Estimates the rate and the remaining time of a long job from samples of its remaining work."""
+
+from __future__ import annotations
+
+from collections import deque
+
+HISTORY_S = 60.0
+"""The rate is the average over about this long, or since the last progress before that."""
+SPACING_S = 1.0
+"""Minimum interval between the samples that are kept, and the minimum time for an estimate."""
+
+
+class JobMeter:
+    """The progress of one job, in any unit. The caller supplies the time."""
+
+    def __init__(self) -> None:
+        self.left = 0.0
+        self.per_s = 0.0
+        """The recent rate, or 0 if it is not known yet."""
+        self._done = 0.0
+        self._samples: deque[tuple[float, float]] = deque()
+        """Times at which the job had advanced, with the work that was done until then."""
+
+    def record(self, left: float, now_s: float) -> None:
+        """Record the remaining work. An increase is new work, and does not lower the rate."""
+        samples = self._samples
+        self._done += max(0.0, self.left - left)
+        self.left = left
+        if not samples or (self._done > samples[-1][1] and now_s - samples[-1][0] >= SPACING_S):
+            samples.append((now_s, self._done))
+        # Keep two samples, because one unit of a large job can take longer than the history.
+        while len(samples) > 2 and now_s - samples[1][0] >= HISTORY_S:
+            samples.popleft()
+        since_s, done_before = samples[0]
+        if now_s - since_s >= SPACING_S:
+            self.per_s = (self._done - done_before) / (now_s - since_s)
+
+    @property
+    def left_s(self) -> float | None:
+        """The remaining time at the recent rate, or None if the job has not advanced yet."""
+        return self.left / self.per_s if self.per_s else None

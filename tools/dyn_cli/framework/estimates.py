@@ -1,0 +1,22 @@
+"""Adds a rate and the remaining time to the progress lines of long commands."""
+
+from __future__ import annotations
+
+import time
+
+from dynamo_py.diagnosis.words import rate_and_time_left
+from dynamo_py.observability.job_meter import JobMeter
+
+
+class ProgressEstimate:
+    """Follows one step of a command. The work of an earlier, interrupted run does not count."""
+
+    def __init__(self) -> None:
+        self._keys, self._share = JobMeter(), JobMeter()
+
+    def suffix(self, share: float, keys: int = 0) -> str:
+        """Record the share and the keys that are done, and return text for the end of the line."""
+        now_s = time.monotonic()
+        self._keys.record(-keys, now_s)  # The total is unknown, and the rate does not depend on it.
+        self._share.record(max(0.0, 1 - share), now_s)
+        return rate_and_time_left(self._keys.per_s, "key", self._share.left_s)
