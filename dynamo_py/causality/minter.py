@@ -87,6 +87,12 @@ class Minter:
         self._recent.pop(key, None)
         self._earlier.pop(key, None)
 
+    def forget_all(self, keys: Sequence[bytes]) -> None:
+        """Like `forget`, for many keys."""
+        for remembered in (self._recent, self._earlier):
+            for key in remembered.keys() & keys:
+                del remembered[key]
+
     def draw_boot(self) -> None:
         """Choose a new random ``boot`` number, so that all keys get new actors.
 

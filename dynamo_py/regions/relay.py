@@ -109,7 +109,7 @@ class Relay:
             on_commit(error)
             tally.on_reply(puts, error or ReplicaAcks(True, unfit))
 
-        merged = self._replica.merge(puts, on_own_commit)
+        merged = self._replica.merge_many(puts, on_own_commit)
         records = {(each.partition, each.key): each.after for each in merged if each.after}
         for node, batch in _batches(view, records):
             tally.pending += 1

@@ -10,6 +10,7 @@ partitions, and assumes that the others are alike.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
@@ -17,6 +18,10 @@ from dataclasses import dataclass, field
 from dynamo_py.errors import StorageError
 from dynamo_py.observability.rankings import drop_lower_half
 from dynamo_py.replica.changes import RecordChange
+from dynamo_py.replica.runs import (
+    RecordRun,
+    buckets_in,
+)
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.wire.client.activity import BucketUsage
@@ -79,6 +84,18 @@ class BucketMeter:
                     counted.sizes[bucket] += added
                 except KeyError:
                     _add(counted.sizes, bucket, added)
+
+    def note_run(self, run: RecordRun, sign: int) -> None:
+        """Update the sizes, after a run was added (1) or removed (-1)."""
+        counted = self._partitions.get(run.partition)
+        for bucket, part in buckets_in(run.keys):
+            size_bytes = run.size_bytes(part)
+            _add(self._growth, bucket, sign * size_bytes)
+            if counted is not None:
+                if counted.cursor is not None:
+                    end = bisect_right(run.keys, counted.cursor, part.start, part.stop)
+                    size_bytes = run.size_bytes(slice(part.start, end))
+                _add(counted.sizes, bucket, sign * size_bytes)
 
     def count_page(self, partition: int, start: bytes, page: RowPage) -> None:
         """Count the page that was just read after ``start``. A first page restarts the count."""

@@ -15,6 +15,9 @@ from dynamo_py.causality import decode_record, encode_record
 from dynamo_py.causality.siblings import Record
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.runs import (
+    RUN_ROWS_MAX,
+)
 from dynamo_py.storage.engine import ABOVE_ALL, KeyRange, RowPage, with_prefix
 from dynamo_py.wire.client.buckets import BucketKeys, CountKeys, KeyCounts
 from dynamo_py.wire.keys import SEPARATOR
@@ -43,8 +46,7 @@ def read_page(replica: Replica, asked: GetPage) -> RowPage:
     If ``asked.bare`` is set, the values of large records are replaced with empty bytes. Tombstones
     remain distinguishable from such emptied values.
     """
-    limit = max(1, min(asked.limit, ROWS_MAX))
-    page = replica.scan(asked.partition, asked.start, limit, keys_of(asked))
+    page = replica.scan(asked.partition, asked.start, limit_of(asked), keys_of(asked))
     if not asked.bare:
         return page
     rows = (
@@ -52,6 +54,11 @@ def read_page(replica: Replica, asked: GetPage) -> RowPage:
         for key, record in page.rows
     )
     return RowPage(tuple(rows), page.damaged_keys, page.next_start)
+
+
+def limit_of(asked: GetPage) -> int:
+    """Return the number of rows to read for a page request."""
+    return max(1, min(asked.limit, RUN_ROWS_MAX if asked.patient else ROWS_MAX))
 
 
 def keys_of(asked: GetPage) -> KeyRange:

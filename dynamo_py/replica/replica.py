@@ -15,7 +15,8 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import repeat
 
 from dynamo_py.causality import (
     HybridClock,
@@ -39,6 +40,12 @@ from dynamo_py.replica.bucket_sizes import BucketMeter
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.conflicts import Conflicts
 from dynamo_py.replica.hints import Hints
+from dynamo_py.replica.runs import (
+    RUN_ROWS_MIN,
+    RecordRun,
+    Rows,
+    split_run,
+)
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.tombstones.collection_candidates import is_gone_at, trimmed
 from dynamo_py.replica.trees.hash_tree import digest_of
@@ -48,6 +55,7 @@ from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import (
     ALL_KEYS,
+    DamagedStore,
     FoundRecords,
     KeyRange,
     RowChange,
@@ -81,6 +89,8 @@ class Replica:
         on_damage: Callable[[int], None],
         on_changes: OnChanges,
         derive: Derive,
+        on_run: Callable[[RecordRun, int], None],
+        is_indexed: Callable[[bytes], bool],
         hint_bytes_max: int = HINT_BYTES_MAX,
         before_fields: Callable[[], None],
     ) -> None:
@@ -88,6 +98,7 @@ class Replica:
 
         ``on_damage`` is called with the partition whenever a read finds a damaged record.
         ``on_changes`` is called with each batch of changed records, once readers can see them.
+        ``on_run`` replaces it and `on_stored` for a run that was added (1) or removed (-1).
         ``before_fields`` is called before a record with named fields is stored, and can reject the
         record by raising an exception.
         """
@@ -99,6 +110,7 @@ class Replica:
         self._before_fields = before_fields
         self._on_changes = on_changes
         self._derive = derive
+        self._on_run, self._is_indexed = on_run, is_indexed
         self.on_strong: Subscribers[[int, bytes, bytes | None, bytes | None]] = Subscribers()
         """Called after the record of a key in a strong bucket has changed. The arguments are the
         partition, the key, and the encoded record before and after the change."""
@@ -313,6 +325,20 @@ class Replica:
         self._store_changes(changes, on_commit, durable=durable)
         return changes
 
+    def merge_many(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> Sequence[RecordChange]:
+        """Like `merge`, but store a page of repairs as a run if possible, which is not atomic."""
+        if len(puts) >= RUN_ROWS_MIN and all(
+            put.is_repair and put.partition == puts[0].partition and put.hinted_for is None
+            for put in puts
+        ):
+            run, _ = self.new_run(puts[0].partition, [(put.key, put.record) for put in puts])
+            if run is not None:
+                self.add_run(run, _ignore)  # If its commit fails, so does the next one.
+                added = set(run.keys)
+                rest = [put for put in puts if put.key not in added]
+                return [*run.changes(1), *self.merge(rest, on_commit)]
+        return self.merge(puts, on_commit)
+
     def stored_among(self, partition: int, keys: Sequence[bytes]) -> Collection[bytes]:
         """Return the subset of ``keys`` that may have a record. The others certainly have none.
 
@@ -397,7 +423,7 @@ class Replica:
         """Delete all records of a scanned page, including damaged records, and return how many.
 
         A node that is no longer a primary of the partition calls this after the primaries have
-        received the records. Do not await between `scan` and this call, or a newer record could be
+        received the records. The page must still be current, or a newer record could be
         deleted. If the store raises an error, nothing is deleted.
         """
         changes = [RecordChange(partition, key, held, None, None) for key, held in page.rows]
@@ -417,6 +443,44 @@ class Replica:
         except Damaged:
             self.records.record_loss(partition)
             return None
+
+    # --- runs ----------------------------------------------------------------------------------
+
+    def split_run(self, partition: int, rows: Rows) -> tuple[RecordRun | None, Rows]:
+        """Return the ``rows`` that can be added or removed as a run, and the other rows."""
+        if self.mirror.covers(partition) or partition in self.unreliable:
+            return None, rows
+        return split_run(partition, rows, self._is_indexed)
+
+    def new_run(self, partition: int, rows: Rows) -> tuple[RecordRun | None, Rows]:
+        """Like `split_run`, but leave out the keys that have a record, and so need a merge."""
+        run, rest = self.split_run(partition, rows)
+        try:
+            held = self._store.stored_among(Space.RECORDS, partition, run.keys) if run else ()
+        except DamagedStore:
+            return None, rows
+        if held:
+            run, rest = self.split_run(partition, [row for row in rows if row[0] not in held])
+            rest = [*rest, *(row for row in rows if row[0] in held)]
+        return (run, rest) if run else (None, rows)
+
+    def add_run(self, run: RecordRun, on_commit: OnCommit) -> None:
+        """Store the result of `new_run`. Do not await in between. Store errors propagate."""
+        self._submit_run(run, run.records, 1, on_commit)
+
+    def drop_run(self, run: RecordRun, on_commit: OnCommit) -> None:
+        """Like `drop`, for the result of `split_run`."""
+        self.records.record_loss(run.partition)
+        self._submit_run(run, repeat(None), -1, on_commit)
+        self._minter.forget_all(run.keys)
+
+    def _submit_run(
+        self, run: RecordRun, values: Iterable[bytes | None], sign: int, on_commit: OnCommit
+    ) -> None:
+        rows = map(RowChange, repeat(Space.RECORDS), repeat(run.partition), run.keys, values)
+        self._store.submit_run(list(rows), on_commit)
+        self._on_run(run, sign)
+        self.bucket_sizes.note_run(run, sign)
 
     # --- failures ------------------------------------------------------------------------------
 

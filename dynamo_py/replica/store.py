@@ -80,6 +80,10 @@ class RowStore(Protocol):
         """Return the counts and total size of the committed rows."""
         ...
 
+    def submit_run(self, changes: Sequence[RowChange], on_commit: OnCommit) -> None:
+        """Like `submit`, but not atomic, for sorted changes to many records of one partition."""
+        ...
+
     def submit(
         self, changes: Sequence[RowChange], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:

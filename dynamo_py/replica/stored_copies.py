@@ -15,6 +15,9 @@ from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.runs import (
+    RecordRun,
+)
 from dynamo_py.replica.snapshots import Snapshots
 from dynamo_py.replica.store import PROPOSAL
 from dynamo_py.replica.tombstones.collection_candidates import is_gone_at
@@ -87,21 +90,26 @@ class StoredCopies:
             on_damage=self.on_damage,
             on_changes=self._on_changes,
             derive=self._derive,
+            on_run=self._on_run,
+            is_indexed=lambda key: bool(self.index.buckets.properties_of_key(key).indexed),
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
         self._report_reads_to_trees()
         self.saved_trees = SavedTrees(self.store, self.trees, self.replica.bucket_sizes)
         self.change_log = self._open_change_log(clock)
-        self.replica.records.is_alone = True  # Until the node learns of another member.
-        if config.peer_listen is None:
-            # A node with a peer port may only seem alone, because its disk was rolled back.
-            self.replica.records.retry_window_ms = lambda: self.due.after_ms
+        self._start_alone(config)
         self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.record_or_none)
         self.replica.on_strong.subscribe(self._time_lock)
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms
         )
+
+    def _start_alone(self, config: NodeConfig) -> None:
+        self.replica.records.is_alone = True  # Until the node learns of another member.
+        if config.peer_listen is None:
+            # A node with a peer port may only seem alone, because its disk was rolled back.
+            self.replica.records.retry_window_ms = lambda: self.due.after_ms
 
     def _open_change_log(self, clock: HybridClock) -> ChangeLog:
         log = ChangeLog(self.store, hybrid_now=clock.now, wall_ms=self._wall_ms)
@@ -156,6 +164,17 @@ class StoredCopies:
         for change in changes:
             if is_sorted(change.key) and change.after is not None:
                 self.on_sorted(change.partition, change.key)
+
+    def _on_run(self, run: RecordRun, sign: int) -> None:
+        self.trees.note_run(*run, sign)
+        if self.snapshots.by_cut:
+            self.snapshots.keep_replaced(run.changes(sign))
+        self.inspections.note_run(run)
+        if sign > 0:
+            if run.partition in self.change_log.coverage:
+                self.change_log.add(run.changes(sign))
+            for key in run.group_starts():
+                self.on_sorted(run.partition, key)
 
     def _report_reads_to_trees(self) -> None:
         self.replica.on_unreadable.subscribe(self.trees.damage_found)

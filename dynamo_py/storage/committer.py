@@ -195,6 +195,22 @@ class Committer(VisibleRows):
         if not self._is_in_flight:
             self._schedule()
 
+    def submit_run(self, changes: Sequence[RowChange], on_commit: OnCommit) -> None:
+        """Like a durable `submit`, for sorted changes to many records of one partition.
+
+        They bypass the commit log, and so are not atomic (`LoggedEngine.apply_run`). They still
+        reach the disk after all earlier submissions, and before all later ones.
+        """
+        if self._closed is not None:
+            raise copied(self._closed, is_applied=False)
+        if self.disk.refusal is not None:
+            self.disk.check(changes)
+        if (size_bytes := self._pending.size_bytes) >= self._bytes_max:
+            raise Overloaded(f"{size_bytes} bytes are waiting to be written already")
+        self._pending.add_run(changes, on_commit)
+        if not self._is_in_flight:
+            self._schedule()
+
     def _schedule(self) -> None:
         """Schedule the next commit for when all data that has arrived has been read."""
         if self._wake is None:
@@ -233,6 +249,10 @@ class Committer(VisibleRows):
         changes, engine, sync_file = list(batch.changes.values()), self.engine, self._sync_file
         if not changes and not is_synced:
             end(None)
+        elif batch.run_rows and isinstance(engine, LoggedEngine):
+            run, others = changes[: batch.run_rows], changes[batch.run_rows :]
+            self._for_thread = partial(engine.apply_run, run, others), end
+            self._wake_run()
         elif (
             sync_file is None
             or not isinstance(engine, LoggedEngine)
@@ -291,6 +311,8 @@ class Committer(VisibleRows):
     def _fail(self, error: StorageError) -> None:
         self._failures += 1
         dropped = self._pending.drop_all()
+        if dropped and dropped[0].run_rows:  # A part of the run may have been applied.
+            self._cache.renew([RowChange(*address, None) for address in dropped[0].changes])
         is_known = self.disk.is_full and isinstance(error, DiskFull)
         self.disk.refuse(error)
         # A full disk is retried every second. Report a repeated failure only if it has dropped

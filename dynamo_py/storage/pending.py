@@ -36,7 +36,7 @@ OnCommit: TypeAlias = Callable[[StorageError | None], None]
 class PendingBatch:
     """Submissions that are committed together. Only the last change to each row is kept."""
 
-    __slots__ = ("callbacks", "changes", "is_durable", "is_in_flight", "size_bytes")
+    __slots__ = ("callbacks", "changes", "is_durable", "is_in_flight", "run_rows", "size_bytes")
 
     def __init__(self) -> None:
         self.changes: dict[Address, RowChange] = {}
@@ -45,11 +45,13 @@ class PendingBatch:
         self.is_durable = False
         """Whether any submission in the batch must wait for an fsync."""
         self.is_in_flight = False
+        self.run_rows = 0
+        """The number of leading changes that are a run. See `Committer.submit_run`."""
 
     def is_open(self) -> bool:
         """Return whether the batch can accept another submission."""
         return (
-            not self.is_in_flight
+            not (self.is_in_flight or self.run_rows)
             and self.size_bytes < BATCH_BYTES_MAX
             and len(self.changes) < BATCH_CHANGES_MAX
         )
@@ -91,6 +93,13 @@ class PendingChanges:
         self.size_bytes += size_bytes
         if durable:
             batch.is_durable = True
+
+    def add_run(self, changes: Sequence[RowChange], on_commit: OnCommit) -> None:
+        """Add a durable batch that holds only these changes."""
+        self._batches.append(batch := PendingBatch())
+        self.add(changes, on_commit, durable=True)
+        batch.run_rows = len(changes)
+        assert batch.run_rows == len(batch.changes) > 0, "a run changes distinct rows"
 
     @property
     def is_awaited(self) -> bool:
@@ -184,6 +193,9 @@ class PendingChanges:
         assert self.size_bytes == sum(batch.size_bytes for batch in self._batches)
         assert not any(batch.is_in_flight for batch in list(self._batches)[1:])
         for batch in self._batches:
+            run = list(batch.changes)[: batch.run_rows]
+            assert run == sorted(run)
+            assert all(address[:2] == (Space.RECORDS, run[0][1]) for address in run)
             for address, change in batch.changes.items():
                 assert address == (change.space, change.partition, change.key)
 

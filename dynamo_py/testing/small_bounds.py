@@ -42,6 +42,7 @@ SMALL_BOUNDS: dict[str, dict[str, float]] = {
     "replica.hints": {"COUNT_ROWS": 2},
     "replica.index.index": {"ENTRIES_MAX": 1, "OVERSIZED_KEYS_MAX": 4, "OVERSIZED_BYTES_MAX": 400},
     "replica.trees.range_digests": {"RANGE_KEYS": 2, "SPAN_PARTS": 2, "RANGES_MAX": 3},
+    "replica.runs": {"RUN_ROWS_MIN": 1, "RUN_ROWS_MAX": 4, "PLAIN_BYTES_MAX": 1024},
     "replica.replica": {"LOOKED_UP_TOGETHER": 2},
     "replica.trees.saved_trees": {
         "SAVED_KEYS_MIN": 1,
@@ -69,6 +70,8 @@ _IMPORTED = {
     "BATCH_BYTES_MAX",
     "RANGE_KEYS",
     "RANGES_MAX",
+    "RUN_ROWS_MIN",
+    "RUN_ROWS_MAX",
 }
 """The constants that other modules import by name, so that they must be overridden there too."""
 

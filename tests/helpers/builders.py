@@ -70,6 +70,8 @@ def build_listener(*args: Any, **given: Any) -> Listener:
 def build_replica(*args: Any, **given: Any) -> Replica:
     stand_ins = {
         "on_changes": ignore,
+        "on_run": ignore,
+        "is_indexed": lambda key: True,  # No runs, so `on_changes` gets all changes.
         "derive": lambda changes: (),
         "before_fields": ignore,
     }

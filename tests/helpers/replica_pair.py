@@ -83,6 +83,8 @@ class Side:
             wall_ms=clock.wall_ms,
             on_damage=self.damaged.append,
             on_changes=self.trees.note_changes,
+            on_run=lambda run, sign: self.trees.note_run(*run, sign),
+            is_indexed=lambda key: False,
         )
         self.replica.on_unreadable.subscribe(self.trees.damage_found)
         self.throttle = Throttle()

@@ -26,7 +26,7 @@ any part of the work may have been done, and it is safe to repeat the exchange.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
@@ -47,6 +47,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.runs import RUN_ROWS_MIN, Rows, rows_per_page
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.trees.hash_tree import FANOUT, LEAVES, digest_of
 from dynamo_py.replica.trees.range_digests import (
@@ -111,6 +112,8 @@ REMOTE_SETTLING_MAX = LEAVES // 8
 SETTLED_MS = 5000
 """Age beyond which a record that differs between replicas is *overdue*. Its write can no longer be
 in flight, so a replica has really missed it."""
+OVERDUE_SAMPLE = 8
+"""Number of records of a run whose age is checked."""
 KNOWN_MAX = 4096
 """Maximum number of digests in one `GetLeaves` request (36 KiB)."""
 FETCH_KEYS_MAX = 200
@@ -118,7 +121,9 @@ FETCH_KEYS_MAX = 200
 PUSHES_MAX = 32
 """Maximum number of records being pushed to the peer concurrently."""
 PAGE_ROWS = 500
-"""Number of rows requested in one `GetPage`, which takes the peer half a millisecond."""
+"""Number of rows in the first `GetPage` of a copy, and the limit of peers before release 0.5."""
+SPARSE_FACTOR = 4
+"""How many times more records a peer must list than this node holds, before pages are copied."""
 MERGES_MAX = 125
 MERGED_BYTES_MAX = 1024 * 1024
 """Approximate limit on the bytes merged per throttle permit. `MERGES_MAX` limits the number of
@@ -198,6 +203,8 @@ class AntiEntropy:
         self.view = view
         self.throttle = throttle
         self.clock = clock
+        self.run_turn = trio.Lock()
+        """Held until a run is committed, so that a client's write waits for only one run."""
         self._exchanges = 0
         self._bytes = 0
         self.fetched = 0
@@ -545,9 +552,18 @@ class _Exchange:
                     f"node {self._peer_name}"
                 )
             unknown_there = [key for key in unknown_there if key <= theirs.reached]
+        rows, reached = theirs.rows, end if theirs.reached is None else theirs.reached
+        own = {key for key, _ in held if reached is None or key <= reached}
+        is_sparse = len(rows) >= max(RUN_ROWS_MIN, SPARSE_FACTOR * len(own))
+        if is_sparse and self._is_fetching and not leaves:
+            # This replica has little more than the latest writes, as after the loss of its disk.
+            if len(held) < len(rows):  # Receiving all of those again costs less than more listings.
+                own, reached = {key for key, _ in held}, end
+            equal = await self._copy_pages(start, last if reached is None else reached, own)
+            rows, unknown_there = [], sorted(own - equal)
         # A pull sends nothing, so it does not have to read the records that the peer lacks.
-        await self._repair(theirs.rows, [] if self._puller else unknown_there)
-        return end if theirs.reached is None else theirs.reached
+        await self._repair(rows, [] if self._puller else unknown_there)
+        return reached
 
     # --- repairing ------------------------------------------------------------------------------
 
@@ -591,32 +607,56 @@ class _Exchange:
             await commits.wait()
             keys = keys[reply.answered :]
 
-    async def _copy_pages(self, start: bytes | None) -> None:
-        """Copy all of the peer's records after ``start``, a range in which this node has none.
+    async def _copy_pages(
+        self, start: bytes | None, last: bytes | None = None, held: Set[bytes] = frozenset()
+    ) -> set[bytes]:
+        """Copy the peer's records after ``start`` and up to ``last``, of which this node has few.
 
-        The pages are pipelined. While one page is merged, the next page is in transit and the
-        previous page is being committed.
+        Return those of the keys ``held`` whose records are now equal on both nodes. The next page
+        is in transit while one page is being stored.
         """
-        commits = Commits()
+        commits, limit, equal = Commits(), PAGE_ROWS, set[bytes]()
         ahead: AwaitedReply | None = None
         while start is not None:
-            page = await self._receive(ahead or await self._ask_page(start), Page)
-            start, ahead = page.next_start, None
+            page = await self._receive(ahead or await self._ask_page(start, last, limit), Page)
             # A short page has large rows, and holding several such pages would use much memory.
-            if start is not None and len(page.rows) == PAGE_ROWS:
-                ahead = await self._ask_page(start)
+            is_full = len(page.rows) >= min(limit, PAGE_ROWS)
+            start, ahead, limit = page.next_start, None, rows_per_page(page.rows)
+            if start is not None and is_full:
+                ahead = await self._ask_page(start, last, limit)
             self.outcome.differences += len(page.rows)
             before, commits = commits, Commits()
-            await self._merge(page.rows, commits)
+            await self._merge(await self._store_run(page.rows, commits), commits)
             await before.wait()
             if ahead is None:
                 await commits.wait()
+            for key, record in page.rows if held else ():
+                if key in held and self._readable_record(key) == record:
+                    equal.add(key)
+        return equal
 
-    async def _ask_page(self, start: bytes) -> AwaitedReply:
+    async def _ask_page(self, start: bytes, last: bytes | None, limit: int) -> AwaitedReply:
         placement = self._partition, self._placement_digest
         await self._wait_permit()
-        asked = GetPage(*placement, b"", start, self._rows_max, False, not self._is_urgent)
+        limit, high = self._rows_max if self._puller else limit, last + b"\0" if last else b""
+        asked = GetPage(*placement, b"", start, limit, False, not self._is_urgent, high=high)
         return self._send(asked, LISTING_S)
+
+    async def _store_run(self, rows: Rows, commits: Commits) -> Rows:
+        """Store the new, plain records among ``rows`` as a run, and return the other rows."""
+        async with self._anti_entropy.run_turn:
+            run, rest = self._replica.new_run(self._partition, rows)
+            if run is None:
+                return rest
+            if self._puller:  # It may wait for other nodes, so it must not keep the turn.
+                puts = self._puts(zip(run.keys, run.records, strict=True))
+                self._puller.store(puts, commits.add())
+            else:
+                self._replica.add_run(run, commits.add())
+                await commits.wait()
+        self._check_overdue(run.records[:: 1 + len(run.records) // OVERDUE_SAMPLE])
+        self.outcome.fetched += len(run.keys)
+        return rest
 
     async def _merge(self, rows: Iterable[tuple[bytes, bytes]], commits: Commits) -> None:
         """Merge records into this node's replica. Use ``commits`` to wait for their commit."""

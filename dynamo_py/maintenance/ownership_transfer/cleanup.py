@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import partial
 
 import trio
 
@@ -25,13 +24,15 @@ from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
-from dynamo_py.maintenance.pages import Pages
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.runs import rows_per_page
 from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.storage.engine import RowPage, Space
 
 REMOVED_ROWS = 200
-"""Number of records deleted per throttle permit, which takes a millisecond or two."""
+"""Number of records outside of runs that are deleted per throttle permit."""
 CHECKED_PARTITIONS = 32
 """Number of partitions checked for leftover records per throttle permit."""
 RETRY_S = 1.0
@@ -168,20 +169,44 @@ class Cleanup:
             root = await self._send_to_primaries(partition)
         if self._is_logged(partition):
             raise NodeUnavailable("the primaries have not taken over the change log yet")
-        removed = 0
-        read = partial(self._replica.scan, partition, limit=REMOVED_ROWS)
-        async for page in Pages(self._throttle.permit, read):
-            placement_digest = self._view().placement.digest(partition)
-            if compared_placement not in (None, placement_digest) or not self._is_unneeded(
-                partition
-            ):
-                raise NodeUnavailable("the ring is changing")
-            if root is None or self._root(partition) != root:
-                raise NodeUnavailable("the copy has changed meanwhile")
-            removed += self._replica.drop(partition, page)
-            root = self._root(partition)
-        self._trees.drop(partition)
+        removed = await self._delete(partition, root, compared_placement)
+        if self._is_unneeded(partition):
+            self._trees.drop(partition)
         log.info("copy removed", partition=partition, records=removed)
+
+    async def _delete(self, partition: int, root: int | None, placement: int | None) -> int:
+        """Delete the records of a replica that has this root, and return their number."""
+        replica, removed, limit = self._replica, 0, REMOVED_ROWS
+        start: bytes | None = b""
+        while start is not None:
+            await self._throttle.permit()
+            await replica.prefetch.page(Space.RECORDS, partition, start, limit)
+            page = replica.scan(partition, start, limit)
+            self._check_unchanged(partition, root, placement)
+            start, limit, commits = page.next_start, rows_per_page(page.rows), Commits()
+            await trio.lowlevel.checkpoint()  # Reading and deleting each take a few milliseconds.
+            self._check_unchanged(partition, root, placement)
+            run, rest = replica.split_run(partition, page.rows)
+            if run is not None:
+                replica.drop_run(run, commits.add())
+            replica.drop(partition, RowPage(tuple(rest[:REMOVED_ROWS]), page.damaged_keys))
+            root = self._root(partition)
+            await commits.wait()
+            for first in range(REMOVED_ROWS, len(rest), REMOVED_ROWS):
+                await self._throttle.permit()
+                self._check_unchanged(partition, root, placement)
+                replica.drop(partition, RowPage(tuple(rest[first : first + REMOVED_ROWS])))
+                root = self._root(partition)
+            removed += len(page.rows) + len(page.damaged_keys)
+        return removed
+
+    def _check_unchanged(self, partition: int, root: int | None, placement: int | None) -> None:
+        """Raise if the deletion must stop. An unchanged root shows that a page is still current."""
+        is_placed = placement in (None, self._view().placement.digest(partition))
+        if not (is_placed and self._is_unneeded(partition)):
+            raise NodeUnavailable("the ring is changing")
+        if root is None or self._root(partition) != root:
+            raise NodeUnavailable("the copy has changed meanwhile")
 
     async def _send_to_primaries(self, partition: int) -> int:
         """Send each primary the records it is missing. Return the root hash from before sending."""

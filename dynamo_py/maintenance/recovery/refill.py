@@ -100,7 +100,7 @@ class RemotePuller:
 
     def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
         """See `Puller.store`."""
-        self._anti_entropy.replica.merge(puts, on_commit)
+        self._anti_entropy.replica.merge_many(puts, on_commit)
 
 
 class Refill:

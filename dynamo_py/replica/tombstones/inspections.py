@@ -19,6 +19,9 @@ from dynamo_py.causality import decode_record
 from dynamo_py.errors import Damaged, StorageError
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.hints import Hints
+from dynamo_py.replica.runs import (
+    RecordRun,
+)
 from dynamo_py.replica.store import PROPOSAL, RowStore
 from dynamo_py.replica.tombstones.collection_candidates import is_gone_at
 from dynamo_py.replica.trees.hash_tree import digest_of
@@ -82,6 +85,12 @@ class Inspections:
         if self._watched:
             for change in changes:
                 self.note(change.partition, change.key)
+
+    def note_run(self, run: RecordRun) -> None:
+        """Mark the watched keys of a run as changed."""
+        if any(watch.partition == run.partition for watch in self._watches.values()):
+            for key in run.keys:
+                self.note(run.partition, key)
 
     def note(self, partition: int, key: bytes) -> None:
         """Mark a watched key as changed, because a record, hint or proposal is stored for it."""

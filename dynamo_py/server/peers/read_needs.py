@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from dynamo_py.feed.listing import SCANNED_ROWS
 from dynamo_py.replica.change_log.entries import EntryStore
-from dynamo_py.replica.paging import COUNTED_ROWS, ROWS_MAX, keys_of
+from dynamo_py.replica.paging import COUNTED_ROWS, keys_of, limit_of
 from dynamo_py.server.peers.exchange_requests import RECORDS_MAX
 from dynamo_py.storage.engine import ALL_KEYS, KeyAddress, Space, with_prefix
 from dynamo_py.storage.prefetch import PageRead
@@ -74,7 +74,7 @@ def needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
         case ReadStates():
             return ReadNeeds(RequestOrder.READ, asked.keys[:PAGE_KEYS_MAX])
         case GetPage():
-            within, limit = keys_of(asked).after(asked.start), min(asked.limit, ROWS_MAX)
+            within, limit = keys_of(asked).after(asked.start), limit_of(asked)
             pages = [PageRead(Space.RECORDS, asked.partition, within, limit)]
         case CountKeys():
             within = ALL_KEYS.after(asked.start)

@@ -211,7 +211,9 @@ class ReplicaRequests:
             non_voting = [at for at, put in enumerate(puts) if put.partition not in voting]
             reply(error or ReplicaAcks(self._is_durable, non_voting))
 
-        if not puts or not puts[0].ballot:
+        if puts and puts[0].is_repair and not puts[0].ballot:
+            self._replica.merge_many(puts, on_commit)
+        elif not puts or not puts[0].ballot:
             self._replica.merge(puts, on_commit)
         elif self._ballots is None:
             raise InvalidRequest("this node has no strong buckets")

@@ -9,7 +9,7 @@ has the measurements.
     apply --> log, synced --> recent memtable --a checkpoint starts--> full memtable --> tables
 
 When a memtable becomes full, so do its log segments. They are dropped once all of its rows are in
-the tables.
+the tables. Only the records of a moving partition bypass the log (`LoggedEngine.apply_run`).
 
 This module knows nothing about event loops. See `dynamo_py.storage.engine` for the threading rules.
 """
@@ -276,6 +276,30 @@ class LoggedEngine:
             self.begin_commit(batch, _sync_blocking, outcomes.append)
             if outcomes[0] is not None:
                 raise outcomes[0]
+
+    def apply_run(self, run: Sequence[RowChange], others: Sequence[RowChange]) -> None:
+        """Apply and sync one batch, but write its ``run`` straight into the tables.
+
+        The run consists of sorted changes to the records of one partition. Unlike `apply`, a crash
+        or an error can leave ``others`` and a part of the run without the rest.
+        """
+        address, keys = (Space.RECORDS, run[0].partition), list(map(_key_of, run))
+        with self._visibility_lock:
+            logged = self._recent.logged_among(*address, keys)
+            logged |= self._full.logged_among(*address, keys)
+        if not others:
+            logged.add(keys[0])  # Each batch needs a number, which only the log can give it.
+        if logged:  # An older version in the log would override the row in the tables.
+            others = [*others, *(change for change in run if change.key in logged)]
+            run = [change for change in run if change.key not in logged]
+        self.apply(others)
+        self.sync()  # The run must not survive a crash that loses an earlier batch.
+        if run:
+            with self._checkpoint_lock:
+                with self.scrub.following(run):
+                    self._tables.apply(run)
+                self._tables.sync()
+                self._tables.checkpoint()
 
     def begin_commit(
         self,

@@ -6,6 +6,7 @@ See Chang et al. 2006, "Bigtable", section 5.3. A memtable is not thread-safe by
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import chain, groupby, islice
@@ -39,6 +40,8 @@ class Memtable:
         self._rows: dict[tuple[Space, int], dict[bytes, bytes | None]] = {}
         self._in_order: dict[tuple[Space, int], SortedList[bytes]] = {}
         """The sorted keys of each scanned partition. Keys added since its last scan are missing."""
+        self._moved: dict[tuple[Space, int], tuple[bytes, bytes]] = {}
+        """The first and the last key of each partition that `drop_moved` has removed."""
         self.batches = 0
         """The number of batches that were added."""
 
@@ -79,6 +82,15 @@ class Memtable:
     def rows_of(self, space: Space, partition: int) -> Mapping[bytes, bytes | None]:
         """Return all rows of a partition in any order. Removed rows have the value None."""
         return self._rows.get((space, partition), _NONE)
+
+    def logged_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
+        """Return those of the sorted ``keys`` that may ever have had a change here.
+
+        That includes moved rows, because a restart reads them from the commit log again.
+        """
+        first, last = self._moved.get((space, partition), (b"", b""))
+        moved = keys[bisect_left(keys, first) : bisect_right(keys, last)]
+        return (self.rows_of(space, partition).keys() & keys).union(moved)
 
     def next_rows(self, space: Space, partition: int, keys: KeyRange, limit: int) -> Newer:
         """Return the first ``limit`` rows in a key range. O(limit + rows added since last call)."""
@@ -149,10 +161,12 @@ class Memtable:
         """
         for address, changes in groupby(moved, attrgetter("space", "partition")):
             rows, in_order = self._rows[address], self._in_order.get(address)
-            for change in changes:
-                del rows[change.key]
+            keys = [change.key for change in changes]
+            self._moved[address] = self._moved.get(address, keys)[0], keys[-1]
+            for key in keys:
+                del rows[key]
                 if in_order is not None:
-                    in_order.discard(change.key)
+                    in_order.discard(key)
             if not rows:
                 del self._rows[address]
                 self._in_order.pop(address, None)

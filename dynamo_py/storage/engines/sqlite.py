@@ -31,7 +31,6 @@ from functools import cache, reduce
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter, lt, xor
 from pathlib import Path
-from struct import Struct
 from typing import Any, NamedTuple, TypeGuard
 from zlib import crc32
 
@@ -67,6 +66,7 @@ from dynamo_py.storage.engines.sqlite_file import (
 )
 from dynamo_py.storage.engines.sqlite_prefetch import ReaderPool
 from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
+from dynamo_py.storage.engines.sqlite_runs import CHECKSUM_HEADER, apply_range, checksums_of
 from dynamo_py.storage.engines.sums import (
     CLAIM_WRITES,
     COUNT_CHANGE,
@@ -271,7 +271,6 @@ def _triggers(space: Space, table: str) -> Iterator[str]:
     )
 
 
-_CHECKSUM_HEADER = Struct(">BqI")
 _address_of = attrgetter("space", "partition", "key")
 _partition_of = attrgetter("partition")
 
@@ -618,7 +617,7 @@ class SqliteTables:
         Accepts 1 to `CHANGES_PER_STATEMENT_MAX` changes. They are on disk once `sync` returns.
         """
         assert 1 <= len(changes) <= CHANGES_PER_STATEMENT_MAX
-        longest = max(len(change.value or b"") for change in changes)
+        longest = max([len(change.value) for change in changes if change.value], default=0)
         if self.allows_large_table and not self._has_large_table and longest > INLINE_BYTES_MAX:
             with self._transaction():
                 begin_large_table(self._writer)
@@ -627,6 +626,8 @@ class SqliteTables:
             with self._transaction():
                 for change in changes:
                     self._store((change,))
+        elif longest <= INLINE_BYTES_MAX and self._apply_as_range(changes):
+            pass
         elif self._suits_bulk(changes, longest):
             with self._transaction():
                 self._apply_in_bulk(changes)
@@ -634,6 +635,12 @@ class SqliteTables:
             with self._translating():
                 self._store(changes)
         self._invalidate()
+
+    def _apply_as_range(self, changes: Sequence[RowChange]) -> bool:
+        if len(changes) < BULK_MIN or changes[0].partition != changes[-1].partition:
+            return False
+        with self._transaction():
+            return apply_range(self._writer, changes)
 
     def _suits_bulk(self, changes: Sequence[RowChange], longest: int) -> bool:
         """Return whether there are many changes to inline rows of one space, in table order."""
@@ -922,7 +929,7 @@ class SqliteTables:
 
 def checksum(space: Space, partition: int, key: bytes, value: bytes) -> int:
     """Return the CRC-32 that is stored with a row."""
-    return crc32(value, crc32(_CHECKSUM_HEADER.pack(space, partition, len(key)) + key))
+    return crc32(value, crc32(CHECKSUM_HEADER.pack(space, partition, len(key)) + key))
 
 
 def _marks(rows: int, columns: int) -> str:
@@ -943,6 +950,12 @@ def _checked_page(
     space: Space, partition: int, stored: Sequence[Sequence[Any]], *, is_cut: bool
 ) -> RowPage:
     """Return the rows of a scan as a page, after verifying their checksums."""
+    if len(stored) >= BULK_MIN:
+        keys, values = [row[0] for row in stored], [row[1] for row in stored]
+        with suppress(TypeError):  # Damage can give a value any type.
+            if checksums_of(space, partition, keys, values) == [row[2] for row in stored]:
+                next_start = keys[-1] if is_cut else None
+                return RowPage(tuple(zip(keys, values, strict=True)), (), next_start)
     rows: list[tuple[bytes, bytes]] = []
     damaged: list[bytes] = []
     for key, value, stored_checksum, _ in stored:

@@ -192,7 +192,8 @@ class GetPage(Request[Page], frozen=True):
     start: bytes
     """The routing key after which the page starts. Empty for the first page."""
     limit: Counter
-    """The maximum number of rows to return. A node limits it to 500."""
+    """The maximum number of rows to return. A node limits it to 500, or to 2,000 if the request
+    is ``patient``."""
     bare: bool
     """Whether the sender does not need the values. The node may then replace them with empty
     values. Tombstones remain tombstones."""

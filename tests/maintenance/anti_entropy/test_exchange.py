@@ -34,6 +34,7 @@ from dynamo_py.maintenance.anti_entropy.exchange import (
     _chunks,
 )
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.runs import RUN_ROWS_MAX
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.wire.levels import LEVEL_WITH_RANGE_SUMS
@@ -393,7 +394,7 @@ def test_an_empty_copy_reads_whole_pages_instead_of_leaves(count):
 
 def test_the_next_page_of_a_copy_is_asked_for_before_one_is_merged():
     async def test(pair):
-        for number in range(3 * PAGE_ROWS):
+        for number in range(PAGE_ROWS + RUN_ROWS_MAX):
             apply(pair, ("write", 1, number, 1))
         copied = []
 
@@ -403,7 +404,7 @@ def test_the_next_page_of_a_copy_is_asked_for_before_one_is_merged():
 
         pair.on_request = note
         await pair.exchange()
-        assert copied == [0, 0, PAGE_ROWS, 2 * PAGE_ROWS]
+        assert copied == [0, 0, PAGE_ROWS]
 
     play(test)
 

@@ -1,0 +1,127 @@
+"""Runs, which bypass the commit log, against a dictionary: with checkpoints, scrubs and crashes."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from contextlib import closing
+
+import pytest
+import trio
+
+from builders import build_committer
+from dynamo_py.errors import DiskFull
+from dynamo_py.replica.commits import Commits
+from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.engines.scrub import Integrity, StorePart
+
+KEYS = [b"b\0%03d" % number for number in range(400)]
+MARK = [RowChange(Space.META, 0, b"mark", b"")]
+
+
+def changes(keys, value):
+    return [RowChange(Space.RECORDS, 1, key, value) for key in keys]
+
+
+def rows(store):
+    return dict(store.scan(Space.RECORDS, 1, b"", 1000).rows)
+
+
+def move_all(engine):
+    while engine.checkpoint() or engine.log_bytes:
+        pass
+
+
+@pytest.fixture
+def engine(tmp_path):
+    (tmp_path / "live").mkdir()
+    with closing(LoggedEngine(tmp_path / "live/store")) as engine:
+        yield engine
+
+
+def after_crash(tmp_path):
+    shutil.rmtree(tmp_path / "copy", ignore_errors=True)
+    shutil.copytree(tmp_path / "live", tmp_path / "copy", ignore=shutil.ignore_patterns("*-shm"))
+    with closing(LoggedEngine(tmp_path / "copy/store")) as copy:
+        move_all(copy)
+        copy._check()
+        return rows(copy), copy.sequence
+
+
+def test_a_run_is_one_batch_and_stays_out_of_the_log(engine, tmp_path):
+    engine.apply_run(changes(KEYS, bytes(100)), MARK)
+    assert after_crash(tmp_path) == (dict.fromkeys(KEYS, bytes(100)), 1)
+    engine.apply_run(changes(KEYS, None), [])
+    assert after_crash(tmp_path) == ({}, 2)
+    assert engine.log_bytes < 10_000
+
+
+@pytest.mark.parametrize(("old", "new"), [(None, b"new"), (b"old", None)])
+def test_a_restart_does_not_replay_moved_rows_over_a_run(engine, tmp_path, old, new):
+    engine.apply(changes(KEYS[50:350], old))
+    assert engine.checkpoint(100)
+    assert engine.checkpoint(100)
+    engine.apply_run(changes(KEYS, new), MARK)
+    assert after_crash(tmp_path)[0] == rows(engine) == (dict.fromkeys(KEYS, new) if new else {})
+
+
+def test_removing_a_range_spares_a_row_that_is_not_listed(engine):
+    engine.apply_run(changes(KEYS[:7] + KEYS[8:], b"v"), MARK)
+    engine.apply_run(changes(KEYS[:9] + KEYS[10:], None), MARK)
+    assert rows(engine) == {KEYS[9]: b"v"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_any_mix_of_runs_and_batches_matches_a_dictionary(engine, tmp_path, seed):
+    chance, model = random.Random(seed), {}
+    engine.allow_large_table()
+    for step in range(150):
+        first, kind = chance.randrange(0, 400, 100), chance.randrange(5)
+        value = chance.choice([None, None, b"%d" % step, b"%d" % step, b"%3000d" % step])
+        if kind == 0:
+            engine.apply(changes(keys := chance.sample(KEYS, 3), value))
+            model |= dict.fromkeys(keys, value)
+        elif kind == 1:
+            engine.apply_run(changes(keys := KEYS[first : first + 100], value), MARK)
+            model |= dict.fromkeys(keys, value)
+        elif kind == 2:
+            assert set(engine.scrub.step([StorePart(Space.RECORDS, 1)], 80)) <= {Integrity.INTACT}
+        else:
+            engine.checkpoint(chance.choice([2, 500]))
+        assert rows(engine) == {key: value for key, value in model.items() if value}
+        if kind == 1:
+            assert after_crash(tmp_path) == (rows(engine), engine.sequence)
+
+
+async def test_a_run_is_ordered_among_the_pending_writes(engine, nursery):
+    store, commits = build_committer(engine, trio.to_thread.run_sync), Commits()
+    nursery.start_soon(store.run)
+    store.submit(changes(KEYS[:1], None), None)
+    store.submit_run(changes(KEYS, b"run"), commits.add())
+    store.submit(changes(KEYS[1:2], b"later"), commits.add())
+    store._check()
+    expected = dict.fromkeys(KEYS, b"run") | {KEYS[1]: b"later"}
+    assert rows(store) == expected
+    await commits.wait()
+    await store.aclose()
+    assert rows(engine) == expected
+
+
+async def test_a_half_failed_run_leaves_no_stale_row_in_the_cache(engine, nursery, monkeypatch):
+    def fail(changes):
+        raise DiskFull("full")
+
+    store, commits = build_committer(engine, trio.to_thread.run_sync), Commits()
+    engine.apply_run(changes(KEYS, b"v"), [])
+    nursery.start_soon(store.run)
+    assert store.get(Space.RECORDS, 1, KEYS[0]) == b"v"
+    monkeypatch.setattr(engine._tables, "apply", fail)
+    store.submit_run(changes(KEYS, None), commits.add())
+    store.submit(MARK, commits.add())
+    with pytest.raises(DiskFull):
+        await commits.wait()
+    await store.aclose()
+    assert [store.get(Space.RECORDS, 1, key) for key in KEYS[:2]] == [None, b"v"]
+    assert store.get(Space.META, 0, b"mark") is None
