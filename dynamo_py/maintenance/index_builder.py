@@ -99,7 +99,7 @@ class IndexBuilder:
             log.info("index built", bucket=name or "all")
             return
         read = partial(copies.replica.scan, partition, limit=PAGE_ROWS, within=_key_range_of(name))
-        async for page in Pages(self._permit_to_build, read):
+        async for page in Pages(self._permit_to_build, copies.store.prefetch, read):
             lacking = [each for row in page.rows for each in index.lacking(*row)]
             if lacking:
                 await commit(copies.store, lacking)
@@ -136,7 +136,7 @@ class IndexBuilder:
         read = partial(copies.store.scan, Space.META, ENTRIES, limit=PAGE_ROWS, within=within)
         known: dict[bytes, _ExpectedEntries] = {}
         has_removed = False
-        async for page in Pages(self._permit, read):
+        async for page in Pages(self._permit, copies.store.prefetch, read):
             if page.damaged_keys and not self._is_repairing:
                 self.start_again()  # A damaged row is the only evidence of a missing entry.
             if self._changed.is_set():

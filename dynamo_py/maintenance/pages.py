@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Generic, Protocol, TypeVar
+
+from dynamo_py.storage.prefetch import Prefetcher
 
 
 class Paged(Protocol):
@@ -28,10 +31,12 @@ class Pages(Generic[P]):
     def __init__(
         self,
         permit: Callable[[], Awaitable[None]],
+        prefetch: Prefetcher,
         read: Callable[[bytes], P],
         start: bytes | None = b"",
     ) -> None:
         self._permit = permit
+        self._prefetch = prefetch
         self._read = read
         self.next_start = start
         """The start of the next page, or None at the end of the partition."""
@@ -43,6 +48,6 @@ class Pages(Generic[P]):
         if self.next_start is None:
             raise StopAsyncIteration
         await self._permit()
-        page = self._read(self.next_start)
+        page = await self._prefetch.run(partial(self._read, self.next_start))
         self.next_start = page.next_start
         return page

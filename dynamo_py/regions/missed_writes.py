@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -64,7 +65,8 @@ class MissedWrites:
         entries_left = self._trees.size(partition)[0]
         while since < until and entries_left > 0:
             await self._anti_entropy.throttle.permit()
-            page = self._log.entries.read(partition, since, until, PAGE_ENTRIES)
+            read = partial(self._log.entries.read, partition, since, until, PAGE_ENTRIES)
+            page = await self._log.entries.prefetch.run(read)
             keys = sorted({key for _, key in page.entries})
             if digests := await read_digests(self._anti_entropy, partition, keys, written_after):
                 await send(digests)
@@ -86,7 +88,10 @@ async def read_digests(
     """
     found: Digests = []
     step_keys = step_bytes = 0
-    for key in keys:
+    addresses = [(partition, key) for key in keys]
+    for at, (_, key) in enumerate(addresses):
+        if at % STEP_KEYS_MAX == 0:
+            await anti_entropy.replica.prefetch.records(addresses[at : at + STEP_KEYS_MAX])
         if step_keys >= STEP_KEYS_MAX or step_bytes >= STEP_BYTES_MAX:
             await anti_entropy.throttle.permit()
             step_keys = step_bytes = 0

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 import trio
 
@@ -40,6 +40,10 @@ WARM_RECORDS, WARM_PAGES = 512, 256
 """Number of consecutive records, or pages, that must be found in memory for prefetching to stop."""
 THREAD_KEYS = 3
 """Usual number of records that a thread reads in turn. Waking a thread costs more than a lookup."""
+ATTEMPTS_MAX = 16
+"""Maximum number of times that a call is interrupted to load rows."""
+
+T = TypeVar("T")
 
 
 class PageRead(NamedTuple):
@@ -170,7 +174,21 @@ class Prefetcher:
 
     # --- reads that depend on earlier reads -------------------------------------------------------
 
-    def attempt(self, call: Callable[[], None], loaded: set[KeyAddress | PageRead]) -> None:
+    async def run(self, step: Callable[[], T]) -> T:
+        """Return ``step()``, after loading the rows that it reads. See `attempt` for its rules.
+
+        No other task runs between the last call of ``step`` and the return.
+        """
+        loaded: set[KeyAddress | PageRead] = set()
+        for _ in range(ATTEMPTS_MAX if self.is_active else 0):
+            try:
+                return self.attempt(step, loaded)
+            except ColdRead as cold:
+                records, pages = cold.records, cold.pages
+            await self._load(records, pages)
+        return step()
+
+    def attempt(self, call: Callable[[], T], loaded: set[KeyAddress | PageRead]) -> T:
         """Run ``call``, but raise `ColdRead` at a cold scan or batch that is not in ``loaded``.
 
         The read is added to ``loaded``. The caller loads it and tries again, so ``call`` must have
@@ -178,7 +196,7 @@ class Prefetcher:
         """
         self.loaded = loaded
         try:
-            call()
+            return call()
         finally:
             self.loaded = None
 

@@ -21,7 +21,7 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees.hash_tree import LEAVES, digest_of, leaf_of
-from dynamo_py.storage.engine import ALL_KEYS
+from dynamo_py.storage.engine import ALL_KEYS, Space
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.anti_entropy import GetLeaves, LeafRow, Leaves
 
@@ -66,6 +66,7 @@ async def read_leaves(
         if start is None:
             break
         await wait_permit()
+        await replica.prefetch.page(Space.RECORDS, asked.partition, start, PAGE_ROWS, within)
         page = replica.scan(asked.partition, start, PAGE_ROWS, within)
         for key, record in page.rows:
             if leaf_of(key) in asked.leaves and take(key, record):

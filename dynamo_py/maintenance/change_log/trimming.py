@@ -8,6 +8,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 
@@ -79,9 +80,12 @@ class LogTrimmer:
         for partition in range(self._partitions):
             if partition % STEP_ROWS == 0:
                 await self._permit()
-            if (row := self._entries.first_row(partition)) is not None:
+            if (row := await self._first_row(partition)) is not None:
                 heapq.heappush(heap, (row, partition))
         return heap
+
+    async def _first_row(self, partition: int, after: bytes = b"") -> StoredRow | None:
+        return await self._entries.prefetch.run(partial(self._entries.first_row, partition, after))
 
     async def _delete_oldest(self, heap: list[tuple[StoredRow, int]]) -> float:
         """Delete rows in time order while they are due. Return the time of the next row."""
@@ -90,7 +94,7 @@ class LogTrimmer:
             row, partition = heapq.heappop(heap)
             if entries.delete(row):
                 entries.trimmed = max(entries.trimmed, row.last)
-            if (following := entries.first_row(partition, row.key)) is not None:
+            if (following := await self._first_row(partition, row.key)) is not None:
                 heapq.heappush(heap, (following, partition))
             deleted += 1
             if deleted % STEP_ROWS == 0:

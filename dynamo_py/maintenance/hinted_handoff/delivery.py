@@ -212,7 +212,8 @@ class HintDelivery:
                     return
 
     def _pages(self, partition: int) -> Pages[HintPage]:
-        return Pages(self._throttle.permit, partial(self._hints.page, partition, limit=PAGE_ROWS))
+        read = partial(self._hints.page, partition, limit=PAGE_ROWS)
+        return Pages(self._throttle.permit, self._replica.prefetch, read)
 
     async def _send_rows(
         self, target: _Target, partition: int, rows: list[tuple[bytes, bytes]]

@@ -28,7 +28,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.ring import SORTED, group_of
 from dynamo_py.runtime.loop.signal import Signal
-from dynamo_py.storage.engine import KeyRange, RowPage, with_prefix
+from dynamo_py.storage.engine import KeyRange, RowPage, Space, with_prefix
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.levels import LEVEL_WITH_SORTED
 from dynamo_py.wire.peer.replicas import ReplicaPut
@@ -113,6 +113,7 @@ class Regrouping:
             if self._rows_read >= PERMIT_ROWS:
                 await self._throttle.permit()
                 self._rows_read = 0
+            await self._replica.prefetch.page(Space.RECORDS, partition, start, PAGE_ROWS, within)
             page = self._replica.scan(partition, start, PAGE_ROWS, within)
             self._rows_read += PAGE_COST + len(page.rows)
             start = page.next_start

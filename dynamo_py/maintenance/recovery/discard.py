@@ -55,7 +55,7 @@ async def discard_all(
 async def _discard(copies: StoredCopies, space: Space, partition: int) -> int:
     store, discarded = copies.store, 0
     read = partial(store.scan, space, partition, limit=PAGE_ROWS)
-    async for page in Pages(trio.lowlevel.checkpoint, read):
+    async for page in Pages(trio.lowlevel.checkpoint, store.prefetch, read):
         keys = [*(key for key, _ in page.rows), *page.damaged_keys]
         discarded += len(keys)
         copies.trees.mark_dirty(partition)  # A crash must not leave a saved tree with these keys.

@@ -86,7 +86,7 @@ class DueIndexBuilder:
         due = self._due
         for partition in range(self._view().ring.partitions):
             read = partial(self._store.scan, Space.RECORDS, partition, limit=STEP_ROWS)
-            async for page in Pages(self._permit, read):
+            async for page in Pages(self._permit, self._store.prefetch, read):
                 if not due.is_disk_full:
                     return
                 now_ms = self._wall_ms()
@@ -97,11 +97,9 @@ class DueIndexBuilder:
 
     async def _step(self) -> None:
         """Read about `STEP_ROWS` rows, and commit the resulting changes to the index."""
-        due, rows, cost = self._due, list[RowChange](), 0
-        before = unbuilt = due.unbuilt
-        while unbuilt is not None and cost < STEP_ROWS:
-            unbuilt, count = self._read_page(unbuilt, rows)
-            cost += count + PAGE_COST_ROWS
+        due = self._due
+        unbuilt, rows = await self._store.prefetch.run(self._read_step)
+        before = due.unbuilt
         changed = sorted({FIRST_PARTITION - row.partition for row in rows})
         for partition in changed:
             due.reset(partition)
@@ -112,6 +110,14 @@ class DueIndexBuilder:
             if unbuilt is None:
                 await commit(self._store, due.rows_for_batch(0))
                 log.info("due index built")
+
+    def _read_step(self) -> tuple[Unbuilt | None, list[RowChange]]:
+        """Return the part that remains after the next step, and that step's changes."""
+        unbuilt, rows, cost = self._due.unbuilt, list[RowChange](), 0
+        while unbuilt is not None and cost < STEP_ROWS:
+            unbuilt, count = self._read_page(unbuilt, rows)
+            cost += count + PAGE_COST_ROWS
+        return unbuilt, rows
 
     def _read_page(self, unbuilt: Unbuilt, rows: list[RowChange]) -> tuple[Unbuilt | None, int]:
         """Append the changes for the next page to ``rows``. Return the rest and the page size."""

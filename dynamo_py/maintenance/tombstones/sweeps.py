@@ -122,6 +122,9 @@ class _Page(NamedTuple):
     permits: float
 
 
+_ReadPage = Callable[[], Awaitable[_Page]]
+
+
 class Sweeps:
     """Feeds the keys that are due to one node's tombstone collector."""
 
@@ -182,7 +185,7 @@ class Sweeps:
         for number, partition in enumerate((*range(first, count), *range(first))):
             if not number % STEP_PARTITIONS:
                 await trio.lowlevel.checkpoint()
-            self._due.discover(partition)
+            await self._due.prefetch.run(partial(self._due.discover, partition))
             view = self._view()
             is_alone = len(view.nodes) == 1 and _is_collector(view, partition)
             if is_alone and partition in self._due.queues:
@@ -193,7 +196,8 @@ class Sweeps:
     async def _purge_first_pages(self, partition: int) -> None:
         """Purge some keys without the throttle, because a process may end before any sweep runs."""
         pages = self._pages(DELETED, partition, _Sweep(), _Sweep())
-        for page in islice(pages, len(PURGED_KINDS)):
+        for read_page in islice(pages, len(PURGED_KINDS)):
+            page = await read_page()
             if page.candidates:
                 await self._collect_batch(partition, page.candidates, _Sweep())
             if page.permits > SMALL_PAGE_PERMITS:
@@ -293,11 +297,12 @@ class Sweeps:
         sweep.next_at_s = now_s + pause_s
         self._latest[kind, partition] = sweep
 
-    async def _next_batch(self, kind: bytes, pages: Iterator[_Page]) -> tuple[Candidates, bool]:
+    async def _next_batch(self, kind: bytes, pages: Iterator[_ReadPage]) -> tuple[Candidates, bool]:
         """Read a batch, and wait until it may be collected. Return it, and whether more follow."""
         batch: dict[bytes, int] = {}
         size_bytes = 0
-        for page in pages:
+        for read_page in pages:
+            page = await read_page()
             batch |= page.candidates
             size_bytes += page.size_bytes if page.candidates else 0
             if len(batch) < KEYS_MAX and size_bytes < BATCH_BYTES_MAX:
@@ -322,21 +327,29 @@ class Sweeps:
         sweep.blocked.update(result.blocked_by.values())
         return not result.has_failed
 
-    def _pages(self, kind: bytes, partition: int, sweep: _Sweep, before: _Sweep) -> Iterator[_Page]:
-        """Read the entries that are due and their records, a page at a time."""
+    def _pages(
+        self, kind: bytes, partition: int, sweep: _Sweep, before: _Sweep
+    ) -> Iterator[_ReadPage]:
+        """Yield a reader for each page of due entries. Await each before taking the next."""
         ranges = self._ranges(kind)
         if kind == DELETED and not _is_collector(self._view(), partition):
             # Keys that the collector is about to purge would hide the keys that it has missed.
             ranges = [until(each, self._overdue_until_ms()) for each in PURGED_KINDS]
+        due = self._due
+        start: bytes | None
+
+        async def read_page(within: KeyRange, after: bytes) -> _Page:
+            nonlocal start
+            read = partial(due.read_records, partition, within, after, KEYS_MAX, BATCH_BYTES_MAX)
+            records, start = await due.prefetch.run(read)
+            size_bytes = sum(len(each.encoded) for each in records)
+            permits = 0.02 + len(records) / KEYS_MAX + 4 * size_bytes / BATCH_BYTES_MAX
+            return _Page(self._candidates(records, sweep, before), size_bytes, permits)
+
         for within in ranges:
-            start: bytes | None = b""
+            start = b""
             while start is not None:
-                records, start = self._due.read_records(
-                    partition, within, start, KEYS_MAX, BATCH_BYTES_MAX
-                )
-                size_bytes = sum(len(each.encoded) for each in records)
-                permits = 0.02 + len(records) / KEYS_MAX + 4 * size_bytes / BATCH_BYTES_MAX
-                yield _Page(self._candidates(records, sweep, before), size_bytes, permits)
+                yield partial(read_page, within, start)
 
     def _candidates(
         self, records: list[DueRecord], sweep: _Sweep, before: _Sweep
@@ -405,9 +418,9 @@ class Sweeps:
                 # Without a backlog, an exact first entry saves all reads until that entry is due.
                 since_ms = self._wall_ms() - (due.after_ms if due.pending(partition) else 0)
                 if due.starts_in(partition, [until(kind, since_ms)]):
-                    await _in_steps(partial(due.find_first, partition, kind, COUNTED_ROWS))
+                    await _in_steps(due, partial(due.find_first, partition, kind, COUNTED_ROWS))
                 now_ms = self._wall_ms()
-                await _in_steps(partial(due.count_next, partition, kind, now_ms, COUNTED_ROWS))
+                await _in_steps(due, partial(due.count_next, partition, kind, now_ms, COUNTED_ROWS))
 
     def _overdue_until_ms(self) -> int:
         """Return the time of the latest entries that should have been purged by now."""
@@ -441,9 +454,9 @@ class Sweeps:
         return [(keys, reason) for reason, keys in found.most_common() if keys]
 
 
-async def _in_steps(step: Callable[[], bool]) -> None:
+async def _in_steps(due: DueIndex, step: Callable[[], bool]) -> None:
     """Call ``step`` until it returns True, and let other tasks run in between."""
-    for _ in iter(step, True):
+    while not await due.prefetch.run(step):
         await trio.lowlevel.checkpoint()
 
 

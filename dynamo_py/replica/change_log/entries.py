@@ -33,7 +33,7 @@ from dynamo_py.replica.change_log.clock import LogClock
 from dynamo_py.replica.change_log.rows import JOURNAL, Entry, JournalRow, PackedRow, Submission
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import KeyAddress, RowChange, Space, with_prefix
-from dynamo_py.storage.prefetch import PageRead
+from dynamo_py.storage.prefetch import PageRead, Prefetcher
 
 JOURNAL_BYTES_MAX = 512 * 1024
 """Size of the journal from which partitions are packed. A larger journal gives larger packed rows,
@@ -202,6 +202,11 @@ class EntryStore:
         kept = sorted((each for each in left if each[1]), key=lambda each: each[1][0])
         self._unpacked = defaultdict(list, kept)
         return True
+
+    @property
+    def prefetch(self) -> Prefetcher:
+        """Loads rows in threads, so that a later read does not wait for the disk."""
+        return self._store.prefetch
 
     def first_row(self, partition: int, after: bytes = b"") -> StoredRow | None:
         """Return the partition's oldest packed row that is not being deleted, after a row's key."""

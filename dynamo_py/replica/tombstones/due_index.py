@@ -33,6 +33,7 @@ from dynamo_py.replica.tombstones.due_entries import (
 )
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space
+from dynamo_py.storage.prefetch import Prefetcher
 
 ALL_PARTITIONS = 2**32
 """A number that is greater than any partition's."""
@@ -215,6 +216,11 @@ class DueIndex:
         return sum(max(0, queue.count) for queues in chosen for queue in queues.values())
 
     # --- reading ----------------------------------------------------------------------------------
+
+    @property
+    def prefetch(self) -> Prefetcher:
+        """Loads rows in threads, so that a later read does not wait for the disk."""
+        return self._store.prefetch
 
     def _read(
         self, partition: int, within: KeyRange, start: bytes, limit: int

@@ -18,7 +18,7 @@ from dynamo_py.replica.change_log.entries import EntryStore
 from dynamo_py.server.dispatch import NodeHandler
 from dynamo_py.server.peers.read_needs import ReadNeeds, RequestOrder, needs_of
 from dynamo_py.storage.engine import KeyAddress
-from dynamo_py.storage.prefetch import ColdRead, LoadWaiter, PageRead, Prefetcher
+from dynamo_py.storage.prefetch import ATTEMPTS_MAX, ColdRead, LoadWaiter, PageRead, Prefetcher
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.index import GetEntries
 from dynamo_py.wire.peer.tombstones import Barrier, Collect, Confirm
@@ -27,8 +27,6 @@ WAITING_BYTES_MAX = 64 * 1024 * 1024
 """Size of the waiting requests from which further requests are rejected."""
 READ_BYTES = 4096
 """The size that is counted for each request and each of its reads, which limits their number."""
-ATTEMPTS_MAX = 16
-"""Maximum number of times that an index query is interrupted to load rows."""
 
 _WRITES = (RequestOrder.MERGE, RequestOrder.PAXOS, RequestOrder.FENCE)
 

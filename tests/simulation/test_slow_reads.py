@@ -1,0 +1,64 @@
+"""Requests to a cluster whose disks take long for each read."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py.storage.row_cache import RowCache
+from dynamo_py.testing.simulation import Simulation
+
+READ_S = 0.05
+
+
+async def make_cold(sim, bucket):
+    for host in sim.hosts:
+        host.node.copies.store._cache = RowCache()
+        host.read_delays_s.append(READ_S)
+    await bucket.get("hot", r=3)
+
+
+def test_a_cached_key_does_not_wait_for_the_cold_keys_of_its_batch():
+    async def scenario(sim):
+        bucket, took_s = sim.store.bucket("b"), {}
+        keys = [*map(str, range(20)), "hot"]
+        await bucket.overwrite_many(dict.fromkeys(keys, b"v"))
+        await make_cold(sim, bucket)
+
+        async def get(key):
+            started_s = sim.now
+            assert (await bucket.get(key)).one() == b"v"
+            took_s[key] = sim.now - started_s
+
+        async with trio.open_nursery() as nursery:
+            for key in keys:
+                nursery.start_soon(get, key)
+        assert took_s.pop("hot") < min(READ_S / 4, *took_s.values())
+        assert max(took_s.values()) > READ_S
+
+    Simulation(seed=1, nodes=3, partitions=8).run(scenario)
+
+
+async def scan(bucket):
+    return [key async for key in bucket.scan()]
+
+
+@pytest.mark.parametrize(
+    ("operation", "nodes"),
+    [
+        (lambda bucket: bucket.get("k"), 2),
+        (lambda bucket: bucket.put("k", b"v", w=3), 3),
+        (lambda bucket: bucket.overwrite_many({"k": b"v"}), 2),
+        (scan, 2),
+    ],
+)
+def test_coordinators_and_replicas_read_in_threads(operation, nodes):
+    async def scenario(sim):
+        bucket = sim.store.bucket("b")
+        await make_cold(sim, bucket)
+        before = [host.node.replica.prefetch.count for host in sim.hosts]
+        await operation(bucket)
+        after = [host.node.replica.prefetch.count for host in sim.hosts]
+        assert sum(map(int.__gt__, after, before)) >= nodes
+
+    Simulation(seed=1, nodes=3, partitions=8).run(scenario)
