@@ -19,6 +19,7 @@ METRIC_TEXTS = {
         "Gets and puts per second in the busiest group of a sorted bucket, sampled every minute."
     ),
     "certificate_expires_timestamp_seconds": "Earliest expiry time of the node's certificates.",
+    "prefetches_total": "Records and pages that threads have read, because reads reach the disk.",
     "checkpoints_total": "Checkpoints, which move writes from the commit log into the tables.",
     "client_connection_bytes": (
         "Bytes buffered for clients' incomplete requests and unread replies."

@@ -724,6 +724,7 @@ class Node:
         metrics = {
             **self._reports.metrics(),
             **self._vitals.metrics(),
+            "prefetches_total": self.replica.prefetch.count,
             **self.client_service.metrics(),
             **self.replica.records.sibling_warnings.metrics(),
             **self.background.metrics(),

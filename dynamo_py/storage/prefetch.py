@@ -25,6 +25,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import trio
 
+from dynamo_py.errors import StorageError
 from dynamo_py.runtime.environment import READS_MAX, DiskReads
 from dynamo_py.storage.engine import (
     ALL_KEYS,
@@ -66,6 +67,10 @@ class PrefetchedRows(Protocol):
     """The part of `VisibleRows` that a `Prefetcher` uses."""
 
     engine: Engine
+
+    def get_records(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
+        """Read records in the event loop."""
+        ...
 
     def uncached_among(self, addresses: Sequence[KeyAddress]) -> list[KeyAddress]:
         """Return the records that would have to be looked up in the tables."""
@@ -115,6 +120,12 @@ class Prefetcher:
                 self._pages_left = WARM_PAGES
             else:
                 self._records_left = WARM_RECORDS
+
+    def probe(self, addresses: Sequence[KeyAddress]) -> None:
+        """Read a few records now, so that prefetching starts before the rest of their batch."""
+        if self._reads is not None and not self._records_left:
+            with suppress(StorageError):  # The ordinary read reports it.
+                self._rows.get_records(addresses)
 
     def cold_among(self, addresses: Sequence[KeyAddress]) -> list[KeyAddress]:
         """Return the records for which a read might wait for the disk."""

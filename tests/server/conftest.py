@@ -60,6 +60,9 @@ class FakeCoordinator:
         self.unbatched: list[int] = []
         """The result of `begin`."""
 
+    def own_addresses(self, keys):
+        return {key: (0, key) for key in keys}
+
     def can_batch(self, request):
         return self.takes_batches and isinstance(request, Get | Put)
 

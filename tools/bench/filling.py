@@ -40,9 +40,9 @@ def key_of(number: int) -> str:
 
 
 def value_of(number: int) -> bytes:
-    """Return the value that `fill` gives the key with this number."""
+    """Return the value that `fill` gives a key. The load generator checks its start."""
     start = number * 7919 % _OFFSETS
-    return _NOISE[start : start + VALUE_BYTES]
+    return (key_of(number).encode() + _NOISE[start : start + VALUE_BYTES])[:VALUE_BYTES]
 
 
 def fill(

@@ -131,6 +131,7 @@ nav:
           - Groups and indexes: docs/design/groups-and-indexes.md
           - Bucket properties: docs/design/bucket-properties.md
           - Storage: docs/design/storage.md
+          - Cold reads: docs/design/cold-reads.md
           - Token assignment: docs/design/claim.md
           - Ownership transfer: docs/design/ownership-transfer.md
           - Anti-entropy: docs/design/anti-entropy.md

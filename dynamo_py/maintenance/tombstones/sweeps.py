@@ -456,7 +456,9 @@ class Sweeps:
 
 async def _in_steps(due: DueIndex, step: Callable[[], bool]) -> None:
     """Call ``step`` until it returns True, and let other tasks run in between."""
-    while not await due.prefetch.run(step):
+    while True:
+        if await due.prefetch.run(step):
+            return
         await trio.lowlevel.checkpoint()
 
 

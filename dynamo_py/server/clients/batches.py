@@ -35,6 +35,10 @@ SMALL_BATCH_MAX = 32
 would be idle while the other replicas and the client work."""
 FEW_IN_FLIGHT = 128
 """The largest number of requests in flight at which `SMALL_BATCH_MAX` applies."""
+PROBED_KEYS = 2
+"""Number of keys of a large batch that are read first, to find out whether reads reach the disk."""
+PROBE_INTERVAL_S = 0.02
+"""Minimum time between such probes, which makes their cost negligible."""
 
 _BatchKind = tuple[type[Message], float | None]
 """The properties that all requests of a batch share: the message type and, for callers in this
@@ -62,6 +66,7 @@ class ClientBatches:
     ) -> None:
         self._coordinator = node.coordinator
         self._prefetch = node.coordinator.prefetch
+        self._probe_at_s = 0.0
         self._is_serving = node.is_serving
         self._open_jobs = open_jobs
         self._replies = replies
@@ -110,6 +115,11 @@ class ClientBatches:
         if left_s <= 0 or after_queue_wait(now_s - jobs[0].started_s, left_s, is_local=False):
             jobs = [job for job in jobs if not self._reject_if_late(job, ticket, now_s)]
             deadlines = [job.deadline for job in jobs]
+        if len(jobs) >= SMALL_BATCH_MAX and now_s >= self._probe_at_s:
+            self._probe_at_s = now_s + PROBE_INTERVAL_S
+            first: list[Any] = [job.message for job in jobs[:PROBED_KEYS]]
+            own = self._coordinator.own_addresses([request.key for request in first])
+            self._prefetch.probe(list(own.values()))
         if self._prefetch.is_active:
             jobs = self._defer_cold(jobs, ticket)
         if jobs:
