@@ -664,6 +664,7 @@ class _Exchange:
         for number, chunk in enumerate(_chunks(dict(rows).items())):
             if number:
                 await self._wait_permit()
+            await self._replica.prefetch.records([(self._partition, key) for key, _ in chunk])
             held = self._replica.stored_among(self._partition, [key for key, _ in chunk])
             for key, encoded in chunk:
                 if key in held:
@@ -694,6 +695,7 @@ class _Exchange:
     async def _push(self, keys: Sequence[bytes]) -> None:
         """Send this node's records to the peer, and wait until it commits or rejects each."""
         await self._wait_permit()
+        await self._replica.prefetch.records([(self._partition, key) for key in keys])
         replies = []
         for key in keys:
             encoded = self._readable_record(key)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
 from dynamo_py.maintenance.throttle import Throttle
@@ -72,13 +74,13 @@ class TreeBuilder:
         while True:
             await trio.sleep(RANGES_S)
             for partition in self.trees.partitions:
-                while self.trees.read_range(partition):
+                while await self.trees.prefetch.run(partial(self.trees.read_range, partition)):
                     await self._throttle.permit()
 
     async def _build(self, partition: int) -> None:
         while self.trees.is_building(partition):
             await self._throttle.permit()
-            self.trees.build_page(partition)
+            await self.trees.prefetch.run(partial(self.trees.build_page, partition))
         self._built.set()
         self._built = trio.Event()
 

@@ -45,6 +45,7 @@ from dynamo_py.replica.trees.replica_tree import (
 )
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import ABOVE_ALL, ALL_KEYS, DamagedStore, RowPage, Space
+from dynamo_py.storage.prefetch import Prefetcher
 
 PAGE_ROWS = 200
 """Number of rows that one `Trees.build_page` reads. With 1 KiB values, this takes about 1 ms."""
@@ -238,6 +239,11 @@ class Trees:
         """Return whether the partition's tree is still being built."""
         tree = self.by_partition.get(partition)
         return tree is not None and not self._is_complete(partition, tree)
+
+    @property
+    def prefetch(self) -> Prefetcher:
+        """Loads the pages of `build_page` and `read_range` in threads."""
+        return self._store.prefetch
 
     def build_page(self, partition: int) -> None:
         """Do the next step of building the partition's tree, if any work remains.
