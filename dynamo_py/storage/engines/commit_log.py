@@ -433,6 +433,11 @@ class CommitLog:
         for segment in self._needed():
             self._sync(segment)
 
+    def sync_full(self) -> None:
+        """Wait until the batches of the full segment are on disk. Commits can continue."""
+        if self._full is not None:
+            self._sync(self._full)
+
     def prepare_segment(self) -> None:
         """Preallocate the next segment to about the size of the current one. This can be slow."""
         needed_bytes = min(self._segment.size_bytes, self._segment.batches_count * ZEROS_PER_BATCH)

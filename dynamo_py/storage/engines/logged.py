@@ -392,6 +392,9 @@ class LoggedEngine:
                 with self._write_lock:
                     self._log.begin_segment()
                     self._set_full()
+            if not self._moved_rows and self._durability != "commit":
+                # Otherwise, a power failure could leave a record without the rows derived from it.
+                self._log.sync_full()
             if not self._step:  # Otherwise, the previous step failed and is retried.
                 self._step = _next_step(self._to_move, rows)
             if self._step:

@@ -283,3 +283,17 @@ def test_rows_of_a_large_partition_leave_the_memory_with_each_step(tmp_path: Pat
             assert len(engine._full) == 1000 - 100 * moved
             assert len(engine.scan(Space.RECORDS, 7, b"", 2000).rows) == 1000
         assert engine.get(Space.RECORDS, 7, b"0000") == b"v"
+
+
+@pytest.mark.parametrize("durability", ["interval", "none"])
+def test_no_row_reaches_the_tables_before_its_batch_is_on_disk(tmp_path, monkeypatch, durability):
+    def fail(file: int) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    with closing(LoggedEngine(tmp_path / "store", durability)) as engine:
+        engine.apply([RowChange(Space.RECORDS, 0, b"k", b"v")])
+        monkeypatch.setattr(CommitLog, "prepare_segment", lambda self: None)
+        monkeypatch.setattr("dynamo_py.storage.engines.commit_log.sync_data", fail)
+        with pytest.raises(StorageError):
+            engine.checkpoint()
+        assert engine._tables.get(Space.RECORDS, 0, b"k") is None
