@@ -95,8 +95,7 @@ class StoredCopies:
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
-        self._report_reads_to_trees()
-        self.saved_trees = SavedTrees(self.store, self.trees, self.replica.bucket_sizes)
+        self.saved_trees = self._open_trees()
         self.change_log = self._open_change_log(clock)
         self._start_alone(config)
         self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.record_or_none)
@@ -176,10 +175,12 @@ class StoredCopies:
             for key in run.group_starts():
                 self.on_sorted(run.partition, key)
 
-    def _report_reads_to_trees(self) -> None:
+    def _open_trees(self) -> SavedTrees:
+        sizes = self.replica.bucket_sizes
         self.replica.on_unreadable.subscribe(self.trees.damage_found)
         self.replica.on_scanned.subscribe(self.trees.add_recovered)
-        self.trees.on_page.subscribe(self.replica.bucket_sizes.count_page)
+        self.trees.on_page.subscribe(sizes.count_page)
+        return SavedTrees(self.store, self.trees, sizes, self.due.rely_on_journal)
 
     def _is_delete(self, change: RowChange) -> bool:
         """Return whether a change is still accepted when the disk is nearly full.

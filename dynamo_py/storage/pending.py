@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from dynamo_py.errors import StorageError
@@ -57,13 +58,20 @@ class PendingBatch:
         )
 
 
+@dataclass(slots=True)
+class BatchCounts:
+    """The numbers of batches that have entered and left the queue."""
+
+    queued: int = 0
+    dropped: int = 0
+
+
 class PendingChanges:
     """The queue of uncommitted batches, oldest first, with methods to look up their changes."""
 
     def __init__(self) -> None:
         self._batches: deque[PendingBatch] = deque()
-        self._dropped = 0
-        """The number of batches that have left the queue."""
+        self.counts = BatchCounts()
         self.size_bytes = 0
         """An upper bound on the size of all batches. A row that changed twice counts twice."""
 
@@ -80,6 +88,7 @@ class PendingChanges:
         else:
             batch = PendingBatch()
             batches.append(batch)
+            self.counts.queued += 1
         size_bytes = len(changes) * CHANGE_OVERHEAD_BYTES
         kept = batch.changes
         for change in changes:
@@ -97,6 +106,7 @@ class PendingChanges:
     def add_run(self, changes: Sequence[RowChange], on_commit: OnCommit) -> None:
         """Add a durable batch that holds only these changes."""
         self._batches.append(batch := PendingBatch())
+        self.counts.queued += 1
         self.add(changes, on_commit, durable=True)
         batch.run_rows = len(changes)
         assert batch.run_rows == len(batch.changes) > 0, "a run changes distinct rows"
@@ -106,10 +116,6 @@ class PendingChanges:
         """Whether a commit should start: a callback is waiting, or there are several batches."""
         batches = self._batches
         return len(batches) > 1 or (bool(batches) and bool(batches[0].callbacks))
-
-    def serials(self) -> range:
-        """Return the serial numbers of the batches, which count all batches that were queued."""
-        return range(self._dropped, self._dropped + len(self._batches))
 
     @property
     def oldest(self) -> PendingBatch:
@@ -128,14 +134,14 @@ class PendingChanges:
         assert batch is self._batches[0]
         assert batch.is_in_flight
         self._batches.popleft()
-        self._dropped += 1
+        self.counts.dropped += 1
         self.size_bytes -= batch.size_bytes
 
     def drop_all(self) -> list[PendingBatch]:
         """Remove all batches, and return them, oldest first."""
         dropped = list(self._batches)
         self._batches.clear()
-        self._dropped += len(dropped)
+        self.counts.dropped += len(dropped)
         self.size_bytes = 0
         return dropped
 
@@ -190,6 +196,7 @@ class PendingChanges:
         return sum(len(batch.changes) for batch in self._batches)
 
     def _check(self) -> None:
+        assert self.counts.queued - self.counts.dropped == len(self._batches)
         assert self.size_bytes == sum(batch.size_bytes for batch in self._batches)
         assert not any(batch.is_in_flight for batch in list(self._batches)[1:])
         for batch in self._batches:

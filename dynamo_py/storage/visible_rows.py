@@ -39,7 +39,7 @@ class VisibleRows(ABC):
         self.engine = engine
         """The underlying engine. Use it directly only to read committed state."""
         self._pending = PendingChanges()
-        self.pending_batches = self._pending.serials
+        self.batch_counts = self._pending.counts
         self._cache = RowCache()
         self.prefetch = Prefetcher(self, reads)
         self.on_damaged_page: Subscribers[[Space, int]] = Subscribers()

@@ -63,7 +63,7 @@ class World:
             store=store,
             replica=replica,
             trees=self.trees,
-            saved_trees=SavedTrees(store, self.trees, replica.bucket_sizes),
+            saved_trees=SavedTrees(store, self.trees, replica.bucket_sizes, lambda: None),
             due=DueIndex(store, after_s=0),
             index=empty_index(store),
             change_log=ChangeLog(store, hybrid_now=int, wall_ms=int),

@@ -8,8 +8,11 @@ import trio
 from dyn_cli.cluster.in_sync import InSync
 from dynamo_py.node.node import Node
 from dynamo_py.replica.changes import RecordChange
+from dynamo_py.replica.index.index import ENTRIES
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.testing.simulation import Simulation
+from dynamo_py.testing.small_bounds import SAVED_TREES, small_bounds
 
 KEYS = 40
 LOST = 9
@@ -53,3 +56,64 @@ def test_lost_records_are_back_once_all_copies_are_reported_in_sync():
         assert all(each["dot_clashes_total"] == 0 for each in figures)
 
     Simulation(nodes=3).run(main)
+
+
+@pytest.fixture
+def scanned(monkeypatch) -> list[tuple[Space, int, bytes]]:
+    """The addresses of the rows that any node has scanned."""
+    found, scan = [], SimulatedEngine.scan
+
+    def counted(self, space, partition, *arguments):
+        page = scan(self, space, partition, *arguments)
+        found.extend((space, partition, key) for key, _ in page.rows)
+        return page
+
+    monkeypatch.setattr(SimulatedEngine, "scan", counted)
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_downgraded", [False, True])
+def test_a_restart_reads_the_records_only_if_another_release_has_written(scanned, is_downgraded):
+    async def main(sim: Simulation) -> None:
+        for pause_s in (12, 0):
+            for number in range(KEYS):
+                await sim.store.bucket("b").put(f"k{number}", b"v", w="all")
+            await trio.sleep(pause_s)
+        if is_downgraded:
+            partition = sim.nodes[2].view.partition_of(b"b\0k0")
+            sim.nodes[2].committer.engine.apply(
+                [RowChange(Space.RECORDS, partition, b"b\0k0", None)]
+            )
+        sim.crash(2)
+        scanned.clear()
+        sim.restart(2)
+        await trio.sleep(SYNC_S)
+        records = sum(space is Space.RECORDS for space, _, _ in scanned)
+        # The trees and the due index each need a scan.
+        assert records >= 2 * KEYS if is_downgraded else records == 0
+        assert rows_of(sim.nodes[1]) == rows_of(sim.nodes[2])
+
+    with small_bounds(SAVED_TREES):
+        Simulation(nodes=2, replicas=2, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_removing_an_index_reads_and_removes_only_its_entries(scanned):
+    async def main(sim: Simulation) -> None:
+        for name in ("a", "b"):
+            await sim.store.admin.set_bucket(name, codec="json", index="age,ages")
+            await sim.store.bucket(name, codec="json").put(
+                "k", {"age": [1, "2020-01-01"], "ages": 2}
+            )
+        await trio.sleep(5)
+        before = dict(sim.nodes[1].committer.scan(Space.META, ENTRIES, b"", 99).rows).keys()
+        scanned.clear()
+        await sim.store.admin.set_bucket("a", index="ages")
+        await trio.sleep(5)
+        read = {key for _, partition, key in scanned if partition == ENTRIES}
+        after = dict(sim.nodes[1].committer.scan(Space.META, ENTRIES, b"", 99).rows).keys()
+        assert after == {key for key in before if key.startswith((b"b", b"a\0ages"))}
+        assert read == before - after != set()
+
+    Simulation(nodes=1, partitions=4).run(main)

@@ -28,8 +28,10 @@ import click
 import trio
 
 import dynamo_py
+from dynamo_py.maintenance.anti_entropy.tree_builder import SAVE_S
 from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.testing import Simulation
+from dynamo_py.testing.small_bounds import small_bounds
 
 ROOT = Path(dynamo_py.__file__).parents[1]
 COUNTED = ("dynamo_py", "ring", "gossip")
@@ -46,8 +48,8 @@ TOGETHER = 32
 BUDGET = {
     "put": 732,
     "get": 260,
-    "overwrite": 742,
-    "put with a ttl": 753,
+    "overwrite": 735,
+    "put with a ttl": 745,
     "concurrent puts": 4300,
     "concurrent gets": 2825,
 }
@@ -126,6 +128,7 @@ async def _paths(simulation: Simulation) -> dict[str, CallPath]:
     for number in range(WARM_UP):
         await bucket.put(f"warm-up {number}", b"")
         await bucket.get(f"warm-up {number}")
+    await trio.sleep(2 * SAVE_S)
     contexts = {}
 
     async def put(key: str) -> None:
@@ -143,7 +146,8 @@ async def _paths(simulation: Simulation) -> dict[str, CallPath]:
 
 def paths() -> dict[str, CallPath]:
     """Run each operation in the simulator, and return its path."""
-    return Simulation(nodes=3).run(_paths)
+    with small_bounds({"replica.trees.saved_trees": {"SAVED_KEYS_MIN": 0}}):  # As in a large store.
+        return Simulation(nodes=3).run(_paths)
 
 
 @click.command()

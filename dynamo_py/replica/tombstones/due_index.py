@@ -6,7 +6,8 @@ In memory, each partition has only a `Queue` of a few numbers for each kind of e
 
 Releases before 0.5 store records without updating the index. To detect that, each batch stores its
 sequence number in the row `_STATE`. If that is not the number of the store's last batch, the index
-is built again in the background (`dynamo_py.maintenance.tombstones.due_builder`).
+is built again in the background (`dynamo_py.maintenance.tombstones.due_builder`). The journal of
+the saved Merkle trees has the same number, so a node with that journal omits the unchanged row.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from dynamo_py.replica.tombstones.due_entries import (
     position,
     time_of,
 )
+from dynamo_py.replica.trees.tree_journal import is_in_last_batch
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space
 from dynamo_py.storage.prefetch import Prefetcher
@@ -94,6 +96,7 @@ class DueIndex:
         self.uncounted: list[tuple[Queue, int]] = []
         """The changes to the counts that `count_accepted` will apply."""
         self.unbuilt = _stored_unbuilt(store)
+        self._has_journal = self._is_stored_as_built = False
         self.on_unbuilt: Subscribers[[]] = Subscribers()
         self._damaged: set[tuple[int, bytes]] = set()
         """The damaged entries that have caused a rebuild. Each causes only one, in case the
@@ -147,8 +150,17 @@ class DueIndex:
             queue.count += change
         self.uncounted = []
 
-    def rows_for_batch(self, sequence: int) -> tuple[RowChange]:
-        """Return the row to commit with the batch that has the number ``sequence``."""
+    def rely_on_journal(self) -> None:
+        """Note that every later batch stores its number in the journal of the Merkle trees."""
+        self._has_journal = True
+
+    def rows_for_batch(self, sequence: int) -> tuple[RowChange, ...]:
+        """Return the rows to commit with the batch that has the number ``sequence``."""
+        if self._has_journal:
+            if self._is_stored_as_built and self.unbuilt is None:
+                return ()
+            self._is_stored_as_built = self.unbuilt is None
+            sequence = 0  # A log that loses batches could return to the real number.
         return (RowChange(Space.META, 0, _STATE, _encode((sequence, self.unbuilt))),)
 
     def add_missing(self, partition: int, entries: Sequence[bytes]) -> None:
@@ -193,6 +205,7 @@ class DueIndex:
 
     def reload(self) -> None:
         """Recover from a failed commit, which may have lost any of the latest changes."""
+        self._is_stored_as_built = False
         for partition in self.queues:
             self.reset(partition)
 
@@ -330,7 +343,7 @@ def _stored_unbuilt(store: RowStore) -> Unbuilt | None:
         sequence, unbuilt = _decode_state(row)
     except (Damaged, msgspec.MsgspecError):
         return Unbuilt()
-    return unbuilt if sequence == store.sequence else Unbuilt()
+    return unbuilt if sequence == store.sequence or is_in_last_batch(store) else Unbuilt()
 
 
 def _ignore(error: object) -> None:

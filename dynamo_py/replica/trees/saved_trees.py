@@ -11,7 +11,7 @@ as the tree.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
@@ -80,7 +80,15 @@ class _StoredImage(NamedTuple):
 class SavedTrees:
     """Loads and saves a node's trees. Create it before any change is submitted to the store."""
 
-    def __init__(self, store: BatchedStore, trees: Trees, bucket_sizes: SavedSizes) -> None:
+    def __init__(
+        self,
+        store: BatchedStore,
+        trees: Trees,
+        bucket_sizes: SavedSizes,
+        on_use: Callable[[], None],
+    ) -> None:
+        """``on_use`` is called once every later batch will write the journal."""
+        self._on_use = on_use
         self._store, self._trees, self._bucket_sizes = store, trees, bucket_sizes
         self._journal = TreeJournal(store)
         self._images: dict[int, _StoredImage] = {}
@@ -88,7 +96,7 @@ class SavedTrees:
         self._is_in_use = False
         self._sweep_start: bytes | None = None
         """The key after which the store may have unused rows, or None if it has none."""
-        trees.on_edits.subscribe(self._journal.add)
+        trees.on_edits = self._journal.add
         trees.on_unsaved.subscribe(self._discard)
         trees.on_all_dirty.subscribe(self.discard_all)
         try:
@@ -105,6 +113,7 @@ class SavedTrees:
         if not self._is_in_use:
             self._is_in_use, self._sweep_start = True, b""
             self._store.number_batches(self._journal.rows_for_batch)
+            self._on_use()
 
     # --- loading --------------------------------------------------------------------------------
 
@@ -188,7 +197,7 @@ class SavedTrees:
             self._save(unsaved, on_commit)
         elif self._sweep_start is not None:
             self._sweep(self._sweep_start, on_commit)
-        elif journal.unwritten and not self._store.pending_batches():
+        elif journal.needs_batch:
             self._store.submit([_NEW_HEAD], on_commit)
         else:
             return False

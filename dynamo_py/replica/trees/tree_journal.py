@@ -21,10 +21,11 @@ from zlib import crc32
 
 import msgspec
 
-from dynamo_py.errors import Damaged
+from dynamo_py.errors import Damaged, StorageError
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.trees.replica_tree import TreeEdit
 from dynamo_py.storage.engine import KeyRange, RowChange, Space
+from dynamo_py.storage.pending import BatchCounts
 
 TREES: Final = -4
 """The partition number under which `Space.META` stores the trees. The ring never uses it."""
@@ -40,8 +41,8 @@ class BatchedStore(RowStore, Protocol):
     """A store that tells which changes it commits together."""
 
     @property
-    def pending_batches(self) -> Callable[[], range]:
-        """Returns the serial numbers of the batches that are not committed yet."""
+    def batch_counts(self) -> BatchCounts:
+        """Counters that the store keeps up to date."""
         ...
 
     def number_batches(self, rows_of: Callable[[int], Sequence[RowChange]]) -> None:
@@ -68,7 +69,7 @@ class TreeJournal:
     """Stores edits in order. Use it only from the event loop's thread."""
 
     def __init__(self, store: BatchedStore) -> None:
-        self._store = store
+        self._store, self._batches = store, store.batch_counts
         self._head = _Head()
         self.clear()
 
@@ -77,8 +78,8 @@ class TreeJournal:
         self._head = _Head(first=self._head.end, end=self._head.end)
         self._rows: deque[tuple[int, int]] = deque()
         """The checksum and the size of each row."""
-        self.unwritten: deque[tuple[int, list[TreeEdit]]] = deque()
-        """Edits, each list with the serial number of the first batch that is too late for it."""
+        self._unwritten: deque[tuple[int, list[TreeEdit]]] = deque()
+        """Edits, each list with the number of batches that had been queued when it was added."""
         self.size_bytes = 0
 
     @property
@@ -91,15 +92,19 @@ class TreeJournal:
         """The keys of the rows."""
         return KeyRange(_key(self._head.first), _key(self._head.end))
 
+    @property
+    def needs_batch(self) -> bool:
+        """Whether edits are waiting, although no batch is pending that would store them."""
+        return bool(self._unwritten) and self._batches.queued == self._batches.dropped
+
     def add(self, edits: list[TreeEdit]) -> None:
         """Commit ``edits`` with the latest submission or, if it is too late, the next batch."""
-        self.unwritten.append((self._store.pending_batches().stop, edits))
+        self._unwritten.append((self._batches.queued, edits))
 
     def rows_for_batch(self, sequence: int) -> list[RowChange]:
         """Return the rows to commit with the oldest pending batch, whose number is ``sequence``."""
-        head, unwritten, rows = self._head, self.unwritten, []
-        following = self._store.pending_batches().start + 1
-        while unwritten and unwritten[0][0] <= following:
+        head, unwritten, rows = self._head, self._unwritten, []
+        while unwritten and unwritten[0][0] <= self._batches.dropped + 1:
             head.edits += unwritten.popleft()[1]
         if len(head.edits) > HEAD_EDITS_MAX:
             value = _encode(head.edits)
@@ -149,6 +154,15 @@ class TreeJournal:
         assert len(self._rows) == len(self.numbers)
         assert sum(checksum for checksum, _ in self._rows) == self._head.checksums
         assert sum(size_bytes for _, size_bytes in self._rows) == self.size_bytes
+
+
+def is_in_last_batch(store: RowStore) -> bool:
+    """Return whether the store's last batch has written the journal, as no earlier release does."""
+    try:
+        head = store.get(Space.META, TREES, HEAD)
+        return head is not None and _decode_head(head).sequence == store.sequence
+    except (Damaged, StorageError, msgspec.MsgspecError):
+        return False
 
 
 def _key(number: int) -> bytes:

@@ -73,8 +73,8 @@ class Trees:
         """Called when a tree needs to be built."""
         self.on_page: Subscribers[[int, bytes, RowPage]] = Subscribers()
         """Called with the partition, the start key and each page from which a tree is built."""
-        self.on_edits: Subscribers[[list[TreeEdit]]] = Subscribers()
-        """Called with the edits of saved trees."""
+        self.on_edits: Callable[[list[TreeEdit]], None] = lambda edits: None
+        """Called with the edits of saved trees. `Subscribers` would add a call to every put."""
         self.on_unsaved: Subscribers[[int]] = Subscribers()
         """Called with the partition of a saved tree that changes without an edit."""
         self.on_all_dirty: Subscribers[[]] = Subscribers()

@@ -33,7 +33,7 @@ class Process:
         self.trees = Trees(self.store, on_damage=lambda partition: None)
         self.sizes = BucketMeter(self.store)
         self.trees.on_page.subscribe(self.sizes.count_page)
-        self.saved = SavedTrees(self.store, self.trees, self.sizes)
+        self.saved = SavedTrees(self.store, self.trees, self.sizes, lambda: None)
 
     async def _offload(self, work):
         await trio.lowlevel.checkpoint()
