@@ -46,6 +46,9 @@ def cut(page: RowPage, limit: int, left: KeyRange = ALL_KEYS) -> RowPage:
     ``page`` is the first page of the range ``left``, and its damaged keys in that range count as
     rows. ``next_start`` is adjusted so that the next page continues after the last kept key.
     """
+    is_short = len(page.rows) <= limit and not page.damaged_keys
+    if is_short and sum(map(len, map(itemgetter(1), page.rows))) < SCAN_BYTES_MAX:
+        return page
     sizes = [(key, len(value)) for key, value in page.rows]
     if page.damaged_keys:
         # Resuming from a key outside the page would skip rows, or repeat this page forever.

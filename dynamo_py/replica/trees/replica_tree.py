@@ -6,13 +6,14 @@ therefore give the current tree (`dynamo_py.replica.trees.saved_trees`).
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias
 
 import msgspec
 from mmh3 import hash64
+from mmh3 import mmh3_x64_128_utupledigest as hash_pair
 
 from dynamo_py.replica.trees.hash_tree import LEAVES, HashTree, digest_of, packed, unpacked
 from dynamo_py.replica.trees.range_digests import RANGE_KEYS, RangeDigests
@@ -113,6 +114,32 @@ class ReplicaTree:
         change = self.change
         for key, record in rows:
             change(kind, key, digest_of(key, record), kind * (len(key) + len(record)))
+
+    def change_run(self, kind: int, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
+        """Like `change_all`, but faster, for sorted keys with small records."""
+        leaves, ranges = self.hashes.leaves, self.ranges
+        first = 0
+        while first < len(keys):
+            # Take the keys up to the end of their range, or up to a key that changes the ranges.
+            at, total, boundary = bisect_left(ranges.ends, keys[first]), 0, None
+            stop = bisect_right(keys, ranges.ends[at]) if at < len(ranges.ends) else len(keys)
+            for index in range(first, stop):
+                key = keys[index]
+                leaf = hash_pair(key)[1] % LEAVES
+                digest = hash_pair(len(key).to_bytes(4) + key + records[index])[0]
+                if not leaf % RANGE_KEYS:
+                    stop, boundary = index, (key, digest)
+                    break
+                leaves[leaf] ^= digest
+                total ^= digest
+            ranges.digests[at] ^= total
+            self.keys += kind * (stop - first)
+            if boundary:
+                self.change(kind, *boundary, 0)
+            first = stop + bool(boundary)
+        ranges.greatest = max(ranges.greatest, *keys[-1:], b"")
+        self.size_bytes += kind * (sum(map(len, keys)) + sum(map(len, records)))
+        self.hashes.known_root = None
 
     def image(self, bucket_sizes: dict[bytes, int] | None) -> TreeImage:
         """Return the stored form of a complete tree. Encode it before the tree changes."""

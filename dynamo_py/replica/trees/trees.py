@@ -126,7 +126,7 @@ class Trees:
         self._unsave(partition)
         rows = zip(keys, records, strict=True)
         if self.is_built(partition):
-            tree.change_all(sign, rows)
+            tree.change_run(sign, keys, records)
         elif sign == ADDED:
             self.note_changes(RecordChange(partition, key, None, new, None) for key, new in rows)
         else:

@@ -111,6 +111,8 @@ READ_ROWS_MAX = 64
 """Maximum number of records that one statement looks up. Each number has its own statement."""
 READ_VALUE_BYTES_MAX = SCAN_BYTES_MAX // READ_ROWS_MAX
 """Maximum size of a record that is read together with other records."""
+SMALL_PAGE_ROWS_MIN = 600
+"""Limit from which a scan first tries a cheaper query that works only for small, intact rows."""
 RANGE_CHECKED_MIN = 8
 """Minimum number of keys per partition for which a query first checks if their range is empty."""
 
@@ -172,6 +174,10 @@ _SCAN = {
     )
     for is_reversed, order in ((False, "ASC"), (True, "DESC"))
 }
+_SCAN_SMALL = _for_each_space(
+    f"SELECT key, CASE WHEN length(value) <= {INLINE_BYTES_MAX} THEN value END, checksum"
+    " FROM {table} WHERE partition = ? AND key >= ? AND key < ? ORDER BY key LIMIT ?"
+)
 _TWO_KEYS = {
     is_reversed: _for_each_space(
         f"SELECT {_KEY} FROM {{table}} WHERE partition = ? AND key >= ? AND key < ?"
@@ -489,10 +495,7 @@ class SqliteTables:
         """Return a page of a partition's rows. See `Engine.scan`."""
         assert limit >= 1
         left = within.after(start)
-        asked = partition, left.low, left.high, limit
-        query = _SCAN[within.is_reversed][space]
-        stored = self._reader.rows_up_to(query, asked, total_max=SCAN_BYTES_MAX)
-        page = _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
+        page = self._read_page(space, partition, left, limit)
         outside = [key for key in page.damaged_keys if key not in left]
         if page.damaged_keys:
             page = self._scan_with_damage(space, partition, left, left, limit)
@@ -508,6 +511,22 @@ class SqliteTables:
         if not outside:
             return page
         return RowPage(page.rows, (*outside, *page.damaged_keys), page.next_start)
+
+    def _read_page(self, space: Space, partition: int, left: KeyRange, limit: int) -> RowPage:
+        asked = partition, left.low, left.high, limit
+        if (
+            SMALL_PAGE_ROWS_MIN <= limit < SCAN_BYTES_MAX // INLINE_BYTES_MAX
+            and not left.is_reversed
+        ):
+            small = self._reader.rows(_SCAN_SMALL[space], asked)
+            keys, values = [row[0] for row in small], [row[1] for row in small]
+            with suppress(TypeError):  # A value is large, or damage has changed a type.
+                if checksums_of(space, partition, keys, values) == [row[2] for row in small]:
+                    next_start = keys[-1] if len(keys) == limit else None
+                    return RowPage(tuple(zip(keys, values, strict=True)), (), next_start)
+        query = _SCAN[left.is_reversed][space]
+        stored = self._reader.rows_up_to(query, asked, total_max=SCAN_BYTES_MAX)
+        return _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
 
     def _damaged_at_ends(
         self, space: Space, partition: int, left: KeyRange, page: RowPage
@@ -950,12 +969,6 @@ def _checked_page(
     space: Space, partition: int, stored: Sequence[Sequence[Any]], *, is_cut: bool
 ) -> RowPage:
     """Return the rows of a scan as a page, after verifying their checksums."""
-    if len(stored) >= BULK_MIN:
-        keys, values = [row[0] for row in stored], [row[1] for row in stored]
-        with suppress(TypeError):  # Damage can give a value any type.
-            if checksums_of(space, partition, keys, values) == [row[2] for row in stored]:
-                next_start = keys[-1] if is_cut else None
-                return RowPage(tuple(zip(keys, values, strict=True)), (), next_start)
     rows: list[tuple[bytes, bytes]] = []
     damaged: list[bytes] = []
     for key, value, stored_checksum, _ in stored:

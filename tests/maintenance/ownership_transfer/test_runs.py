@@ -12,6 +12,7 @@ from dynamo_py.causality.version_vector import Dot, VersionVector
 from dynamo_py.replica.index.index import ENTRIES
 from dynamo_py.replica.runs import PLAIN_BYTES_MAX, RecordRun, is_plain
 from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION, all_entries_of
+from dynamo_py.replica.trees.replica_tree import ReplicaTree
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
@@ -54,6 +55,21 @@ def test_only_a_record_without_derived_rows_is_plain():
     ]
     malformed = [b"", encode_record(PLAIN)[:-1], encode_record(PLAIN) + b"\0"]
     assert not any(map(is_plain, [*map(encode_record, records), *malformed]))
+
+
+def test_a_run_changes_a_tree_like_its_single_records():
+    keys, fast, naive = sorted(map(key_of, range(4000))), ReplicaTree(), ReplicaTree()
+    fast.cursor = naive.cursor = None
+    for sign, run in (
+        (1, keys[:3000:2]),
+        (1, keys[1::2]),
+        (-1, keys[500:2500:3]),
+        (1, keys[-2:-1]),
+    ):
+        fast.change_run(sign, run, run[::-1])
+        naive.change_all(sign, zip(run, run[::-1], strict=True))
+        assert fast.image(None) == naive.image(None)
+        assert fast.hashes.root() == naive.hashes.root()
 
 
 def test_a_run_names_a_key_of_each_group():
