@@ -223,6 +223,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """When a write reaches the disk: before it is acknowledged (``commit``), within a second
     (``interval``), or when the operating system flushes it (``none``). Use ``interval`` if you can
     afford to lose a second of writes when all nodes lose power together."""
+    engine: Literal["sqlite", "rocksdb"] = "sqlite"
+    """The storage engine: ``sqlite`` or ``rocksdb``. Use ``rocksdb`` for a server node with
+    millions of small values that change often. It needs the package ``rocksdict``. A data directory
+    keeps the engine with which it was created."""
     hint_bytes: Annotated[int, Bounds(1024**2, words="at least {}"), AT_RUNTIME] = HINT_BYTES_MAX
     """Maximum total size in bytes of the hints that this node stores, which are writes held for
     nodes that are down. Increase it if nodes stay down for a long time under a heavy write load."""

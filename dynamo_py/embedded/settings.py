@@ -46,6 +46,11 @@ def embedded_config(
                 " replicas with it when it stops; give it a data_dir"
             )
     config = config_from_mapping({**defaults, **fields, "data_dir": directory, "seeds": seeds})
+    if config.engine != "sqlite":
+        raise InvalidRequest(
+            "engine: an embedded node uses sqlite, because RocksDB hangs in a forked process; run"
+            " `dyn-cli node run --engine rocksdb` and connect to it"
+        )
     if config.processes != 1:
         raise InvalidRequest("processes: a program runs one node; `dyn-cli node run` runs several")
     return config

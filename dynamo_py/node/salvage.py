@@ -49,7 +49,7 @@ from dynamo_py.storage.directory import (
     write_identity,
 )
 from dynamo_py.storage.durable_files import create_private, sync_file
-from dynamo_py.storage.engine import DamagedStore, Space
+from dynamo_py.storage.engine import STORE_NAMES, DamagedStore, Space
 from dynamo_py.storage.engines.sqlite import SqliteTables
 from dynamo_py.storage.process_lock import is_locked
 from dynamo_py.storage.salvage.rows import CopiedRows, copy_rows
@@ -158,6 +158,12 @@ def _keep_owner(path: Path, original: os.stat_result) -> None:
 
 def _store_at(path: Path) -> Path:
     """Return the main file of the store that the user has named."""
+    rocks = STORE_NAMES["rocksdb"] + "*"
+    if path.match(rocks) or any(path.glob(rocks)):
+        raise WrongState(
+            f"{path} uses the engine rocksdb, and only SQLite files can be salvaged: refill the"
+            " node from an empty directory, or restore a backup"
+        )
     if path.is_file() and (path.name == DATABASE_FILE or path.match(KEPT_STORES)):
         return path
     if kept := max(path.glob(KEPT_STORES), default=None):

@@ -4,6 +4,7 @@
     node.json        the ids of the node and of its cluster
     peers.json       the other members' addresses, if the node may replace a damaged store
     store.sqlite3    the engine's main file; the names of its other files have this prefix
+    store.rocksdb    takes its place, also in the names below, if the engine is RocksDB
 
     store.sqlite3.damaged-20261220T101500Z    a damaged store that was set aside, with its files
     store.sqlite3.damaged-*Z.moving           exists while those files are being renamed
@@ -18,6 +19,7 @@ Invariants:
 
 - ``node.json`` is replaced atomically, so after a crash it has either the old or the new content.
 - Once ``node.json`` has a cluster id, neither the cluster id nor the node id changes.
+- The engine of a directory never changes.
 - A file that could not be read is never overwritten, except for ``peers.json``.
 """
 
@@ -43,23 +45,27 @@ from dynamo_py.storage.durable_files import (
     replace_file,
     sync_directory,
 )
-from dynamo_py.storage.engine import DamagedStore
+from dynamo_py.storage.engine import STORE_NAMES, DamagedStore
 
 FORMAT_VERSION = 1
 FORMAT_WITH_FIELDS = 2
 """The format of a directory that may hold records with named fields. Release 0.1 cannot read it."""
+_FORMATS = {"sqlite": (FORMAT_VERSION, FORMAT_WITH_FIELDS), "rocksdb": (3, 4)}
+"""The formats of each engine's directory, without and with named fields. RocksDB has its own
+numbers, because releases before 0.5 would otherwise start with an empty SQLite file."""
+_ENGINES = {number: engine for engine, numbers in _FORMATS.items() for number in numbers}
 IN_MEMORY = ":memory:"
 """The ``data_dir`` of an embedded node that has no directory."""
 NODE_FILE = "node.json"
 PEERS_FILE = "peers.json"
 LOCK_FILE = "LOCK"
 OWNER_LOCK_FILE = "OWNER"
-DATABASE_FILE = "store.sqlite3"
-_OWN_FILES = (LOCK_FILE, NODE_FILE, DATABASE_FILE, "admin.token", "audit.log")
+DATABASE_FILE = STORE_NAMES["sqlite"]
+_OWN_FILES = (LOCK_FILE, NODE_FILE, *STORE_NAMES.values(), "admin.token", "audit.log")
 """The name prefixes of the files that belong to a node."""
 _ASIDE = ".damaged-"
 _MOVING, _UNCHECKED, _CHECKED = ".moving", ".unchecked", ".checked"
-KEPT_STORES = f"{DATABASE_FILE}{_ASIDE}*Z"
+KEPT_STORES = f"store.*{_ASIDE}*Z"
 """The pattern of the stores that were set aside. It matches the main file, renamed last."""
 
 _NOT_FOREIGN = frozenset({LOCK_FILE, OWNER_LOCK_FILE, NODE_FILE + TEMPORARY_SUFFIX, "lost+found"})
@@ -105,6 +111,11 @@ class NodeIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cluster_name: str
     created_ms: int
 
+    @property
+    def engine(self) -> str:
+        """The name of the directory's storage engine."""
+        return _ENGINES[self.format]
+
 
 class _Format(msgspec.Struct):
     """The only field that ``node.json`` has in every version of its format."""
@@ -134,6 +145,7 @@ class DataDirectory:
         cluster_name: str,
         random: random.Random,
         now_ms: int,
+        engine: str = "sqlite",
         files: Files = SYSTEM_FILES,
     ) -> DataDirectory:
         """Open and lock a data directory, creating it with mode 0700 if it does not exist.
@@ -142,8 +154,8 @@ class DataDirectory:
         time. ``files`` is the file system to use.
 
         Raises `WrongState` if the directory is in use by another process, belongs to another
-        cluster, or contains unrelated files. Raises `StorageError` if it cannot be read or written.
-        After an error, nothing but the lock file has changed.
+        cluster or engine, or contains unrelated files. Raises `StorageError` if it cannot be read
+        or written. After an error, nothing but the lock file has changed.
         """
         directory = Path(path)
         prepare_directory(directory, files)
@@ -152,13 +164,19 @@ class DataDirectory:
             identity = read_identity(directory, files)
             if identity is None:
                 identity = NodeIdentity(
-                    format=FORMAT_VERSION,
+                    format=_FORMATS[engine][0],
                     node_id=f"{random.getrandbits(128):032x}",
                     cluster_id=None,
                     cluster_name=cluster_name,
                     created_ms=now_ms,
                 )
                 write_identity(directory, identity, files)
+            if identity.engine != engine:
+                raise WrongState(
+                    f"{directory} uses the engine {identity.engine}, not {engine}: start it with"
+                    f" `dyn-cli node run --engine {identity.engine}`. To change a node's engine,"
+                    " refill the node from an empty directory"
+                )
             if identity.cluster_id is None and identity.cluster_name != cluster_name:
                 # The node has not joined a cluster yet, so the first name may have been a mistake.
                 identity = msgspec.structs.replace(identity, cluster_name=cluster_name)
@@ -188,7 +206,7 @@ class DataDirectory:
     @property
     def has_fields(self) -> bool:
         """Whether the store may hold records with named fields."""
-        return self._identity.format == FORMAT_WITH_FIELDS
+        return self._identity.format == _FORMATS[self._identity.engine][1]
 
     def allow_fields(self) -> None:
         """Durably record in ``node.json`` that the store may hold records with named fields.
@@ -197,14 +215,15 @@ class DataDirectory:
         cannot be written.
         """
         if not self.has_fields:
-            upgraded = msgspec.structs.replace(self._identity, format=FORMAT_WITH_FIELDS)
+            _, with_fields = _FORMATS[self._identity.engine]
+            upgraded = msgspec.structs.replace(self._identity, format=with_fields)
             write_identity(self.path, upgraded, self._files)
             self._identity = upgraded
 
     @property
     def database_path(self) -> Path:
         """The path of the engine's main file."""
-        return self.path / DATABASE_FILE
+        return self.path / STORE_NAMES[self._identity.engine]
 
     def keep_peers(self, addresses: Iterable[str]) -> None:
         """Store peer addresses outside the store, unless they are known. Raises `StorageError`."""
@@ -244,10 +263,10 @@ class DataDirectory:
         Returns the new path of the main file. Raises `StorageError` if a rename fails. After that
         or a crash, `resume_setting_aside` renames the remaining files.
         """
-        names, time_s = self._names(), now_ms // 1000
-        while fnmatch.filter(names, _aside_name(time_s) + "*"):  # Never overwrite a kept store.
+        names, store, time_s = self._names(), self.database_path.name, now_ms // 1000
+        # Never overwrite a kept store.
+        while fnmatch.filter(names, (aside := _aside_name(store, time_s)) + "*"):
             time_s += 1
-        aside = _aside_name(time_s)
         replace_file(self.path / (aside + _MOVING), b"", files=self._files)
         self._move_store(aside)
         return self.path / aside
@@ -259,11 +278,11 @@ class DataDirectory:
 
     def _move_store(self, aside: str) -> None:
         try:
-            names = self._files.names(self.path)
+            names, store = self._files.names(self.path), self.database_path.name
             # Rename the main file last, because a kept store must have its logs.
             for name in sorted(names, reverse=True):
-                if name.startswith(DATABASE_FILE) and not name.startswith(DATABASE_FILE + _ASIDE):
-                    new_name = aside + name.removeprefix(DATABASE_FILE)
+                if name.startswith(store) and not name.startswith(store + _ASIDE):
+                    new_name = aside + name.removeprefix(store)
                     self._files.rename(self.path / name, self.path / new_name)
             sync_directory(self.path, files=self._files)
             self._files.rename(self.path / (aside + _MOVING), self.path / (aside + _UNCHECKED))
@@ -314,8 +333,8 @@ class DataDirectory:
         self.close()
 
 
-def _aside_name(time_s: int) -> str:
-    return f"{DATABASE_FILE}{_ASIDE}{datetime.fromtimestamp(time_s, UTC):%Y%m%dT%H%M%SZ}"
+def _aside_name(store: str, time_s: int) -> str:
+    return f"{store}{_ASIDE}{datetime.fromtimestamp(time_s, UTC):%Y%m%dT%H%M%SZ}"
 
 
 def prepare_directory(directory: Path, files: Files = SYSTEM_FILES) -> None:
@@ -356,6 +375,11 @@ def _refuse_foreign_files(directory: Path, files: Files) -> None:
     foreign = sorted(names - _NOT_FOREIGN)
     if DATABASE_FILE in names and NODE_FILE not in names:
         refuse_lost_identity(directory)
+    if STORE_NAMES["rocksdb"] in names and NODE_FILE not in names:
+        raise WrongState(
+            f"{directory} has a RocksDB store but no {NODE_FILE}: refill the node from an empty"
+            " directory, or restore a backup"
+        )
     if foreign and NODE_FILE not in names:
         raise WrongState(
             f"{directory} is not a data directory and not empty (it holds {foreign[0]!r}):"
@@ -416,14 +440,24 @@ def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity 
         raise StorageError(f"{file} cannot be read ({error.strerror})") from error
     try:
         version = msgspec.json.decode(content, type=_Format).format
-        if version not in (FORMAT_VERSION, FORMAT_WITH_FIELDS):
+        if version not in _ENGINES:
             raise StorageError(
                 f"{file} has format {version}, and this release reads formats up to"
-                f" {FORMAT_WITH_FIELDS}: start the node with the release that last used it"
+                f" {max(_ENGINES)}: start the node with the release that last used it"
             )
+        has_tables = STORE_NAMES[_ENGINES[version]] in (stores := _stores_in(directory, files))
+        if stores and not has_tables:
+            raise _damaged_identity(directory, f"its format does not fit {stores[0]}")
         return msgspec.json.decode(content, type=NodeIdentity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise _damaged_identity(directory, error) from error
+
+
+def _stores_in(directory: Path, files: Files) -> list[str]:
+    try:
+        return [name for name in files.names(directory) if name in STORE_NAMES.values()]
+    except OSError as error:
+        raise StorageError(f"{directory} cannot be read ({error.strerror})") from error
 
 
 def _damaged_identity(directory: Path, reason: object) -> DamagedStore:

@@ -39,6 +39,9 @@ Durability: TypeAlias = Literal["commit", "interval", "none"]
 """The point at which an applied batch is on disk: when `Engine.apply` returns (``commit``), after
 the next `Engine.sync` (``interval``), or at an unspecified time (``none``)."""
 
+STORE_NAMES: Final = {"sqlite": "store.sqlite3", "rocksdb": "store.rocksdb"}
+"""The name of each engine's tables. The names of the engine's other files have this prefix."""
+
 
 class DamagedStore(StorageError):
     """One of the engine's files is malformed or missing. Clients receive a plain `StorageError`.

@@ -20,6 +20,7 @@ from dynamo_py.storage.directory import DataDirectory
 from dynamo_py.storage.durable_files import SYSTEM_FILES, Files
 from dynamo_py.storage.engine import DamagedStore, Durability, Engine
 from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.engines.opening import check_installed
 
 log = get_logger(__name__)
 
@@ -178,11 +179,13 @@ def open_storage(
     peers, that also happens if the block raises `DamagedStore`, which becomes `StoreSetAside`.
     Stored peers count only if the caller ``can_restart`` the node.
     """
+    check_installed(config.engine)
     with DataDirectory.open(
         config.data_dir,
         cluster_name=config.cluster,
         random=environment.random,
         now_ms=environment.clock.wall_ms(),
+        engine=config.engine,
         files=files,
     ) as directory:
         directory.resume_setting_aside()
@@ -206,11 +209,7 @@ def open_storage(
             if not (can_restart and _has_peers(directory, config)):
                 raise _with_advice(error.message, config) from error
             if kept := directory.kept_store():
-                raise DamagedStore(
-                    f"{error.message}. The node has replaced its store before; to allow it again,"
-                    f" move {directory.path / kept}* elsewhere. To keep the intact rows instead,"
-                    f" run `dyn-cli salvage {directory.database_path} NEW_DIR`"
-                ) from error
+                raise _replaced_before(error, directory, kept) from error
             _set_store_aside(directory, error, environment.clock.wall_ms())
             raise StoreSetAside(f"{error.message}; the store was set aside") from error
 
@@ -219,12 +218,21 @@ def _has_peers(directory: DataDirectory, config: NodeConfig) -> bool:
     return bool(config.peer_listen and directory.peers)
 
 
+def _replaced_before(error: DamagedStore, directory: DataDirectory, kept: str) -> DamagedStore:
+    command = f"dyn-cli salvage {directory.database_path} NEW_DIR"
+    salvage = f". To keep the intact rows instead, run `{command}`"
+    return DamagedStore(
+        f"{error.message}. The node has replaced its store before; to allow it again, move"
+        f" {directory.path / kept}* elsewhere{salvage * (directory.identity.engine == 'sqlite')}"
+    )
+
+
 def _with_advice(problem: str, config: NodeConfig) -> DamagedStore:
+    salvage = f", or copy the intact rows with `dyn-cli salvage {config.data_dir} NEW_DIR`"
     return DamagedStore(
         f"{problem}. If the cluster has other nodes, start this one with the peer address of one of"
         " them as seed: it is filled again, and the damaged files are kept. If it has none, restore"
-        " a backup into an empty directory, or copy the intact rows with"
-        f" `dyn-cli salvage {config.data_dir} NEW_DIR`"
+        f" a backup into an empty directory{salvage * (config.engine == 'sqlite')}"
     )
 
 

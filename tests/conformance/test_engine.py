@@ -6,6 +6,7 @@ import random
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -47,6 +48,8 @@ FACTORIES: dict[str, Factory] = {
     "simulated, durability interval": lambda path: simulated("interval"),
     "simulated, durability none": lambda path: simulated("none"),
 }
+if find_spec("rocksdict"):
+    FACTORIES["logged, rocksdb"] = lambda path: LoggedEngine(path / "store.rocksdb")
 
 
 @pytest.fixture(params=list(FACTORIES.values()), ids=list(FACTORIES))

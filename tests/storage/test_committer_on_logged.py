@@ -20,7 +20,7 @@ from dynamo_py.storage.engines.commit_log import CommitLog
 from dynamo_py.storage.engines.logged import LoggedEngine
 
 WRITER = """
-import os, sys, trio
+import os, sys, threading, trio
 from dynamo_py.runtime.environment import by_thread
 from dynamo_py.runtime.loop.uring import syncing_by_uring
 from dynamo_py.storage.committer import Committer
@@ -35,6 +35,12 @@ async def main(sync_file):
         on_failure=lambda error: None, is_delete=lambda change: False,
     )
     numbers = iter(range(20_000))
+
+    def checkpoint_forever():
+        while True:
+            engine.checkpoint(64)
+
+    threading.Thread(target=checkpoint_forever, daemon=True).start()
 
     async def put_all():
         for number in numbers:
@@ -60,8 +66,13 @@ with globals()[sys.argv[2]]() as sync_file:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("writing", ["by_thread", "syncing_by_uring"])
-def test_whatever_was_committed_before_a_sigkill_is_there_afterwards(tmp_path: Path, writing: str):
-    path = tmp_path / "store"
+@pytest.mark.parametrize("name", ["store", "store.rocksdb"])
+def test_whatever_was_committed_before_a_sigkill_is_there_afterwards(
+    tmp_path: Path, writing: str, name: str
+):
+    if name != "store":
+        pytest.importorskip("rocksdict")
+    path = tmp_path / name
     writer = subprocess.Popen(
         [sys.executable, "-c", WRITER, str(path), writing], stdout=subprocess.PIPE
     )
@@ -80,6 +91,7 @@ def test_whatever_was_committed_before_a_sigkill_is_there_afterwards(tmp_path: P
             assert stored == key * (number % 40 + 1)
         while engine.checkpoint():
             pass
+        engine._check()
         # A batch is atomic and in order: what is there beyond is what was still in flight.
         assert len(keys) <= engine.stats().records <= len(keys) + 64
 

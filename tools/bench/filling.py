@@ -3,11 +3,13 @@
 Start the node once, so that it founds or joins its cluster, and stop it. Then call `fill`. The key
 with a given number is `key_of(number)`, and its value is `value_of(number)`. Nodes that are filled
 with the same arguments have identical records. The change log and the indexes get no entries.
+The node must have no records yet, because its saved Merkle trees would become wrong.
 """
 
 from __future__ import annotations
 
 import random
+import threading
 from array import array
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -18,9 +20,10 @@ from dynamo_py.causality.codec import encode_record
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.causality.siblings import Record, Sibling
 from dynamo_py.causality.version_vector import Dot, VersionVector
-from dynamo_py.storage.directory import DATABASE_FILE
-from dynamo_py.storage.engine import RowChange, Space
-from dynamo_py.storage.engines.sqlite import CHANGES_PER_STATEMENT_MAX, SqliteTables
+from dynamo_py.storage.directory import read_identity
+from dynamo_py.storage.engine import STORE_NAMES, RowChange, Space
+from dynamo_py.storage.engines.opening import open_tables
+from dynamo_py.storage.engines.sqlite import CHANGES_PER_STATEMENT_MAX
 from ring.hashing import partitions_of
 
 BUCKET = "bench"
@@ -59,10 +62,10 @@ def fill(
     sibling = Sibling(dot, value_of(0), timestamp_at(1_750_000_000_000), b"filled directly.")
     before, after = encode_record(Record(VersionVector((dot,)), (sibling,))).split(value_of(0))
     space = Space.RECORDS
-    with (
-        TemporaryDirectory(dir=directory.parent) as lists,
-        closing(SqliteTables(directory / DATABASE_FILE)) as tables,
-    ):
+    identity = read_identity(directory)
+    assert identity is not None, "the node has been started once"
+    tables, _ = open_tables(directory / STORE_NAMES[identity.engine], threading.Lock())
+    with closing(tables), TemporaryDirectory(dir=directory.parent) as lists:
         _list_by_partition(Path(lists), pattern, keys, partitions)
         for partition in range(partitions) if only is None else sorted(only):
             for numbers in _listed(Path(lists, str(partition))):

@@ -37,6 +37,11 @@ def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
         refuse_lost_identity(directory)
     if identity is None or identity.cluster_id is None:
         raise WrongState(f"{directory} holds no store: name the data_dir of open_node. {_CREATE}")
+    if identity.engine != "sqlite":
+        raise WrongState(
+            f"{directory} uses the engine {identity.engine}, which only a server node can open:"
+            " start the node, and connect to it with --node"
+        )
     settings = {
         name: value
         for name, value in read_owner(directory).settings.items()

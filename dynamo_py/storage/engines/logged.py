@@ -1,4 +1,4 @@
-"""The default engine: a commit log in front of SQLite tables, as in Bigtable and Cassandra.
+"""A commit log in front of tables in SQLite or RocksDB, as in Bigtable and Cassandra.
 
 Syncing one row into a B-tree writes its whole page and several others, which costs 27 KB and 0.3 ms
 of CPU time for a single put. A log writes only the row. So each batch is appended to the log, and
@@ -69,7 +69,7 @@ _key_of, _space_of = attrgetter("key"), attrgetter("space")
 
 
 class LoggedEngine:
-    """An engine that stores rows in a SQLite file and a commit log, creating both if needed.
+    """An engine that stores rows in tables and a commit log, creating both if needed.
 
     The constructor raises `DamagedStore` if the tables are damaged or missing, and `StorageError`
     if the file belongs to another program or has an unsupported format. In both cases, the file is

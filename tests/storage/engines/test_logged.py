@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import tempfile
 import threading
 from contextlib import closing
@@ -19,6 +18,7 @@ from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.commit_log import FOUND_MAX, SPARE_MAX, CommitLog
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.memtable import Memtable
+from killed_stores import copy_as_killed
 
 keys = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
 changes = st.builds(
@@ -32,24 +32,27 @@ IN_MEMORY = "/dev/shm" if os.path.isdir("/dev/shm") else None
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("store", ["store", "store.rocksdb"])
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(changes, min_size=1, max_size=6) | st.just(CHECKPOINT), max_size=12))
 def test_a_process_that_is_killed_at_any_moment_leaves_all_that_it_applied(
-    steps: list[list[RowChange] | str],
+    store: str, steps: list[list[RowChange] | str]
 ):
+    if store != "store":
+        pytest.importorskip("rocksdict")
     with tempfile.TemporaryDirectory(dir=IN_MEMORY) as name:
         running, killed = Path(name, "running"), Path(name, "killed")
         running.mkdir()
         rows: dict[tuple[Space, int, bytes], bytes | None] = {}
-        with closing(LoggedEngine(running / "store")) as engine:
+        with closing(LoggedEngine(running / store)) as engine:
             for step in steps:
                 if isinstance(step, str):
                     engine.checkpoint()
                 else:
                     engine.apply(step)
                     rows.update({(c.space, c.partition, c.key): c.value for c in step})
-            shutil.copytree(running, killed)
-        with closing(LoggedEngine(killed / "store")) as found:
+            copy_as_killed(running, killed)
+        with closing(LoggedEngine(killed / store)) as found:
             assert found.sequence == len(steps) - steps.count(CHECKPOINT)
             for (space, partition, key), value in rows.items():
                 assert found.get(space, partition, key) == value
@@ -148,7 +151,7 @@ def test_a_checkpoint_that_could_not_drop_its_log_is_not_repeated(
         assert engine.checkpoint(), "moves the row"
         with pytest.raises(StorageError):
             engine.checkpoint()
-        shutil.copytree(tmp_path, tmp_path / "killed")
+        copy_as_killed(tmp_path, tmp_path / "killed")
         engine.apply([RowChange(Space.HINTS, 1, b"key", None)])
         monkeypatch.undo()
         while engine.checkpoint():

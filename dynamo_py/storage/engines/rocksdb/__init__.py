@@ -1,0 +1,1 @@
+"""Tables in RocksDB, for large server nodes. The modules need the package ``rocksdict``."""

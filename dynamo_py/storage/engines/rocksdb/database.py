@@ -1,0 +1,298 @@
+"""A RocksDB database as an ordered map of bytes: its settings, its errors and its threads.
+
+This is the only module that calls ``rocksdict``, always in raw mode, which never unpickles. Only
+some of its calls release the global interpreter lock (GIL):
+
+    release it    a get of a list of keys, syncing the log, a manual compaction
+    hold it       a get of one key, a write, every call of an iterator
+
+So threads get lists of keys, a write never waits inside RocksDB, and long scans use `read_ahead`.
+
+After damage to its log or its manifest, RocksDB may silently open an earlier state. The file
+``store.rocksdb-synced`` therefore has the number of a write that is known to have been on disk. It
+is a lower bound, so it needs no sync, and is ignored if it fails its own check.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from struct import Struct
+
+import rocksdict
+
+from dynamo_py.errors import DiskFull, StorageError, SyncFailed
+from dynamo_py.runtime.process_limits import explanation, files_max
+from dynamo_py.storage.durable_files import sync_directory
+from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, KeyRange
+from dynamo_py.storage.engines.sqlite_file import marked_damage
+
+BLOCK_CACHE_BYTES = 48 * 1024 * 1024
+"""Size of the cache for all blocks. It includes indexes and filters, which grow with the store."""
+WRITE_BUFFER_BYTES = 32 * 1024 * 1024
+"""Size of each of RocksDB's two memtables."""
+FILE_BYTES = 16 * 1024 * 1024
+"""Size of the files that a compaction writes, and thus the unit of `RocksDatabase.read_ahead`."""
+OPEN_FILES_MAX = 4096
+"""Maximum number of open files. RocksDB gets at most a quarter of the process's limit."""
+STALL_POLL_S, STALL_POLLS_MAX = 0.01, 6000
+"""How a write waits while flushes or compactions are behind. It fails after a minute."""
+LOOKUP_THREADS, THREAD_KEYS_MIN = 8, 64
+"""Maximum number of threads that share a list of keys, and minimum number of keys for each."""
+SCANS_MAX = 16
+"""Maximum number of concurrent scans for which reading ahead is tracked."""
+PAGE_ROWS = 256
+"""Number of rows that `RocksDatabase.rows` reads at a time."""
+
+_SYNCED = Struct(">qq")
+"""The number of a write, and its negation as a check."""
+
+
+def _options(cache: rocksdict.Cache) -> rocksdict.Options:
+    blocks = rocksdict.BlockBasedOptions()
+    blocks.set_format_version(5)  # A newer rocksdict must not change the disk format.
+    blocks.set_block_cache(cache)
+    blocks.set_bloom_filter(10, False)
+    blocks.set_cache_index_and_filter_blocks(True)
+    blocks.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
+    blocks.set_partition_filters(True)
+    blocks.set_pin_top_level_index_and_filter(True)
+    blocks.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    options = rocksdict.Options(raw_mode=True)
+    options.set_block_based_table_factory(blocks)
+    options.set_compression_type(rocksdict.DBCompressionType.lz4())
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
+    options.set_target_file_size_base(FILE_BYTES)
+    # Compared with the defaults of 4 and 10, each compaction rewrites fewer old rows per new row.
+    options.set_level_zero_file_num_compaction_trigger(8)
+    options.set_max_bytes_for_level_multiplier(6)
+    # Scans must step over deleted rows until a compaction drops them.
+    options.add_compact_on_deletion_collector_factory(32_768, 24_576, 0.5)
+    options.set_bytes_per_sync(1024 * 1024)  # A large sync would delay the commit log's syncs.
+    options.set_avoid_unnecessary_blocking_io(True)
+    options.set_max_open_files(min(OPEN_FILES_MAX, files_max() // 4))
+    options.set_max_manifest_file_size(FILE_BYTES)
+    options.set_max_log_file_size(1024 * 1024)
+    options.set_keep_log_file_num(4)
+    options.set_stats_dump_period_sec(0)
+    return options
+
+
+class RocksDatabase:
+    """A database in the directory ``path``, which is created if it has never existed.
+
+    The constructor raises `DamagedStore`, and changes no file, if synced writes are missing.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path.absolute()
+        self._synced_path = self.path.with_name(f"{path.name}-synced")
+        self._cache = rocksdict.Cache(BLOCK_CACHE_BYTES)
+        self._without_waiting = rocksdict.WriteOptions()
+        self._without_waiting.no_slowdown = True
+        self._read_ahead: deque[KeyRange] = deque(maxlen=SCANS_MAX)
+        self._compaction: threading.Thread | None = None
+        self._lookups = ThreadPoolExecutor(LOOKUP_THREADS, "lookup")
+        options = _options(self._cache)
+        # Without this, rocksdict would take the settings from the files, with another cache.
+        families = {"default": options}
+        with self._translating(is_open=False):
+            self.path.mkdir(mode=0o700, exist_ok=True)
+            if (synced := self._last_synced()) or any(self.path.glob("*.sst")):
+                options.create_if_missing(False)
+                read_only = rocksdict.AccessType.read_only(False)
+                self._db = rocksdict.Rdict(str(self.path), options, families, read_only)
+                found = self._db.latest_sequence_number()
+                del self._db
+                if found < synced:
+                    raise DamagedStore(f"{path} is damaged: check its disk (writes are missing)")
+            sync_directory(self.path.parent)
+            self._db = rocksdict.Rdict(str(self.path), options, families)
+
+    def _last_synced(self) -> int:
+        with suppress(FileNotFoundError):
+            if len(content := self._synced_path.read_bytes()) == _SYNCED.size:
+                number, negation = _SYNCED.unpack(content)
+                return int(number) if number == -negation else 0
+        return 0
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a key's value, or None. This holds the GIL."""
+        try:  # This inlines `_translating`, because it is the most frequent call.
+            return self._db.get(key)
+        except Exception as error:
+            raise self._translated(error) from error
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return the value of each key, or None. This releases the GIL."""
+        with self._translating():
+            return self._db.get([*keys]) or []
+
+    def get_concurrently(self, keys: list[bytes]) -> list[bytes | None]:
+        """Like `get_many`, which reads one block after another, but with several threads."""
+        size = max(THREAD_KEYS_MIN, len(keys) // LOOKUP_THREADS + 1)
+        if len(keys) > size:
+            shares = [keys[first : first + size] for first in range(0, len(keys), size)]
+            with suppress(RuntimeError):  # No thread can be started.
+                return [row for rows in self._lookups.map(self.get_many, shares) for row in rows]
+        return self.get_many(keys)
+
+    def page(self, keys: KeyRange, limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+        """Return the first rows of a range, and whether a limit has cut them short."""
+        options = rocksdict.ReadOptions()
+        # The lower bound stays unset, because rocksdict 0.3.29 takes it for an upper bound.
+        options.set_iterate_upper_bound(keys.high)
+        rows: list[tuple[bytes, bytes]] = []
+        size_bytes, low = 0, keys.low
+        with self._translating():
+            cursor = self._db.iter(options)
+            advance = cursor.prev if keys.is_reversed else cursor.next
+            try:
+                if keys.is_reversed:
+                    cursor.seek_to_last()
+                else:
+                    cursor.seek(low)
+                while cursor.valid() and (key := cursor.key()) >= low:
+                    rows.append((key, value := cursor.value()))
+                    size_bytes += len(value)
+                    if len(rows) == limit or size_bytes >= SCAN_BYTES_MAX:
+                        return rows, True
+                    advance()
+                cursor.status()  # An error looks like the end of the rows.
+            finally:
+                del cursor, advance  # In a traceback, they would keep the database open.
+        return rows, False
+
+    def rows(self, keys: KeyRange) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range. Each page of them uses a new snapshot."""
+        while True:
+            rows, is_cut = self.page(keys, PAGE_ROWS)
+            yield from rows
+            if not is_cut:
+                return
+            keys = keys.after(rows[-1][0])
+
+    def read_ahead(self, keys: KeyRange) -> None:
+        """Load the files in which a range starts into the page cache, without holding the GIL."""
+        first = keys.high if keys.is_reversed else keys.low
+        if any(first in each for each in tuple(self._read_ahead)):
+            return
+        low, high = keys.low, keys.high
+        with self._translating():
+            files = self._db.live_files()
+        for file in files:
+            if file["start_key"] <= first <= file["end_key"]:
+                low, high = max(low, file["start_key"]), min(high, file["end_key"])
+                # A compaction may have removed the file. Only Linux can send to the null device.
+                with (
+                    suppress(OSError),
+                    open(f"{self.path}{file['name']}", "rb") as source,
+                    open(os.devnull, "wb") as sink,
+                ):
+                    os.sendfile(sink.fileno(), source.fileno(), 0, file["size"])
+        self._read_ahead.append(KeyRange(low, high))
+
+    def forget_blocks(self) -> None:
+        """Empty the block cache, which would hide damage in the files."""
+        self._cache.set_capacity(0)
+        self._cache.set_capacity(BLOCK_CACHE_BYTES)
+
+    def verify(self) -> None:
+        """Read all rows. Raises `DamagedStore` if a block fails its checksum."""
+        self.forget_blocks()
+        deque(self.rows(KeyRange()), maxlen=0)
+
+    # --- writing: one thread at a time ------------------------------------------------------------
+
+    @contextmanager
+    def written(self, rows: Mapping[bytes, bytes | None], lock: threading.Lock) -> Iterator[None]:
+        """Store or remove rows atomically, and then run the block, both while holding ``lock``."""
+        for _ in range(STALL_POLLS_MAX):
+            batch = rocksdict.WriteBatch(raw_mode=True)  # Even a failed write consumes its batch.
+            for key, value in rows.items():
+                if value is None:
+                    batch.delete(key)
+                else:
+                    batch.put(key, value)
+            with lock:
+                try:
+                    self._db.write(batch, self._without_waiting)
+                except Exception as error:
+                    if not str(error).startswith("Result incomplete"):
+                        raise self._translated(error) from error
+                else:
+                    yield
+                    return
+            threading.Event().wait(STALL_POLL_S)
+        raise StorageError(f"{self.path} accepts no writes, because its compactions are too slow")
+
+    def sync(self) -> None:
+        """Wait until all writes are on disk."""
+        with self._translating():
+            self._db.flush_wal(True)
+        number = self._db.latest_sequence_number()
+        with suppress(OSError):
+            file = os.open(self._synced_path, os.O_WRONLY | os.O_CREAT, 0o600)
+            try:
+                os.write(file, _SYNCED.pack(number, -number))
+            finally:
+                os.close(file)
+
+    @property
+    def is_compacting(self) -> bool:
+        """Whether the compaction from `start_compaction` is running."""
+        return self._compaction is not None and self._compaction.is_alive()
+
+    def start_compaction(self) -> None:
+        """Start to drop all replaced and deleted rows from the files, in a thread."""
+
+        def compact() -> None:
+            self._db.compact_range(None, None)  # The next write reports a failure.
+
+        thread = threading.Thread(target=compact, name="compaction", daemon=True)
+        with suppress(RuntimeError):  # Without a free thread, only ordinary compactions run.
+            thread.start()
+            self._compaction = thread
+
+    def close(self) -> None:
+        """Stop the compactions, and release files and memory."""
+        self._lookups.shutdown()
+        if self._compaction is not None and self.is_compacting:
+            self._db.cancel_all_background(False)
+            self._compaction.join()
+        with suppress(Exception):  # Closing flushes the memtable, whose rows are in the log too.
+            self._db.close()
+        del self._db
+
+    # --- errors -----------------------------------------------------------------------------------
+
+    @contextmanager
+    def _translating(self, *, is_open: bool = True) -> Iterator[None]:
+        try:
+            yield
+        except StorageError:
+            raise
+        except Exception as error:
+            raise self._translated(error, is_open=is_open) from error
+
+    def _translated(self, error: Exception, *, is_open: bool = True) -> StorageError:
+        """Classify an error by its text, because rocksdict raises only plain exceptions."""
+        path, text = self.path, explanation(error) or str(error)
+        if "No space left" in text or "quota exceeded" in text:
+            return DiskFull(f"no room left to write {path}: free some space on its disk")
+        # RocksDB reports any file that it cannot open during its start as corruption.
+        is_passing = "Too many open files" in text or "Permission denied" in text
+        if not is_passing and (text.startswith("Corruption") or "No such file" in text):
+            if is_open:
+                return marked_damage(path, text)
+            return DamagedStore(f"{path} is damaged: check its disk ({text})")
+        if "While fsync" in text or "While fdatasync" in text:
+            return SyncFailed(f"{path} could not be synced to disk: restart the node ({text})")
+        return StorageError(f"{path} could not be read or written ({text})")

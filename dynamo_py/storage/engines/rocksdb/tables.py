@@ -1,0 +1,371 @@
+"""The tables of a store in one RocksDB database. This is format 1 of its keys and values:
+
+    key                               value
+    space, partition                  empty; stops a backward scan from stepping over deleted rows
+    space, partition, key             CRC-32, length, and the value unless it is large
+    0x80, space, partition, key, n    the piece of a large value at offset n
+    0xFD, space, partition            `PartSums`
+    0xFE                              `_Head`
+
+A space takes one byte, and a partition eight, offset so that negative partitions come first. The
+CRC-32 is the same as in SQLite. To keep the sums exact, a write looks up the rows that it replaces.
+Large values have their own keys, so that this lookup never reads them.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, nullcontext, suppress
+from itertools import groupby
+from operator import attrgetter
+from pathlib import Path
+from struct import Struct
+from typing import NamedTuple
+
+from dynamo_py.errors import Damaged, StorageError
+from dynamo_py.storage.engine import (
+    ALL_KEYS,
+    SCAN_BYTES_MAX,
+    Address,
+    DamagedStore,
+    EngineStats,
+    FoundRecords,
+    KeyAddress,
+    KeyRange,
+    RowChange,
+    RowPage,
+    Space,
+    last_changes,
+    with_prefix,
+)
+from dynamo_py.storage.engines.rocksdb.database import SCANS_MAX, RocksDatabase
+from dynamo_py.storage.engines.scrub import WHOLE, StorePart
+from dynamo_py.storage.engines.sqlite import checksum
+from dynamo_py.storage.engines.sqlite_file import damage_marker, marked_damage
+from dynamo_py.storage.engines.tables import estimated_stats
+
+FORMAT_VERSION = 1
+INLINE_BYTES_MAX = 4096
+"""Maximum size of a value that is stored in its own row. This is the size of a block."""
+PIECE_BYTES = 32 * 1024
+"""Size of the pieces of a large value. A scan may have to read one piece along with other rows."""
+FETCHED_PIECES = 32
+"""Number of pieces that a thread holds at a time while it loads them into the caches."""
+LONG_PAGE_ROWS = 100
+"""Minimum number of rows in a page for which the next page of the same scan is read ahead."""
+SPARE_BYTES_MAX = 1024 * 1024 * 1024
+"""Disk space kept free for compactions, which write their output before they remove their input."""
+FREED_BYTES_MIN = 1024 * 1024
+"""Minimum amount of deleted data that is worth a compaction of all files."""
+
+_LARGE, _SUMS, _HEAD = b"\x80", b"\xfd", b"\xfe"
+_PART, _PARTITION_OFFSET = Struct(">BQ"), 2**63
+_ROW, _SUMS_ROW, _HEAD_ROW = Struct(">II"), Struct(">qqqqB"), Struct(">Bqq")
+_part_of = attrgetter("space", "partition")
+
+
+class PartSums(NamedTuple):
+    """The totals of a part, and its last scrub. For `WHOLE`, ``rows`` counts lost batches."""
+
+    rows: int = 0
+    checksums: int = 0
+    size_bytes: int = 0
+    scrubbed_ms: int = 0
+    verdict: int = 0
+
+    def plus(self, rows: int, checksums: int = 0, size_bytes: int = 0) -> PartSums:
+        """Return the sums after adding to the totals."""
+        totals = self.rows + rows, self.checksums + checksums, self.size_bytes + size_bytes
+        return PartSums(*totals, self.scrubbed_ms, self.verdict)
+
+
+class _Head(NamedTuple):
+    format: int = FORMAT_VERSION
+    sequence: int = 0
+    closed_at: int = 0
+
+
+def _prefix(space: int, partition: int) -> bytes:
+    return _PART.pack(space, partition + _PARTITION_OFFSET)
+
+
+def _part_at(stored_key: bytes) -> StorePart:
+    space, number = _PART.unpack_from(stored_key)
+    return StorePart(space, number - _PARTITION_OFFSET)
+
+
+def _pieces(stored_key: bytes, length: int) -> dict[bytes, int]:
+    """Return the key and the offset of each piece of a large value."""
+    return {_LARGE + stored_key + at.to_bytes(4): at for at in range(0, length, PIECE_BYTES)}
+
+
+def _stored_range(space: int, partition: int, keys: KeyRange) -> KeyRange:
+    prefix = _prefix(space, partition)
+    return KeyRange(prefix + (keys.low or b"\0"), prefix + keys.high, keys.is_reversed)
+
+
+class RocksTables:
+    """Implements `SortedTables`, which documents the methods. It opens like `SqliteTables`."""
+
+    def __init__(self, path: Path, *, opens_malformed: bool = False) -> None:
+        self.is_replaced: Callable[[Address], bool] = lambda address: False
+        # Held by each write, and by reads that need a row and its large value to match.
+        self._lock = threading.Lock()
+        self._long_scans: deque[KeyRange] = deque(maxlen=SCANS_MAX)
+        """The ranges that remain after recent long pages."""
+        self.sums: dict[StorePart, PartSums] = {}
+        """The sums of each part that has ever had a row. Only the writing thread may use them."""
+        self._totals = dict.fromkeys(Space, (0, 0))
+        self._peak_bytes = 0
+        """The highest size of all rows since the last compaction of all files."""
+        with ExitStack() as opened:
+            self.database = RocksDatabase(path)
+            opened.callback(self.database.close)
+            head = self.database.get(_HEAD) or _HEAD_ROW.pack(*_Head())
+            if head[0] != FORMAT_VERSION:
+                raise StorageError(
+                    f"{path} has format {head[0]}, and this program reads format {FORMAT_VERSION}"
+                )
+            self._head = _Head(*_HEAD_ROW.unpack(head))
+            self._count(self._stored_sums())
+            if damage_marker(path).exists():
+                with suppress(DamagedStore) if opens_malformed else nullcontext():
+                    self.database.verify()
+                    damage_marker(path).unlink()  # The files have been repaired.
+            opened.pop_all()
+
+    def _stored_sums(self) -> dict[StorePart, PartSums]:
+        rows = self.database.rows(with_prefix(_SUMS))
+        return {_part_at(key[1:]): PartSums(*_SUMS_ROW.unpack(row)) for key, row in rows}
+
+    def verify_sums(self) -> None:
+        """Raise `DamagedStore` unless the files have the sums that were written."""
+        if self._stored_sums() != self.sums:
+            raise marked_damage(self.database.path, "its sums have changed")
+
+    @property
+    def sequence(self) -> int:
+        return self._head.sequence
+
+    @property
+    def closed_at(self) -> int:
+        return self._head.closed_at
+
+    @property
+    def spare_bytes(self) -> int:
+        return min(SPARE_BYTES_MAX, self._size_bytes)
+
+    @property
+    def _size_bytes(self) -> int:
+        return sum(size_bytes for _, size_bytes in self._totals.values())
+
+    def total(self, space: Space) -> tuple[int, int]:
+        return self._totals[space]
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
+        with self._lock:
+            if (row := self.database.get(_prefix(space, partition) + key)) is None:
+                return None
+            value = self._value_in(row, space, partition, key)
+        if value is None:
+            raise Damaged(f"a row of {space.name.lower()} fails its checksum: {key!r:.80}")
+        return value
+
+    def _value_in(self, row: bytes, space: Space, partition: int, key: bytes) -> bytes | None:
+        """Return a row's value, or None if it fails its checksum."""
+        stored_sum, length = _ROW.unpack_from(row)
+        if length > INLINE_BYTES_MAX:
+            pieces = map(self.database.get, _pieces(_prefix(space, partition) + key, length))
+            value = b"".join(filter(None, pieces))
+        else:
+            value = row[_ROW.size :]
+        return value if checksum(space, partition, key, value) == stored_sum else None
+
+    def get_records(self, addresses: Sequence[KeyAddress], *, is_for_write: bool) -> FoundRecords:
+        found: FoundRecords = {}
+        space, size_bytes = Space.RECORDS, 0
+        for address in addresses:
+            try:
+                value = found[address] = self.get(space, *address)
+            except Damaged:
+                continue
+            size_bytes += len(value or b"")
+            if size_bytes >= SCAN_BYTES_MAX:
+                break
+        return found
+
+    def fetch_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes]:
+        keys = [_prefix(Space.RECORDS, partition) + key for partition, key in addresses]
+        found = {}
+        for address, key, row in zip(addresses, keys, self.database.get_many(keys), strict=True):
+            if row is None:
+                continue
+            if (length := _ROW.unpack_from(row)[1]) > INLINE_BYTES_MAX:
+                pieces = [*_pieces(key, length)]
+                for first in range(0, len(pieces), FETCHED_PIECES):
+                    self.database.get_many(pieces[first : first + FETCHED_PIECES])
+            elif (value := self._value_in(row, Space.RECORDS, *address)) is not None:
+                found[address] = value
+        return found
+
+    def warm(self, space: Space, partition: int, keys: KeyRange, limit: int) -> None:
+        # Whole files are too much for a short scan, and an iterator would hold the GIL here too.
+        if (stored := _stored_range(space, partition, keys)) in tuple(self._long_scans):
+            self.database.read_ahead(stored)
+
+    def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
+        prefix = _prefix(space, partition)
+        return {key for key in keys if self.database.get(prefix + key) is not None}
+
+    def scan(
+        self, space: Space, partition: int, start: bytes, limit: int, within: KeyRange = ALL_KEYS
+    ) -> RowPage:
+        return self.summed_page(space, partition, within.after(start), limit)[0]
+
+    def summed_page(
+        self, space: Space, partition: int, keys: KeyRange, limit: int
+    ) -> tuple[RowPage, int]:
+        """Return a page of a scan, and the sum of the checksums that are stored with its rows."""
+        assert limit >= 1
+        rows, damaged, key = [], [], b""
+        checksums = size_bytes = 0
+        with self._lock:
+            stored, is_cut = self.database.page(_stored_range(space, partition, keys), limit)
+            for stored_key, row in stored:
+                key = stored_key[_PART.size :]
+                if (value := self._value_in(row, space, partition, key)) is None:
+                    damaged.append(key)
+                else:
+                    rows.append((key, value))
+                stored_sum, length = _ROW.unpack_from(row)
+                checksums += stored_sum
+                size_bytes += length
+                if size_bytes >= SCAN_BYTES_MAX:
+                    is_cut = True
+                    break
+        if is_cut and len(rows) >= LONG_PAGE_ROWS:
+            self._long_scans.append(_stored_range(space, partition, keys.after(key)))
+        return RowPage(tuple(rows), tuple(damaged), key if is_cut else None), checksums
+
+    def value_bytes(self, space: Space, partition: int, key: bytes) -> int | None:
+        row = self.database.get(_prefix(space, partition) + key)
+        return None if row is None else _ROW.unpack_from(row)[1]
+
+    def stored_checksum(self, space: Space, partition: int, key: bytes) -> int | None:
+        row = self.database.get(_prefix(space, partition) + key)
+        return None if row is None else _ROW.unpack_from(row)[0]
+
+    def keys(self, space: Space) -> Iterator[tuple[int, bytes]]:
+        for key, row in self.database.rows(KeyRange(bytes([space]), bytes([space + 1]), True)):
+            if row:
+                yield _part_at(key).partition, key[_PART.size :]
+
+    def stats_after(
+        self, changes: Sequence[RowChange], weights: Mapping[Space, float]
+    ) -> EngineStats:
+        with self._lock:
+            held_bytes = [self.value_bytes(*_part_of(each), each.key) for each in changes]
+            return estimated_stats(self._totals, changes, held_bytes, weights)
+
+    # --- writing ----------------------------------------------------------------------------------
+
+    def apply(self, changes: Sequence[RowChange]) -> None:
+        changes = list(last_changes(changes).values())
+        keys = [_prefix(each.space, each.partition) + each.key for each in changes]
+        replaced = zip(keys, self.database.get_concurrently(keys), strict=True)
+        written: dict[bytes, bytes | None] = {}
+        sums: dict[StorePart, PartSums] = {}
+        for (space, partition), its_changes in groupby(changes, _part_of):
+            rows = checksums = size_bytes = 0
+            for change, (stored_key, old) in zip(its_changes, replaced, strict=False):
+                key, value = change.key, change.value
+                assert key, "keys are not empty"
+                if old is not None:
+                    sum_, length = _ROW.unpack_from(old)
+                    rows, checksums = rows - 1, checksums - sum_
+                    size_bytes -= len(key) + length
+                    written[stored_key] = None
+                    if length > INLINE_BYTES_MAX:
+                        written.update(dict.fromkeys(_pieces(stored_key, length)))
+                if value is not None:
+                    sum_, length = checksum(space, partition, key, value), len(value)
+                    rows, checksums = rows + 1, checksums + sum_
+                    size_bytes += len(key) + length
+                    if length > INLINE_BYTES_MAX:
+                        for piece, at in _pieces(stored_key, length).items():
+                            written[piece] = value[at : at + PIECE_BYTES]
+                        value = b""
+                    written[stored_key] = _ROW.pack(sum_, length) + value
+            if rows or checksums or size_bytes:
+                part = StorePart(space, partition)
+                if (before := sums.get(part) or self.sums.get(part)) is None:
+                    before, written[_prefix(*part)] = PartSums(), b""
+                sums[part] = before.plus(rows, checksums, size_bytes)
+        self._write(written, sums)
+
+    def store_sums(self, sums: Mapping[StorePart, PartSums]) -> None:
+        """Replace the sums of some parts, without changing their rows."""
+        self._write({}, sums)
+
+    def _write(self, rows: dict[bytes, bytes | None], sums: Mapping[StorePart, PartSums]) -> None:
+        for part, its_sums in sums.items():
+            rows[_SUMS + _prefix(*part)] = _SUMS_ROW.pack(*its_sums)
+        with self.database.written(rows, self._lock):
+            self._count(sums)
+
+    def _count(self, sums: Mapping[StorePart, PartSums]) -> None:
+        for part, new in sums.items():
+            old, self.sums[part] = self.sums.get(part, PartSums()), new
+            if part != WHOLE:
+                rows, size_bytes = self._totals[space := Space(part.space)]
+                size_bytes += new.size_bytes - old.size_bytes
+                self._totals[space] = rows + new.rows - old.rows, size_bytes
+        self._peak_bytes = max(self._peak_bytes, self._size_bytes)
+
+    def sync(self, sequence: int | None = None) -> None:
+        self._sync_head(self._head if sequence is None else self._head._replace(sequence=sequence))
+
+    def mark_closed(self, sequence: int) -> None:
+        if sequence != self.closed_at:
+            self._sync_head(self._head._replace(closed_at=sequence))
+
+    def _sync_head(self, head: _Head) -> None:
+        with self.database.written({_HEAD: _HEAD_ROW.pack(*head)}, self._lock):
+            self._head = head
+        self.database.sync()
+
+    def checkpoint(self) -> None:
+        self.database.sync()
+
+    def note_lost_batches(self, count: int) -> None:
+        self.store_sums({WHOLE: self.sums.get(WHOLE, PartSums()).plus(count)})
+
+    def needs_compacting(self, *, has_room: bool) -> bool:
+        # RocksDB compacts as new rows arrive, so deletes alone might never free any space.
+        worthwhile_bytes = FREED_BYTES_MIN + self._peak_bytes // (4 if has_room else 64)
+        has_shrunk = self._peak_bytes - self._size_bytes >= worthwhile_bytes
+        return has_shrunk and not self.database.is_compacting
+
+    def compact(self, rows: int, *, has_room: bool, is_idle: bool) -> None:
+        self._peak_bytes = self._size_bytes
+        self.database.start_compaction()
+
+    def close(self) -> None:
+        self.database.close()
+
+    def _check(self) -> None:
+        self.verify_sums()
+        counted: dict[StorePart, PartSums] = {}
+        large: list[bytes] = []
+        for key, row in self.database.rows(KeyRange(high=_LARGE)):
+            part = _part_at(key)
+            sum_, length = _ROW.unpack_from(row) if row else (0, 0)
+            size_bytes = len(key) - _PART.size + length
+            counted[part] = counted.get(part, PartSums()).plus(bool(row), sum_, size_bytes)
+            large += _pieces(key, length) if length > INLINE_BYTES_MAX else ()
+        assert counted == {p: PartSums(*s[:3]) for p, s in self.sums.items() if p != WHOLE}
+        assert sorted(large) == [key for key, _ in self.database.rows(with_prefix(_LARGE))]

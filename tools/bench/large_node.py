@@ -1,0 +1,287 @@
+"""`python -m bench.large_node`: loads, serves, kills, restarts and scrubs one large node.
+
+Every request draws its key from the whole store. An overwrite is a get and a put. Its bytes and CPU
+time include the checkpoints and compactions that run meanwhile, so a run must be long enough for
+several of them. The tables are evicted from the page cache whenever the node has read and written a
+tenth of their size. This needs Linux.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import click
+import trio
+
+from bench.filling import BUCKET, fill, key_of, value_of
+from dyn_cli.dev.temporary import free_base_port, until_signal
+from dynamo_py.client.bucket import Bucket
+from dynamo_py.client.connecting import connect
+from dynamo_py.errors import DynamoError
+from dynamo_py.runtime.lifetimes import background, in_parallel
+from dynamo_py.runtime.loop.event_loop import run_alone
+from dynamo_py.storage.engine import STORE_NAMES
+
+IN_FLIGHT = 64
+VERIFIED_WRITES = 20_000
+"""Number of the last writes that are verified. So are about as many of the earlier writes."""
+TIMEOUT_S = 120.0
+IDLE_CORES = 0.05
+"""CPU usage below which the node has finished its background work."""
+
+_CLI = (sys.executable, "-m", "dyn_cli")
+
+
+class NodeUsage(NamedTuple):
+    """The time, and the resources that a node's process has used until then."""
+
+    time_s: float
+    cpu_s: float
+    passed_bytes: float
+    """The bytes passed to ``write``."""
+    written_bytes: float
+    """The bytes sent to the disk. Each sync of the commit log counts as whole pages."""
+    read_bytes: float
+
+    def since(self, earlier: NodeUsage, count: int = 1) -> NodeUsage:
+        """Return the usage per operation, for ``count`` operations."""
+        return NodeUsage(*((now - then) / count for now, then in zip(self, earlier, strict=True)))
+
+
+class LargeNode:
+    """One node that can be started several times."""
+
+    def __init__(self, directory: Path, engine: str, port: int, cached: float) -> None:
+        self.directory, self.engine, self._cached = directory, engine, cached
+        self.address, self._peer = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
+        self.process: trio.Process
+
+    def report(self, text: str) -> None:
+        """Print a result."""
+        click.echo(f"{self.engine}: {text}")
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[Bucket[bytes]]:
+        """Run the node for the duration of the block, which starts once the node serves."""
+        command = [*_CLI, "node", "run", "--name=large", "--replicas=1", "--log-level=error"]
+        command += [f"--data={self.directory}", f"--engine={self.engine}"]
+        command += [f"--listen={self.address}", f"--peer-listen={self._peer}"]
+        self.process = await trio.lowlevel.open_process(command, stdout=subprocess.DEVNULL)
+        try:
+            await self.command("cluster", "wait", "--for=converged")
+            async with connect(self.address) as store, background() as nursery:
+                nursery.start_soon(self._limit_page_cache)
+                yield store.bucket(BUCKET)
+        finally:
+            self.process.terminate()
+            with trio.move_on_after(TIMEOUT_S) as waiting:
+                waiting.shield = True
+                await self.process.wait()
+
+    async def command(self, *words: str) -> None:
+        """Run a command of ``dyn-cli`` on the node, and fail unless it succeeds."""
+        command = [*_CLI, *words, f"--node={self.address}", f"--timeout={TIMEOUT_S}"]
+        done = await trio.run_process(
+            command, capture_stdout=True, stderr=subprocess.STDOUT, check=False
+        )
+        if done.returncode:
+            raise click.ClickException(done.stdout.decode())
+
+    def _proc(self, name: str) -> str:
+        return Path(f"/proc/{self.process.pid}/{name}").read_text()
+
+    def usage(self) -> NodeUsage:
+        """Return the usage since the process started."""
+        ticks = sum(map(int, self._proc("stat").rpartition(")")[2].split()[11:13]))
+        io = dict(line.split(": ") for line in self._proc("io").splitlines())
+        counts = (int(io[name]) for name in ("wchar", "write_bytes", "read_bytes"))
+        return NodeUsage(time.monotonic(), ticks / os.sysconf("SC_CLK_TCK"), *counts)
+
+    def peak(self) -> str:
+        """Describe the highest resident memory of the process."""
+        peak_kib = int(self._proc("status").partition("VmHWM:")[2].split()[0])
+        return f"peak memory {peak_kib * 1024 / 1e6:.0f} MB"
+
+    def evict(self) -> int:
+        """Remove the tables from the page cache, and return their size in bytes."""
+        tables, size_bytes = self.directory / STORE_NAMES[self.engine], 0
+        for path in tables.iterdir() if tables.is_dir() else [tables]:
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                size_bytes += os.fstat(file.fileno()).st_size
+        return size_bytes
+
+    async def _limit_page_cache(self) -> None:
+        evicted_at = size_bytes = 0.0
+        with suppress(OSError):  # The node has been killed.
+            while self._cached < 1:
+                moved_bytes = (usage := self.usage()).read_bytes + usage.written_bytes
+                if moved_bytes - evicted_at >= size_bytes * self._cached:
+                    evicted_at, size_bytes = moved_bytes, await trio.to_thread.run_sync(self.evict)
+                await trio.sleep(0.1)
+
+    async def until_idle(self) -> None:
+        """Wait until the node has finished its background work."""
+        while True:
+            before = self.usage()
+            await trio.sleep(2)
+            if (used := self.usage().since(before)).cpu_s < IDLE_CORES * used.time_s:
+                return
+
+    async def measure(self, name: str, count: int, request: Callable[[], Awaitable[None]]) -> None:
+        """Make ``count`` requests, and print their rate and their cost."""
+        before = self.usage()
+        await _repeat(request, count)
+        each = self.usage().since(before, count)
+        self.report(
+            f"{count:,} {name}: {1 / each.time_s:,.0f}/s, each {each.cpu_s * 1e6:.0f} µs of CPU"
+            f" time, {each.passed_bytes:,.0f} bytes written ({each.written_bytes:,.0f} to the disk)"
+            f" and {each.read_bytes:,.0f} read; {self.peak()}"
+        )
+
+
+async def _repeat(request: Callable[[], Awaitable[None]], count: int) -> None:
+    turns = iter(range(count))
+
+    async def work() -> None:
+        for _ in turns:
+            await request()
+
+    await in_parallel(work, IN_FLIGHT)
+
+
+class UniformLoad:
+    """Requests for uniformly chosen keys. Each get checks its value."""
+
+    def __init__(self, keys: int, puts: int) -> None:
+        self.bucket: Bucket[bytes]
+        self._keys, self._sampled = keys, VERIFIED_WRITES / puts
+        self._random = random.Random(1)
+        self._versions = bytearray(keys)
+        """The number of acknowledged writes of each key, modulo 256."""
+        self._unanswered: set[int] = set()
+        self._last: deque[int] = deque(maxlen=VERIFIED_WRITES)
+        self._earlier: list[int] = []
+
+    def _value(self, number: int, ahead: int = 0) -> bytes:
+        return value_of(number + (self._versions[number] + ahead) % 256)
+
+    async def _verify(self, number: int) -> None:
+        found = (await self.bucket.get(key_of(number), timeout=TIMEOUT_S)).one()
+        if found not in (self._value(number), self._value(number, number in self._unanswered)):
+            raise click.ClickException(f"{key_of(number)} has lost its last acknowledged value")
+
+    async def get(self) -> None:
+        """Read one key."""
+        await self._verify(self._random.randrange(self._keys))
+
+    async def overwrite(self) -> None:
+        """Overwrite one key that no other request is writing."""
+        while (number := self._random.randrange(self._keys)) in self._unanswered:
+            pass
+        self._unanswered.add(number)
+        await self.bucket.overwrite(key_of(number), self._value(number, 1), timeout=TIMEOUT_S)
+        self._unanswered.remove(number)
+        self._versions[number] = (self._versions[number] + 1) % 256
+        self._last.append(number)
+        if self._random.random() < self._sampled:
+            self._earlier.append(number)
+
+    async def overwrite_until_killed(self) -> None:
+        """Keep overwriting keys until the task is cancelled or the node fails."""
+        with suppress(DynamoError):
+            await _repeat(self.overwrite, sys.maxsize)
+
+    async def verify_writes(self) -> int:
+        """Read the last writes and a sample of the earlier ones. Return the number of keys."""
+        numbers = {*self._last, *self._earlier}
+        await _repeat(lambda: self._verify(numbers.pop()), count := len(numbers))
+        return count
+
+
+async def study(node: LargeNode, keys: int, gets: int, puts: int) -> None:
+    """Take one node through all steps, and print the results."""
+    async with node.running():
+        pass
+    started_s = time.monotonic()
+    await trio.to_thread.run_sync(fill, node.directory, keys)
+    took_s = time.monotonic() - started_s
+    node.report(f"{keys:,} keys filled in {took_s:.0f} s, {node.evict() / 1e6:,.0f} MB")
+    load = UniformLoad(keys, puts)
+    async with node.running() as load.bucket:
+        await node.until_idle()
+        node.report(f"first start: {node.usage().cpu_s:.1f} s of CPU time, {node.peak()}")
+        await node.measure("gets", gets, load.get)
+        # The first third fills the commit log and RocksDB's upper levels, and so writes too little.
+        await node.measure("overwrites to warm up", puts // 3, load.overwrite)
+        await node.measure("overwrites", puts - puts // 3, load.overwrite)
+        async with background() as nursery:
+            nursery.start_soon(load.overwrite_until_killed)
+            await trio.sleep(0.5)
+            node.process.kill()
+    node.report(f"killed during writes, with {node.evict() / 1e6:,.0f} MB of tables")
+    started_s = time.monotonic()
+    async with node.running() as load.bucket:
+        await load.get()
+        usage = node.usage()
+        node.report(f"restart: {usage.time_s - started_s:.1f} s, {usage.cpu_s:.1f} s of CPU time")
+        node.report(f"{await load.verify_writes():,} overwritten keys verified")
+        await node.until_idle()
+        before = node.usage()
+        await node.command("scrub")
+        used = node.usage().since(before)
+        node.report(
+            f"scrub: no damage, {used.time_s:.0f} s, {used.cpu_s:.1f} s of CPU time; {node.peak()}"
+        )
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--keys", type=click.IntRange(1000), default=1_000_000, help="Keys in the store.")
+@click.option(
+    "--engine",
+    "engines",
+    type=click.Choice(list(STORE_NAMES)),
+    multiple=True,
+    default=list(STORE_NAMES),
+    help="The storage engine. May be repeated.",
+)
+@click.option("--dir", "parent", type=Path, required=True, help="Directory for temporary data.")
+@click.option("--gets", type=click.IntRange(1), default=100_000, help="Number of gets.")
+@click.option("--puts", type=click.IntRange(3), default=3_000_000, help="Number of overwrites.")
+@click.option("--cached", default=0.1, help="Share of the tables that the page cache may hold.")
+@click.option("--first-port", type=int, help="The lower of the node's two ports.")
+def main(
+    *,
+    keys: int,
+    engines: tuple[str, ...],
+    parent: Path,
+    gets: int,
+    puts: int,
+    cached: float,
+    first_port: int | None,
+) -> None:
+    """Measure one large node with each engine."""
+    parent.mkdir(parents=True, exist_ok=True)
+
+    async def study_each() -> None:
+        for engine in engines:
+            with TemporaryDirectory(dir=parent) as directory:
+                port = first_port or free_base_port(1)
+                node = LargeNode(Path(directory, "node"), engine, port, cached)
+                await study(node, keys, gets, puts)
+
+    run_alone(until_signal, study_each)
+
+
+if __name__ == "__main__":
+    main()
