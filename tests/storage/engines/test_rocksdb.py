@@ -168,13 +168,15 @@ def test_a_newer_format_is_rejected(path: Path):
 
 
 def test_only_a_long_scan_reads_its_file_ahead(engine: LoggedEngine, monkeypatch):
-    monkeypatch.setattr(os, "sendfile", sendfile := Mock())
-    for limit, reads in ((10, 0), (100, 1)):
+    monkeypatch.setattr("dynamo_py.storage.engines.rocksdb.database._load_file", load := Mock())
+    for size_bytes, limit, reads in ((0, 100, 0), (600_000, 30, 0), (600_000, 100, 1)):
+        engine._tables._long_scans.clear()
+        store(engine, {b"last": bytes(size_bytes)})
         start = b""
         while start is not None:
             engine.warm(RECORDS, 1, ALL_KEYS.after(start), limit)
             start = engine.scan(RECORDS, 1, start, limit).next_start
-        assert sendfile.call_count == reads
+        assert load.call_count == reads
 
 
 def test_a_stalled_write_waits_outside_rocksdb(engine: LoggedEngine, monkeypatch):

@@ -83,6 +83,14 @@ def _options(cache: rocksdict.Cache) -> rocksdict.Options:
     return options
 
 
+def _load_file(path: str) -> None:
+    """Read a file into the page cache, unless a compaction has removed it."""
+    piece = bytearray(1024 * 1024)
+    with suppress(OSError), open(path, "rb", buffering=0) as file:
+        while file.readinto(piece):
+            pass
+
+
 class RocksDatabase:
     """A database in the directory ``path``, which is created if it has never existed.
 
@@ -190,13 +198,7 @@ class RocksDatabase:
         for file in files:
             if file["start_key"] <= first <= file["end_key"]:
                 low, high = max(low, file["start_key"]), min(high, file["end_key"])
-                # A compaction may have removed the file. Only Linux can send to the null device.
-                with (
-                    suppress(OSError),
-                    open(f"{self.path}{file['name']}", "rb") as source,
-                    open(os.devnull, "wb") as sink,
-                ):
-                    os.sendfile(sink.fileno(), source.fileno(), 0, file["size"])
+                _load_file(f"{self.path}{file['name']}")
         self._read_ahead.append(KeyRange(low, high))
 
     def forget_blocks(self) -> None:

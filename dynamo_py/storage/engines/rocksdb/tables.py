@@ -55,6 +55,8 @@ FETCHED_PIECES = 32
 """Number of pieces that a thread holds at a time while it loads them into the caches."""
 LONG_PAGE_ROWS = 100
 """Minimum number of rows in a page for which the next page of the same scan is read ahead."""
+LONG_PART_BYTES = 512 * 1024
+"""Minimum size of a part whose scans are read ahead."""
 SPARE_BYTES_MAX = 1024 * 1024 * 1024
 """Disk space kept free for compactions, which write their output before they remove their input."""
 FREED_BYTES_MIN = 1024 * 1024
@@ -116,7 +118,7 @@ class RocksTables:
         self._long_scans: deque[KeyRange] = deque(maxlen=SCANS_MAX)
         """The ranges that remain after recent long pages."""
         self.sums: dict[StorePart, PartSums] = {}
-        """The sums of each part that has ever had a row. Only the writing thread may use them."""
+        """The sums of each part that has ever had a row. Only the writing thread may list them."""
         self._totals = dict.fromkeys(Space, (0, 0))
         self._peak_bytes = 0
         """The highest size of all rows since the last compaction of all files."""
@@ -214,6 +216,8 @@ class RocksTables:
 
     def warm(self, space: Space, partition: int, keys: KeyRange, limit: int) -> None:
         # Whole files are too much for a short scan, and an iterator would hold the GIL here too.
+        if self.sums.get(StorePart(space, partition), PartSums()).size_bytes < LONG_PART_BYTES:
+            return
         if (stored := _stored_range(space, partition, keys)) in tuple(self._long_scans):
             self.database.read_ahead(stored)
 
