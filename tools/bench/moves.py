@@ -2,10 +2,11 @@
 
 A second node joins a node with N = 1, and takes over half of its partitions. The time covers both
 nodes from the start of the change until the old copies are deleted. It includes the changes of the
-ring, but not the start of a process or the later shrinking of the file.
+ring, but not the start of a process, later checkpoints or the shrinking of the file. A small store
+therefore flatters a version that moves its records through the commit log.
 
 The first join is a warm-up, in which the first node also builds its Merkle trees. After each join,
-the new node leaves again. Finally, keys from the whole store are read back.
+the older node leaves. Finally, keys from the whole store are read back.
 """
 
 from __future__ import annotations
@@ -29,22 +30,30 @@ MOVED_S = 1800.0
 CHECKED_KEYS = 1000
 
 
-async def join_and_leave(cluster: DevCluster, store: Store) -> str:
-    """Move half of the records to a new node and back, and describe the cost of the first move."""
-    node = await cluster.add(is_staged=True)
-    pids = [pid for pid in (cluster.pid(1), cluster.pid(node.number)) if pid]
+async def join_and_leave(cluster: DevCluster) -> str:
+    """Replace the only node with a new one, and describe the cost of the join."""
+    old, node = cluster.nodes[-1], await cluster.add(is_staged=True)
+    async with connect(cluster.addresses[-1]) as store:
+
+        async def has_left() -> bool:
+            return len((await store.admin.status()).nodes) == 1
+
+        cost = await join(cluster, store)
+        await store.admin.leave(old.name)
+        await wait_until(has_left, f"{node.name} is not alone", within_s=MOVED_S)
+    return cost
+
+
+async def join(cluster: DevCluster, store: Store) -> str:
+    """Commit the join of the newest node, and describe its cost."""
+    old, node = cluster.nodes[-2:]
+    pids = [pid for pid in (cluster.pid(old.number), cluster.pid(node.number)) if pid]
     started_s, before_s = trio.current_time(), list(map(cpu_s, pids))
     await store.admin.commit()
     await cluster.wait_for(CONVERGED, TRANSFERS, within_s=MOVED_S, poll_s=0.5)
     took_s, after_s = trio.current_time() - started_s, list(map(cpu_s, pids))
     moved = next(each.keys for each in (await store.admin.status()).nodes if each.name == node.name)
     sender, receiver = ((b - a) * 1e6 / moved for a, b in zip(before_s, after_s, strict=True))
-
-    async def has_left() -> bool:
-        return len((await store.admin.status()).nodes) == 1
-
-    await store.admin.leave(node.name)
-    await wait_until(has_left, f"{node.name} has not left", within_s=MOVED_S)
     return (
         f"{moved} records in {took_s:.1f} s, {sender + receiver:.1f} µs of CPU time each"
         f" (sender {sender:.1f}, receiver {receiver:.1f})"
@@ -61,11 +70,9 @@ async def study(
         await cluster.stop(1)
         fill(cluster.directory.data_of(cluster.node(1)), records, partitions=partitions)
         await cluster.start(1)
-        async with connect(*cluster.addresses) as store:
-            for turn in range(turns + 1):
-                click.echo(
-                    f"{'join' if turn else 'warm-up'}: {await join_and_leave(cluster, store)}"
-                )
+        for turn in range(turns + 1):
+            click.echo(f"{'join' if turn else 'warm-up'}: {await join_and_leave(cluster)}")
+        async with connect(cluster.addresses[-1]) as store:
             for number in random.Random(1).choices(range(records), k=CHECKED_KEYS):
                 if (await store.bucket(BUCKET).get(key_of(number))).values != (value_of(number),):
                     raise click.ClickException(f"{key_of(number)} has lost its value")

@@ -334,6 +334,10 @@ class _Exchange:
         self._is_settling = self._is_fetching and not self._is_urgent
         self._replica = self._anti_entropy.replica
         self._view = self._anti_entropy.view()
+        # A former primary needs no records, and a node of another region pulls them itself.
+        self._is_pushing = self._repairs_former or self._view.is_primary(
+            self._partition, self._peer
+        )
         self._placement_digest = self._view.placement_of(self._peer).digest(self._partition)
 
     async def run(self) -> None:
@@ -561,9 +565,18 @@ class _Exchange:
                 own, reached = {key for key, _ in held}, end
             equal = await self._copy_pages(start, last if reached is None else reached, own)
             rows, unknown_there = [], sorted(own - equal)
-        # A pull sends nothing, so it does not have to read the records that the peer lacks.
-        await self._repair(rows, [] if self._puller else unknown_there)
+        await self._repair(rows, unknown_there if self._is_pushing else [])
+        is_emptied = not theirs.rows and len(theirs.unknown) == KNOWN_MAX
+        if is_emptied and reached and self._is_fetching and not (self._is_pushing or self._puller):
+            return await self._skip_deleted(reached, last)
         return reached
+
+    async def _skip_deleted(self, start: bytes, last: bytes | None) -> bytes | None:
+        """Fetch the next record of a former primary that is deleting its copy, and resume there."""
+        page = await self._receive(await self._ask_page(start, last, 1), Page)
+        await self._merge(page.rows, commits := Commits())
+        await commits.wait()
+        return page.next_start
 
     # --- repairing ------------------------------------------------------------------------------
 
@@ -571,8 +584,7 @@ class _Exchange:
         plan = plan_repair(rows, unknown_there, self._readable_record)
         self.outcome.differences += plan.keys
         await self.fetch(plan.fetch if self._is_fetching else ())
-        if not (self._repairs_former or self._view.is_primary(self._partition, self._peer)):
-            # A former primary needs no records, and a node of another region pulls them itself.
+        if not self._is_pushing:
             return
         for first in range(0, len(plan.push), PUSHES_MAX):
             await self._push(plan.push[first : first + PUSHES_MAX])

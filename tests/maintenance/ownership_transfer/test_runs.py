@@ -9,6 +9,8 @@ from msgspec.structs import replace
 from dynamo_py.causality import Record, encode_record
 from dynamo_py.causality.siblings import Sibling, with_fields
 from dynamo_py.causality.version_vector import Dot, VersionVector
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.maintenance.anti_entropy import exchange
 from dynamo_py.replica.index.index import ENTRIES
 from dynamo_py.replica.runs import PLAIN_BYTES_MAX, RecordRun, is_plain
 from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION, all_entries_of
@@ -16,6 +18,7 @@ from dynamo_py.replica.trees.replica_tree import ReplicaTree
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.peer.anti_entropy import GetLeaves
 from dynamo_py.wire.peer.replicas import GetPage
 from replica_pair import key_of, play
 
@@ -97,6 +100,22 @@ def test_a_copy_merges_the_keys_that_the_receiver_has_too(run_rows, is_empty):
         assert len(receiver.rows()) == 3001
         assert is_empty or receiver.rows() == giver.rows()
         assert len(run_rows) == 2999
+
+    play(test)
+
+
+@pytest.mark.parametrize("left", [0, 3])
+def test_the_part_that_a_former_primary_has_deleted_is_not_compared(monkeypatch, left):
+    monkeypatch.setattr(exchange, "KNOWN_MAX", 10)
+    monkeypatch.setattr(ClusterView, "is_primary", lambda view, partition, node: node == view.me)
+
+    async def test(pair):
+        for number in range(1000, 2000):
+            pair.sides[0].merge(key_of(number), encode_record(PLAIN))
+        for number in range(left):
+            pair.sides[1].write(key_of(1995 + number), b"only there", bytes([1]) * 16)
+        assert (await pair.exchange()).fetched == left
+        assert sum(isinstance(each, GetLeaves) for each in pair.asked) <= 2
 
     play(test)
 
