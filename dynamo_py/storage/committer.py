@@ -45,6 +45,7 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
 from dynamo_py.storage.disk_health import HUNG_S, DiskHealth
 from dynamo_py.storage.engine import Engine, RowChange
+from dynamo_py.storage.engines.commit_log import RUN_RECEIPT
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.pending import OnCommit, PendingBatch, call_back, copied
 from dynamo_py.storage.row_cache import RowCache
@@ -207,7 +208,11 @@ class Committer(VisibleRows):
             self.disk.check(changes)
         if (size_bytes := self._pending.size_bytes) >= self._bytes_max:
             raise Overloaded(f"{size_bytes} bytes are waiting to be written already")
-        self._pending.add_run(changes, on_commit)
+        if isinstance(self.engine, LoggedEngine):
+            self._pending.add_run(changes, _ignore)
+            self._pending.add([RUN_RECEIPT], on_commit, durable=False)
+        else:
+            self._pending.add_run(changes, on_commit)
         if not self._is_in_flight:
             self._schedule()
 

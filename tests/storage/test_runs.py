@@ -12,9 +12,9 @@ import trio
 from builders import build_committer
 from dynamo_py.errors import DiskFull
 from dynamo_py.replica.commits import Commits
-from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engine import STORE_NAMES, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
-from dynamo_py.storage.engines.scrub import Integrity, StorePart
+from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
 
 KEYS = [b"b\0%03d" % number for number in range(400)]
 MARK = [RowChange(Space.META, 0, b"mark", b"")]
@@ -125,3 +125,51 @@ async def test_a_half_failed_run_leaves_no_stale_row_in_the_cache(engine, nurser
     await store.aclose()
     assert [store.get(Space.RECORDS, 1, key) for key in KEYS[:2]] == [None, b"v"]
     assert store.get(Space.META, 0, b"mark") is None
+
+
+@pytest.mark.parametrize("name", STORE_NAMES)
+@pytest.mark.parametrize("durability", ["commit", "interval"])
+@pytest.mark.parametrize("outdated", ["tables", "log", None])
+async def test_a_run_that_only_some_files_have_is_a_loss(
+    tmp_path, nursery, name, durability, outdated
+):
+    def copy(kind):
+        for file in (tmp_path / "live").iterdir():
+            if ("log" in file.name) == (kind == "log") and not file.name.endswith("-shm"):
+                (shutil.copytree if file.is_dir() else shutil.copy)(file, tmp_path / file.name)
+
+    if name == "rocksdb":
+        pytest.importorskip("rocksdict")
+    (tmp_path / "live").mkdir()
+    with closing(LoggedEngine(tmp_path / "live" / STORE_NAMES[name], durability)) as engine:
+        engine.apply(MARK)
+        move_all(engine)
+        if outdated:
+            copy(outdated)
+        store, commits = build_committer(engine, trio.to_thread.run_sync), Commits()
+        nursery.start_soon(store.run)
+        store.submit_run(changes(KEYS, b"v"), commits.add())
+        await commits.wait()
+        for kind in {"tables", "log"} - {outdated}:
+            copy(kind)
+        await store.aclose()
+    with closing(LoggedEngine(tmp_path / STORE_NAMES[name], durability)) as opened:
+        assert (opened.scrub.step([WHOLE], 1000) == [Integrity.INTACT]) == (not outdated)
+        assert opened.sequence == (1 if outdated else engine.sequence)
+
+
+@pytest.mark.parametrize("at", [0, 120, 201])
+def test_a_damaged_key_does_not_make_a_range_seem_empty(tmp_path, at):
+    path, keys = tmp_path / "store", KEYS[at + 1 : at + 100]
+    with closing(LoggedEngine(path)) as engine:
+        engine.apply_run(changes(KEYS, b"old" * 30), MARK)
+    path.write_bytes(path.read_bytes().replace(KEYS[at], b"c" + KEYS[at][1:]))
+    with closing(LoggedEngine(path)) as engine:
+        engine.scrub.set_only_replica(is_only=False)
+        readable = {key for key in keys if engine.get_records([(1, key)]).get((1, key))}
+        held = engine.stored_among(Space.RECORDS, 1, keys)
+        found = engine.get_records([(1, key) for key in keys], is_for_write=True)
+        engine.apply(changes(keys, b"new" * 30))
+        move_all(engine)
+        assert held >= readable
+        assert all(found[1, key] for key in readable)

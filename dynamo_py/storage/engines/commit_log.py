@@ -45,7 +45,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.large_values import encode_in_segments
 from dynamo_py.runtime.process_limits import explanation, msgpack_encode
 from dynamo_py.storage.durable_files import rewrite, sync_data, sync_directory, sync_file
-from dynamo_py.storage.engine import DamagedStore, RowChange
+from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 
 AHEAD_BYTES = 256 * 1024
 """Number of zero bytes that are preallocated in a new segment, or when a segment has to grow."""
@@ -80,6 +80,12 @@ _LOST_BATCHES_MAX = 1 << 24
 
 _encode = msgpack_encode()
 _decode = msgspec.msgpack.Decoder(list[RowChange]).decode
+
+RUN_RECEIPT = RowChange(Space.META, -1, b"run", None)
+"""The first change of the batch after a run. It removes a row that never exists.
+
+The log cannot replay a run. The tables therefore store the run's batch number, and this change
+proves that they once had it. If either the tables or the log are outdated, the other shows it."""
 
 log = get_logger(__name__)
 
@@ -274,6 +280,8 @@ class CommitLog:
         """Empty segments."""
         self.complete_until: int | None = None
         """The number of the last batch before the first loss that `recover` found, or None."""
+        self.has_lost_run = False
+        """Whether `recover` found a `RUN_RECEIPT` for a run that the tables lack."""
         self.lost_batches = 0
         """The number of batches that `recover` found to be lost."""
         with self._translating():
@@ -322,6 +330,7 @@ class CommitLog:
                         damaged = segment if is_in_this_segment else needed[-1]
                         self._report_lost(damaged.path, after, batch.sequence - 1)
                     after = batch.sequence
+                    self._check_receipt(batch, closed_at)
                     if segment not in needed:
                         needed.append(segment)
                     yield batch
@@ -352,6 +361,12 @@ class CommitLog:
         """
         while len(self._spare) > SPARE_MAX:
             self._spare.pop(0).path.unlink(missing_ok=True)
+
+    def _check_receipt(self, batch: LoggedBatch, closed_at: int) -> None:
+        run = batch.sequence - 1
+        if run > closed_at and RUN_RECEIPT in batch.changes[:1]:
+            self.has_lost_run = True
+            self._report_lost(self._store, run - 1, run)
 
     def _report_lost(self, path: Path, after: int, last: int) -> None:
         self.lost_batches += last - after

@@ -118,7 +118,8 @@ class LoggedEngine:
             self._set_full()
             if self._log.complete_until is not None:
                 # A power failure may leave gaps among unsynced batches, even on an intact disk.
-                if durability == "commit" or self._sequence < self._tables.closed_at:
+                was_synced = self._log.has_lost_run or self._sequence < self._tables.closed_at
+                if durability == "commit" or was_synced:
                     self._tables.note_lost_batches(self._log.lost_batches)
                 # Empty the log now, because the numbers of its batches will be reused.
                 self._move_all()
@@ -294,12 +295,13 @@ class LoggedEngine:
             run = [change for change in run if change.key not in logged]
         self.apply(others)
         self.sync()  # The run must not survive a crash that loses an earlier batch.
-        if run:
-            with self._checkpoint_lock:
+        with self._checkpoint_lock:
+            if run:
                 with self.scrub.following(run):
                     self._tables.apply(run)
-                self._tables.sync()
-                self._tables.checkpoint()
+            self._tables.mark_closed(self._sequence)  # See `RUN_RECEIPT`.
+            self._tables.sync()
+            self._tables.checkpoint()
 
     def begin_commit(
         self,

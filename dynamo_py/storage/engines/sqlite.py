@@ -66,7 +66,12 @@ from dynamo_py.storage.engines.sqlite_file import (
 )
 from dynamo_py.storage.engines.sqlite_prefetch import ReaderPool
 from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
-from dynamo_py.storage.engines.sqlite_runs import CHECKSUM_HEADER, apply_range, checksums_of
+from dynamo_py.storage.engines.sqlite_runs import (
+    ANY_BETWEEN,
+    CHECKSUM_HEADER,
+    apply_range,
+    checksums_of,
+)
 from dynamo_py.storage.engines.sums import (
     CLAIM_WRITES,
     COUNT_CHANGE,
@@ -189,9 +194,7 @@ _COUNT = _for_each_space(
     f"SELECT count(*), coalesce(sum(length(key) + {_VALUE_BYTES}), 0) FROM {{table}}"
 )
 
-_ANY_BETWEEN = _for_each_space(
-    "SELECT * FROM (SELECT 1 FROM {table} WHERE partition = ? AND key BETWEEN ? AND ? LIMIT 1)"
-)
+_ANY_BETWEEN = _for_each_space(ANY_BETWEEN)
 
 
 @cache

@@ -21,6 +21,13 @@ CHECKSUM_HEADER = Struct(">BqI")
 INSERTED_ROWS = (1000, 100, 10, 1)
 """The numbers of rows per statement. They are few, because preparing a statement for another number
 costs more than running it."""
+_IN_RANGE = "SELECT key FROM {table} WHERE partition = part AND key BETWEEN low AND high"
+ANY_BETWEEN = (
+    "SELECT 1 FROM (SELECT ? AS part, ? AS low, ? AS high)"
+    f" WHERE coalesce(({_IN_RANGE} ORDER BY key), ({_IN_RANGE} ORDER BY key DESC)) IS NOT NULL"
+)
+"""Selects a row unless a range of keys is empty. It searches from both ends, because SQLite stops
+at the first key beyond the range, even if damage has put it there."""
 
 
 def checksums_of(
@@ -35,8 +42,8 @@ def checksums_of(
 def apply_range(writer: sqlite3.Connection, changes: Sequence[RowChange]) -> bool:
     """Apply sorted changes that fill an empty range, or remove all rows of a range.
 
-    Return False, and change nothing, for any other changes. Needs a transaction, and values that
-    fit into their rows.
+    Return False, and change nothing, for any other changes. Needs its own transaction, and values
+    that fit into their rows.
     """
     space, partition = changes[0].space, changes[0].partition
     keys = [each.key for each in changes if each.partition == partition and each.space is space]
@@ -48,11 +55,16 @@ def apply_range(writer: sqlite3.Connection, changes: Sequence[RowChange]) -> boo
     if values:
         if (
             len(values) < len(keys)
-            or writer.execute(f"SELECT 1 {within} LIMIT 1", bounds).fetchone()
+            or writer.execute(ANY_BETWEEN.format(table=TABLES[space]), bounds).fetchone()
         ):
             return False
         checksums = checksums_of(space, partition, keys, values)
-        _insert(writer, space, partition, (keys, values, checksums))
+        try:
+            _insert(writer, space, partition, (keys, values, checksums))
+        except sqlite3.IntegrityError:  # A damaged key has hidden a row from both searches.
+            writer.execute("ROLLBACK")
+            writer.execute("BEGIN")
+            return False
         rows, total, size_bytes = len(keys), sum(checksums), sum(map(len, keys + values))
     else:
         listed, has_large, total, size_bytes = writer.execute(

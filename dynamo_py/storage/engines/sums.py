@@ -10,7 +10,7 @@ count. If the count is not 0 when the file is opened, the sums are computed agai
 The `BATCHES` row has no checksum. If damage raised its number, recovery would discard batches of
 the commit log that are not in the tables. If damage lowered it, recovery would report a loss. So
 ``sums`` has that number too, together with its negation as a check. It also repeats the number of
-the last batch before a clean shutdown. That number is a lower bound, so the lower copy holds.
+the last batch at a run or a shutdown. That number is a lower bound, so the lower copy holds.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NO_SPACE = 0
 FOREIGN_WRITES, LOST_BATCHES = 0, 1
 """The ``partition`` of those rows. Their ``rows`` column is a count. The ``checksums`` column of
 the first is the number of the first batch that is not in the tables, and ``scrubbed_ms`` is its
-negation. The ``checksums`` column of the second is the last batch before a clean shutdown."""
+negation. The ``checksums`` column of the second is the last batch at a run or a shutdown."""
 
 _INSERT = "INSERT INTO sums (space, partition, rows, checksums)"
 _OR_ADD = (
@@ -50,7 +50,7 @@ MARK_CLOSED = (
     f"UPDATE totals SET bytes = ? WHERE space = {BATCHES}",
     f"UPDATE sums SET checksums = ? WHERE {_LOST}",
 )
-"""The statements that store the number of the last batch before a clean shutdown."""
+"""The statements that store the number of the last batch at a run or a shutdown."""
 
 CLAIM_WRITES = (
     "UPDATE sums SET (rows, checksums, scrubbed_ms) ="
