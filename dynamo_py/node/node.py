@@ -311,10 +311,12 @@ class Node:
             return
         if view.me in view.ring.owners and (kept := self._kept_store):
             path = Path(self.config.data_dir, kept)
+            advice = f"run `dyn-cli salvage {path} NEW_DIR`, and start the node on NEW_DIR"
+            if self.config.engine != "sqlite":
+                advice = "restore a backup into an empty directory"
             raise WrongState(
-                "the damaged store was set aside, but no other node has its data: run"
-                f" `dyn-cli salvage {path} NEW_DIR`, and start the node on NEW_DIR. To start"
-                f" without the data, move {path}* elsewhere"
+                f"the damaged store was set aside, but no other node has its data: {advice}. To"
+                f" start without the data, move {path}* elsewhere"
             ) from DamagedStore(f"{path} is damaged")
 
     async def _start_scrubs(self) -> None:

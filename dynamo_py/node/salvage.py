@@ -161,8 +161,9 @@ def _store_at(path: Path) -> Path:
     rocks = STORE_NAMES["rocksdb"] + "*"
     if path.match(rocks) or any(path.glob(rocks)):
         raise WrongState(
-            f"{path} uses the engine rocksdb, and only SQLite files can be salvaged: refill the"
-            " node from an empty directory, or restore a backup"
+            f"{path} uses the engine rocksdb, and only SQLite files can be salvaged: keep the"
+            " files. If the other replicas are intact, refill the node from an empty directory."
+            " Otherwise, restore a backup"
         )
     if path.is_file() and (path.name == DATABASE_FILE or path.match(KEPT_STORES)):
         return path

@@ -20,6 +20,10 @@ FILES_MAX_IF_UNLIMITED = 10_240
 """The soft limit on file descriptors to request if the hard limit is infinite, as it is on macOS.
 This is that system's ``OPEN_MAX``. Depending on its version, it rejects a higher soft limit, or
 accepts it and enforces a lower limit."""
+FILES_RESERVED = 64
+"""The number of file descriptors that incoming connections and prefetching may not use, capped at
+an eighth of the process's limit. They are reserved because a node that cannot open its own files
+cannot accept writes."""
 
 _FILES = "out of file descriptors: ulimit -n is {}; raise it (LimitNOFILE= of a systemd service)"
 _ALL_FILES = "the machine is out of file descriptors: raise the sysctl fs.file-max"
@@ -74,6 +78,15 @@ def files_open() -> int:
         return files_max()
     os.close(file)
     return file
+
+
+def has_spare_descriptors(newest: int) -> bool:
+    """Return whether enough file descriptors are still free after ``newest`` was allocated.
+
+    The kernel always allocates the lowest free descriptor, so all lower numbers are in use.
+    """
+    limit = files_max()
+    return newest < limit - min(FILES_RESERVED, limit // 8)
 
 
 def metrics() -> dict[str, float]:

@@ -146,7 +146,8 @@ class StoreReplacement:
             elif not (is_enough and others.have_every_write(partition)):
                 raise WrongState(
                     f"{others.why_stuck(partition)}. If that lasts, stop this node, run"
-                    " `dyn-cli salvage DATA_DIR NEW_DIR`, and start it on NEW_DIR"
+                    " `dyn-cli salvage DATA_DIR NEW_DIR`, and start it on NEW_DIR. With RocksDB,"
+                    " restore a backup into a new cluster instead"
                 )
         if pending:
             raise WrongState(pending)

@@ -38,7 +38,7 @@ from dynamo_py.runtime.loop.event_loop import current_phases, event_loop
 from dynamo_py.runtime.loop.read_threads import ReadThreads
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.runtime.loop.uring import syncing_by_uring
-from dynamo_py.runtime.process_limits import explanation, files_max
+from dynamo_py.runtime.process_limits import explanation, has_spare_descriptors
 
 T = TypeVar("T")
 
@@ -51,10 +51,6 @@ is back.
 """
 BACKLOG = 1024
 """Maximum number of connections that wait to be accepted."""
-FILES_RESERVED = 64
-"""The number of file descriptors that incoming connections may not use, capped at an eighth of the
-process's limit. They are reserved because a node that cannot open its own files cannot accept
-writes."""
 PEEKED_BYTES = 256
 """Maximum number of unread bytes that `TcpConnection.may_contain` inspects."""
 ACCEPTS_PER_TURN = 4
@@ -314,7 +310,7 @@ class TcpListening:
                         if remote is None:  # On macOS, the client has already disconnected.
                             connected.close()
                             continue
-                        if _has_spare_descriptors(connected.fileno()):
+                        if has_spare_descriptors(connected.fileno()):
                             return TcpConnection(connected, _text(remote))
                         connected.close()  # The client can try another node immediately.
                         self._log_refusal(OSError(errno.EMFILE, ""))
@@ -365,15 +361,6 @@ def _limit_unsent_bytes(connected: socket.socket) -> None:
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
         with suppress(OSError):  # The connection is already lost, or does not use TCP.
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
-
-
-def _has_spare_descriptors(newest: int) -> bool:
-    """Return whether enough file descriptors are still free after ``newest`` was allocated.
-
-    The kernel always allocates the lowest free descriptor, so all lower numbers are in use.
-    """
-    limit = files_max()
-    return newest < limit - min(FILES_RESERVED, limit // 8)
 
 
 async def look_up(address: str) -> Sequence[str]:

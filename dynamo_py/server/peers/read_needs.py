@@ -53,6 +53,13 @@ class ReadNeeds(NamedTuple):
 
 def needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
     """Return the needs of a request, which has not been validated yet."""
+    try:
+        return _needs_of(asked, log)
+    except Exception:  # Raising would close the link. The handler meets the same problem.
+        return ReadNeeds(RequestOrder.FENCE)
+
+
+def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
     match asked:
         case ReplicaGets(gets=gets):
             order = RequestOrder.PAXOS if gets and gets[0].ballot else RequestOrder.GET

@@ -14,6 +14,8 @@ from functools import cache
 from itertools import chain
 from pathlib import Path
 
+from dynamo_py.errors import StorageError
+from dynamo_py.runtime.process_limits import files_open, has_spare_descriptors
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, KeyAddress, KeyRange, Space
 from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE, TABLES, open_reader, translated
 
@@ -67,6 +69,7 @@ class ReaderPool:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._idle: list[sqlite3.Connection] = []
+        self._opening = threading.Lock()
         self._running: set[threading.Lock] = set()
         """For each read in progress, a lock that is held until it ends."""
 
@@ -108,7 +111,10 @@ class ReaderPool:
         try:
             connection = self._idle.pop()
         except IndexError:
-            connection = open_reader(self._path)
+            with self._opening:
+                if not has_spare_descriptors(files_open()):
+                    raise StorageError("too few file descriptors are free to prefetch") from None
+                connection = open_reader(self._path)
             connection.execute(f"PRAGMA cache_size = {-CACHE_KIB}")
         running = threading.Lock()
         with running:

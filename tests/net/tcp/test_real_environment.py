@@ -14,7 +14,6 @@ import trio.lowlevel
 import trio.testing
 
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
-from dynamo_py.net.tcp import real_environment as real_environment_module
 from dynamo_py.net.tcp.real_environment import (
     ACCEPTS_PER_TURN,
     CONNECT_S_MIN,
@@ -118,7 +117,7 @@ async def test_work_is_done_in_the_event_loop_if_no_thread_can_be_had(monkeypatc
 async def test_connections_leave_file_descriptors_for_the_node(monkeypatch, caplog):
     listening = await TcpTransport().listen("127.0.0.1:0")
     limits = iter([8, 8_000_000])  # Of the first connection, and of the second one.
-    monkeypatch.setattr(real_environment_module, "files_max", lambda: next(limits))
+    monkeypatch.setattr("dynamo_py.runtime.process_limits.files_max", lambda: next(limits))
     clients = [await TcpTransport().connect(listening.address) for _ in range(2)]
     accepted = await listening.accept()
     assert await clients[0].receive_some(1) == b""

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from dynamo_py.errors import Overloaded
 from dynamo_py.observability.unexpected_errors import raise_again
+from dynamo_py.replica.change_log.entries import EntryStore
 from dynamo_py.server.peers.deferred_requests import WAITING_BYTES_MAX, DeferredRequests
+from dynamo_py.storage.engine import DamagedStore
 from dynamo_py.wire.peer.ballots import AskPromise
+from dynamo_py.wire.peer.change_log import GetLogEntries
 from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaPut, ReplicaPuts
 from dynamo_py.wire.peer.tombstones import Barrier, Flush
 from held_reads import cold_store, store_record
@@ -66,6 +71,16 @@ async def test_a_nodes_own_barrier_waits_but_its_own_write_does_not(replica):
     deferred.answer_own(echo, puts(b"own"), answers.append)
     reads.finish()
     assert answers == [puts(b"own"), puts(COLD), Barrier(0)]
+
+
+@pytest.mark.parametrize("partition", [0, 2**20])
+async def test_damage_or_an_invalid_request_is_left_to_the_handler(nursery, partition):
+    store, _ = cold_store(nursery)
+    (log := EntryStore(store, Mock(floor=0), lambda: 0)).load(sequence=0)
+    store.engine.scan = Mock(side_effect=DamagedStore("malformed"))
+    asked, answers = GetLogEntries(partition, 0), []
+    DeferredRequests(store.prefetch, log, raise_again).answer(echo, asked, answers.append, 0)
+    assert answers == [asked]
 
 
 async def test_requests_are_rejected_while_too_many_bytes_wait(replica):

@@ -15,9 +15,11 @@ from unittest.mock import Mock
 import pytest
 
 from dynamo_py.errors import Damaged, StorageError
+from dynamo_py.maintenance.scrub.quarantine import salvage_advice
 from dynamo_py.storage.engine import ALL_KEYS, DamagedStore, KeyRange, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
+from few_descriptors import free_descriptors
 from killed_stores import copy_as_killed
 
 pytest.importorskip("rocksdict")
@@ -196,6 +198,36 @@ def test_a_stalled_write_waits_outside_rocksdb(engine: LoggedEngine, monkeypatch
     while engine.checkpoint():
         pass
     engine._check()
+
+
+@pytest.mark.parametrize("free", [0, 1])
+def test_writes_resume_after_a_shortage_of_file_descriptors(engine: LoggedEngine, free: int):
+    engine._tables.database._db.set_options({"write_buffer_size": "65536"})
+    engine.apply([RowChange(RECORDS, 2, b"%d" % number, bytes(1_100_000)) for number in range(6)])
+    engine.checkpoint(1)
+    with free_descriptors(free):
+        for _ in range(2):
+            with pytest.raises(StorageError, match="Too many open files"):
+                engine._move_all()
+            assert engine.get(RECORDS, 1, b"0001") == ROWS[b"0001"]
+    engine._move_all()
+    engine._check()
+    assert engine.stats().records == len(ROWS) + 6
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/self/mem"), reason="needs a file that gives EIO")
+def test_a_bad_sector_counts_as_damage(engine: LoggedEngine, path: Path):
+    (file,) = path.resolve().glob("*.sst")
+    (link,) = [each for each in Path("/proc/self/fd").iterdir() if each.resolve() == file]
+    with open("/proc/self/mem", "rb") as unreadable:
+        os.dup2(unreadable.fileno(), int(link.name), inheritable=False)
+    assert verdict(engine) is Integrity.MALFORMED
+    with pytest.raises(DamagedStore):
+        engine.get(RECORDS, 1, b"0200")
+
+
+def test_a_store_that_was_set_aside_gets_no_advice_to_salvage_it():
+    assert "dyn-cli salvage" not in salvage_advice("store.rocksdb.damaged-20261220T101500Z")
 
 
 def test_the_space_of_deleted_values_comes_back(engine: LoggedEngine, path: Path):

@@ -15,6 +15,7 @@ is a lower bound, so it needs no sync, and is ignored if it fails its own check.
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 from collections import deque
@@ -83,6 +84,10 @@ def _options(cache: rocksdict.Cache) -> rocksdict.Options:
     return options
 
 
+def _lacks_descriptors(error_text: str) -> bool:
+    return any(os.strerror(code) in error_text for code in (errno.EMFILE, errno.ENFILE))
+
+
 def _load_file(path: str) -> None:
     """Read a file into the page cache, unless a compaction has removed it."""
     piece = bytearray(1024 * 1024)
@@ -106,21 +111,35 @@ class RocksDatabase:
         self._read_ahead: deque[KeyRange] = deque(maxlen=SCANS_MAX)
         self._compaction: threading.Thread | None = None
         self._lookups = ThreadPoolExecutor(LOOKUP_THREADS, "lookup")
-        options = _options(self._cache)
-        # Without this, rocksdict would take the settings from the files, with another cache.
-        families = {"default": options}
+        self._options = _options(self._cache)
+        self._must_reopen = False
         with self._translating(is_open=False):
             self.path.mkdir(mode=0o700, exist_ok=True)
             if (synced := self._last_synced()) or any(self.path.glob("*.sst")):
-                options.create_if_missing(False)
-                read_only = rocksdict.AccessType.read_only(False)
-                self._db = rocksdict.Rdict(str(self.path), options, families, read_only)
-                found = self._db.latest_sequence_number()
-                del self._db
+                self._options.create_if_missing(False)
+                found = self._open(rocksdict.AccessType.read_only(False)).latest_sequence_number()
                 if found < synced:
                     raise DamagedStore(f"{path} is damaged: check its disk (writes are missing)")
             sync_directory(self.path.parent)
-            self._db = rocksdict.Rdict(str(self.path), options, families)
+            self._db = self._open(rocksdict.AccessType.read_write())
+
+    def _open(self, access: rocksdict.AccessType) -> rocksdict.Rdict:
+        # Without the families, rocksdict would take the settings from the files, with a new cache.
+        return rocksdict.Rdict(str(self.path), self._options, {"default": self._options}, access)
+
+    def _reopen(self) -> None:
+        """Open the database again, because RocksDB never retries a file that it could not open.
+
+        A read-only instance serves reads until this succeeds. An instance closes with its last
+        reference, so a running read is safe, but may make this attempt fail.
+        """
+        with self._translating():
+            reader = self._open(rocksdict.AccessType.read_only(False))
+            if reader.latest_sequence_number() != self._db.latest_sequence_number():
+                raise StorageError(f"{self.path} could not be opened again: restart the node")
+            self._db = reader
+            self._db = self._open(rocksdict.AccessType.read_write())
+        self._must_reopen = False
 
     def _last_synced(self) -> int:
         with suppress(FileNotFoundError):
@@ -140,8 +159,12 @@ class RocksDatabase:
 
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Return the value of each key, or None. This releases the GIL."""
-        with self._translating():
+        instance = id(self._db)
+        try:
             return self._db.get([*keys]) or []
+        except Exception as error:
+            # After `_reopen`, a compaction may remove the files of the previous instance.
+            raise self._translated(error, is_open=instance == id(self._db)) from error
 
     def get_concurrently(self, keys: list[bytes]) -> list[bytes | None]:
         """Like `get_many`, which reads one block after another, but with several threads."""
@@ -216,6 +239,9 @@ class RocksDatabase:
     @contextmanager
     def written(self, rows: Mapping[bytes, bytes | None], lock: threading.Lock) -> Iterator[None]:
         """Store or remove rows atomically, and then run the block, both while holding ``lock``."""
+        if self._must_reopen:
+            with lock:
+                self._reopen()
         for _ in range(STALL_POLLS_MAX):
             batch = rocksdict.WriteBatch(raw_mode=True)  # Even a failed write consumes its batch.
             for key, value in rows.items():
@@ -228,6 +254,7 @@ class RocksDatabase:
                     self._db.write(batch, self._without_waiting)
                 except Exception as error:
                     if not str(error).startswith("Result incomplete"):
+                        self._must_reopen = _lacks_descriptors(str(error))
                         raise self._translated(error) from error
                 else:
                     yield
@@ -290,8 +317,10 @@ class RocksDatabase:
         if "No space left" in text or "quota exceeded" in text:
             return DiskFull(f"no room left to write {path}: free some space on its disk")
         # RocksDB reports any file that it cannot open during its start as corruption.
-        is_passing = "Too many open files" in text or "Permission denied" in text
-        if not is_passing and (text.startswith("Corruption") or "No such file" in text):
+        is_passing = _lacks_descriptors(text) or "Permission denied" in text
+        is_bad_sector = "While pread" in text and os.strerror(errno.EIO) in text
+        is_damage = is_bad_sector or text.startswith("Corruption") or "No such file" in text
+        if is_damage and not is_passing:
             if is_open:
                 return marked_damage(path, text)
             return DamagedStore(f"{path} is damaged: check its disk ({text})")
