@@ -289,6 +289,7 @@ class Background:
         self.former_logs.notify()
         self.cleanup.recheck_all()
         self.scrubber.on_commit_failure()
+        self.index_builder.on_commit_failure()
 
     def on_damage(self, partition: int) -> None:
         """Handle the discovery of a damaged record in ``partition``."""

@@ -68,6 +68,10 @@ class IndexBuilder:
             if self._parts.want(view.buckets.indexed()):
                 self._changed.set()
 
+    def on_commit_failure(self) -> None:
+        """Resume from the reloaded parts, which may have lost some of their progress."""
+        self._changed.set()
+
     def partitions_left(self) -> int:
         """Return the number of partitions that remain to be indexed, summed over all indexes."""
         partitions = self._view().ring.partitions

@@ -75,7 +75,7 @@ class Side:
         clock = TrioClock()
         self.damaged: list[int] = []
         self.committer = build_committer(MemoryEngine(), _at_once)
-        self.trees = Trees(self.committer, on_damage=self.damaged.append)
+        self.trees = Trees(self.committer, on_damage=self.damaged.append, wall_ms=int)
         self.replica = build_replica(
             self.committer,
             Minter(random.Random(number)),

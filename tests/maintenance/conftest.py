@@ -250,7 +250,7 @@ class Owner:
         self._nursery = nursery
         self.receivers = ScriptedReceivers()
         self.is_empty = False
-        self.trees = Trees(home.committer, on_damage=lambda partition: None)
+        self.trees = Trees(home.committer, on_damage=lambda partition: None, wall_ms=int)
         tree_builder = TreeBuilder(self.trees, Throttle())
         nursery.start_soon(tree_builder.run)
         self.in_sync_replicas = InSyncReplicas(home.committer, membership.view.ring.partitions)

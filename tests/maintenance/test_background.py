@@ -56,7 +56,7 @@ class World:
     def __init__(self, home) -> None:
         self.home = home
         store, replica = home.committer, home.replica
-        self.trees = Trees(store, on_damage=lambda partition: None)
+        self.trees = Trees(store, on_damage=lambda partition: None, wall_ms=int)
         replica._on_changes = self.trees.note_changes
         self.in_sync_replicas = InSyncReplicas(store, PARTITIONS)
         self.copies = copies = SimpleNamespace(

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 
 from dyn_cli.cluster.in_sync import InSync
+from dynamo_py.errors import DiskFull
+from dynamo_py.maintenance.anti_entropy import tree_builder
 from dynamo_py.node.node import Node
 from dynamo_py.replica.changes import RecordChange
+from dynamo_py.replica.commits import commit
 from dynamo_py.replica.index.index import ENTRIES
+from dynamo_py.storage.disk_health import PROBE_REMOVAL
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.testing.simulation import Simulation
@@ -115,5 +121,61 @@ def test_removing_an_index_reads_and_removes_only_its_entries(scanned):
         after = dict(sim.nodes[1].committer.scan(Space.META, ENTRIES, b"", 99).rows).keys()
         assert after == {key for key in before if key.startswith((b"b", b"a\0ages"))}
         assert read == before - after != set()
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_restarts_do_not_postpone_the_rebuild_of_a_saved_tree(monkeypatch):
+    monkeypatch.setattr(tree_builder, "RENEW_S", 60.0)
+    monkeypatch.setattr(tree_builder, "RENEW_CHECK_S", 5.0)
+
+    async def main(sim: Simulation) -> None:
+        for number in range(KEYS):
+            await sim.store.bucket("b").put(f"k{number}", b"v", w="all")
+        await trio.sleep(12)
+        unnoticed = RowChange(Space.RECORDS, *max(rows_of(sim.nodes[2])), None)
+        await commit(sim.nodes[2].committer, [unnoticed])
+        for _ in range(5):
+            sim.crash(2)
+            sim.restart(2)
+            await trio.sleep(SYNC_S)
+        assert rows_of(sim.nodes[1]) == rows_of(sim.nodes[2])
+
+    with small_bounds(SAVED_TREES):
+        Simulation(nodes=2, replicas=2, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_an_index_is_built_again_if_a_failed_commit_resets_its_progress(monkeypatch):
+    async def main(sim: Simulation) -> None:
+        await sim.store.admin.set_bucket("a", codec="json", index="age")
+        await trio.sleep(5)
+        node = sim.nodes[1]
+        for _ in range(2):
+            with monkeypatch.context() as failing:
+                failing.setattr(SimulatedEngine, "apply", Mock(side_effect=DiskFull("no room")))
+                with pytest.raises(DiskFull):
+                    await commit(node.committer, [PROBE_REMOVAL])
+            await trio.sleep(1.1)
+        await trio.sleep(SYNC_S)
+        assert node.copies.index.parts.unbuilt() is None
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_an_index_that_is_removed_and_added_again_misses_nothing():
+    async def main(sim: Simulation) -> None:
+        bucket = sim.store.bucket("a", codec="json")
+        await sim.store.admin.set_bucket("a", codec="json", index="age")
+        await bucket.put("k", {"age": 1})
+        for pause_s in (5, 0, 0.001, 0.003, 0.01, 5):
+            await trio.sleep(pause_s)
+            await sim.store.admin.set_bucket("a", index="x")
+            await trio.sleep(pause_s)
+            await sim.store.admin.set_bucket("a", index="age,age+x")
+            await trio.sleep(2)
+            assert [each.key async for each in bucket.find("age", 1)] == ["k"]
 
     Simulation(nodes=1, partitions=4).run(main)

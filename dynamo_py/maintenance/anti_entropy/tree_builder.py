@@ -15,7 +15,9 @@ from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.loop.signal import Signal
 
 RENEW_S = 7 * 24 * 3600.0
-"""Each Merkle tree is rebuilt at least once within this time."""
+"""Age at which a Merkle tree is rebuilt. A saved tree keeps its age across restarts."""
+RENEW_CHECK_S = 600.0
+"""Interval between checks for trees that have reached that age."""
 
 RANGES_S = 5.0
 """Interval between checks for key ranges that writes have split, and whose digests must be
@@ -56,18 +58,17 @@ class TreeBuilder:
                 await self._build(partition)
 
     async def renew(self) -> None:
-        """Mark the trees for rebuilding, one at a time and in rotation, until cancelled.
+        """Rebuild the trees that are `RENEW_S` old, one at a time, until cancelled.
 
         Rebuilding reads every record, so it finds records that have been damaged on disk since they
         were last read.
         """
-        last = -1
         while True:
-            await trio.sleep(RENEW_S / max(1, len(self.trees.partitions)))
-            partitions = self.trees.partitions
-            if partitions:
-                last = next((each for each in partitions if each > last), partitions[0])
-                self.trees.mark_dirty(last)
+            await trio.sleep(RENEW_CHECK_S)
+            for partition in self.trees.partitions:
+                if self.trees.age_s(partition) >= RENEW_S:
+                    self.trees.mark_dirty(partition)
+                    await self._build(partition)
 
     async def read_ranges(self) -> None:
         """Recompute the digests of key ranges that writes have split, until cancelled."""

@@ -52,6 +52,7 @@ class TreeImage(msgspec.Struct, frozen=True, array_like=True):
     keys: int
     size_bytes: int
     bucket_sizes: dict[bytes, int] | None
+    scanned_ms: int
 
 
 class ReplicaTree:
@@ -65,6 +66,7 @@ class ReplicaTree:
         "is_saved",
         "keys",
         "ranges",
+        "scanned_ms",
         "size_bytes",
     )
 
@@ -79,6 +81,8 @@ class ReplicaTree:
         """The keys that the tree omits, because the scan could not read their records."""
         self.is_saved = False
         """Whether the store has an image of the tree, so that all edits must be stored too."""
+        self.scanned_ms = 0
+        """The wall-clock time at which the building scan read its last page."""
         self.keys = 0
         self.size_bytes = 0
         """The total size of the keys and records."""
@@ -156,6 +160,7 @@ class ReplicaTree:
             self.keys,
             self.size_bytes,
             bucket_sizes,
+            self.scanned_ms,
         )
 
     @classmethod
@@ -167,5 +172,5 @@ class ReplicaTree:
         tree.ranges.uncut, tree.ranges.greatest = image.uncut, image.greatest
         tree.groups.update(image.groups)
         tree.keys, tree.size_bytes = image.keys, image.size_bytes
-        tree.cursor, tree.is_saved = None, True
+        tree.cursor, tree.is_saved, tree.scanned_ms = None, True, image.scanned_ms
         return tree

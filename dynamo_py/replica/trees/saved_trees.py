@@ -167,7 +167,7 @@ class SavedTrees:
         del self._images[partition]
         self._journal.add([(partition, DISCARDED, b"", 0, 0)])
         with suppress(StorageError, Overloaded):  # The edit still precedes any later write.
-            self._store.submit([RowChange(Space.META, TREES, _image_key(partition), None)], _ignore)
+            self._remove([RowChange(Space.META, TREES, _image_key(partition), None)], _ignore)
 
     def discard_all(self) -> None:
         """Stop relying on any stored row. The trees in memory stay, and are saved again."""
@@ -190,7 +190,7 @@ class SavedTrees:
         needed = journal.numbers.stop if oldest is None else self._images[oldest].row
         if needed > journal.numbers.start:
             rows = journal.trim(min(needed, journal.numbers.start + STEP_ROWS))
-            self._store.submit(rows, on_commit)
+            self._remove(rows, on_commit)
         elif oldest is not None and self._is_journal_long():
             self._save(oldest, on_commit)
         elif (unsaved := self._next_unsaved()) is not None:
@@ -239,8 +239,16 @@ class SavedTrees:
         used, in_journal = {HEAD, *map(_image_key, self._images)}, self._journal.keys
         keys = (*(key for key, _ in page.rows), *page.damaged_keys)
         unused = [key for key in keys if key and key not in used and key not in in_journal]
-        self._store.submit([RowChange(Space.META, TREES, key, None) for key in unused], on_commit)
+        self._remove([RowChange(Space.META, TREES, key, None) for key in unused], on_commit)
         self._sweep_start = page.next_start
+
+    def _remove(self, removals: list[RowChange], on_commit: OnCommit) -> None:
+        """Submit the removal of unused rows. If the store rejects it, a sweep will find them."""
+        try:
+            self._store.submit(removals, on_commit)
+        except (StorageError, Overloaded):
+            self._sweep_start = b""
+            raise
 
     def _check(self) -> None:
         self._journal._check()

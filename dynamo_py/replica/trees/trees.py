@@ -61,10 +61,13 @@ UNHASHED_MAX = 4
 class Trees:
     """A Merkle tree for each requested partition. Use it only from the event loop's thread."""
 
-    def __init__(self, store: RowStore, *, on_damage: Callable[[int], None]) -> None:
+    def __init__(
+        self, store: RowStore, *, on_damage: Callable[[int], None], wall_ms: Callable[[], int]
+    ) -> None:
         """``on_damage`` is called with the partition when a scan finds a damaged record."""
         self._store = store
         self._on_damage = on_damage
+        self._wall_ms = wall_ms
         self.by_partition: dict[int, ReplicaTree] = {}
         """The trees that are built or being built. Do not add or remove any directly."""
         self._unhashed: dict[tuple[int, bytes], DigestInSteps] = {}
@@ -240,6 +243,13 @@ class Trees:
         tree = self.by_partition.get(partition)
         return tree is not None and not self._is_complete(partition, tree)
 
+    def age_s(self, partition: int) -> float:
+        """Return the time since the tree's scan has finished, or 0 if it has not."""
+        tree = self.by_partition.get(partition)
+        if tree is None or tree.cursor is not None:
+            return 0.0
+        return abs(self._wall_ms() - tree.scanned_ms) / 1000  # The clock may have been set back.
+
     @property
     def prefetch(self) -> Prefetcher:
         """Loads the pages of `build_page` and `read_range` in threads."""
@@ -260,7 +270,7 @@ class Trees:
             page = RowPage((), damaged_keys=(ABOVE_ALL,))
         tree.change_all(ADDED, page.rows)
         self.on_page(partition, tree.cursor, page)
-        tree.cursor = page.next_start
+        tree.cursor, tree.scanned_ms = page.next_start, self._wall_ms()
         if page.damaged_keys:
             tree.damaged.update(page.damaged_keys)
             self._on_damage(partition)

@@ -16,7 +16,11 @@ WAIT_S = 10
 @pytest.fixture
 def tree_builder(make_home, nursery, autojump_clock):
     home = make_home([0, 1, 2, 3])
-    trees = Trees(home.committer, on_damage=home.damaged.append)
+    trees = Trees(
+        home.committer,
+        on_damage=home.damaged.append,
+        wall_ms=lambda: int(trio.current_time() * 1000),
+    )
     for number in range(2 * PAGE_ROWS + 1):
         merge_one(home.replica, 0, b"b\0%d" % number, home.record(1))
     tree_builder = TreeBuilder(trees, Throttle())
@@ -57,10 +61,12 @@ async def test_several_tasks_can_wait_for_several_trees(tree_builder, nursery, a
 
 
 async def test_each_tree_is_rebuilt_in_its_turn(tree_builder, nursery, autojump_clock, monkeypatch):
+    monkeypatch.setattr(f"{TreeBuilder.__module__}.RENEW_CHECK_S", RENEW_S / 50)
     renewed: list[int] = []
     for partition in (0, 1, 3):
+        await trio.sleep(RENEW_S / 3)
         await tree_builder.wait_built(partition)
-    monkeypatch.setattr(tree_builder.trees, "mark_dirty", renewed.append)
+    tree_builder.trees.on_page.subscribe(lambda each, start, _: start or renewed.append(each))
     nursery.start_soon(tree_builder.renew)
-    await trio.sleep(RENEW_S * 5 / 3 + 1)
+    await trio.sleep(RENEW_S * 1.8)
     assert renewed == [0, 1, 3, 0, 1]

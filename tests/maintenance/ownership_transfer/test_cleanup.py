@@ -66,7 +66,7 @@ class Holder:
 
     def __init__(self, home, nursery) -> None:
         self.home, self._nursery = home, nursery
-        self.trees = Trees(home.committer, on_damage=home.damaged.append)
+        self.trees = Trees(home.committer, on_damage=home.damaged.append, wall_ms=int)
         home.replica._on_changes = self.trees.note_changes
         self.throttle = Permits()
         tree_builder = TreeBuilder(self.trees, Throttle())

@@ -92,7 +92,7 @@ class Receiver:
         self.home = home
         self.anti_entropy = HeldExchanges()
         self.store = HeldStore()
-        self.trees = Trees(home.committer, on_damage=home.damaged.append)
+        self.trees = Trees(home.committer, on_damage=home.damaged.append, wall_ms=int)
         tree_builder = TreeBuilder(self.trees, Throttle())
         self.abandoned = 0
         self.anti_entropy.tree_builder, self.anti_entropy.clock = tree_builder, TrioClock()

@@ -42,7 +42,7 @@ async def fill(home, space: Space, partition: int, keys: Iterable[bytes]) -> Non
 
 
 async def discard(home, kept, store=None) -> int:
-    trees = Trees(home.committer, on_damage=lambda partition: None)
+    trees = Trees(home.committer, on_damage=lambda partition: None, wall_ms=int)
     copies = SimpleNamespace(
         store=store or home.committer,
         trees=trees,

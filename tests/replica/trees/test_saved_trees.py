@@ -8,12 +8,12 @@ import pytest
 import trio
 
 from builders import build_committer
-from dynamo_py.errors import DiskFull
+from dynamo_py.errors import DiskFull, StorageError
 from dynamo_py.replica.bucket_sizes import BucketMeter
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.trees.saved_trees import SavedTrees
-from dynamo_py.replica.trees.tree_journal import TREES
+from dynamo_py.replica.trees.tree_journal import HEAD, TREES
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
@@ -30,7 +30,7 @@ class Process:
         self.store = build_committer(
             engine, self._offload, on_failure=lambda error: self.trees.mark_all_dirty()
         )
-        self.trees = Trees(self.store, on_damage=lambda partition: None)
+        self.trees = Trees(self.store, on_damage=lambda partition: None, wall_ms=int)
         self.sizes = BucketMeter(self.store)
         self.trees.on_page.subscribe(self.sizes.count_page)
         self.saved = SavedTrees(self.store, self.trees, self.sizes, lambda: None)
@@ -168,3 +168,18 @@ async def test_a_failed_commit_leaves_no_edit_behind(process, autojump_clock):
     await trio.sleep(5)
     await process.settle()
     assert restored(process.engine) == PARTITIONS
+
+
+@pytest.mark.parametrize("is_all", [False, True])
+async def test_rejected_removals_leave_no_rows_behind(process, is_all):
+    process.store.disk.freeze("the store rejects writes")
+    if is_all:
+        process.trees.mark_all_dirty()
+    for partition in PARTITIONS:
+        process.trees.drop(partition)
+    with pytest.raises(StorageError):
+        process.saved.step(lambda error: None)
+    process.store.disk.unfreeze()
+    while process.saved.step((commits := Commits()).add()):
+        await commits.wait()
+    assert list(rows_in(process.engine, Space.META, TREES)) == [HEAD]

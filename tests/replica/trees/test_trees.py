@@ -39,7 +39,7 @@ class Home:
     def __init__(self, store) -> None:
         self.store = store
         self.scanned_damage: list[int] = []
-        self.trees = Trees(store, on_damage=self.scanned_damage.append)
+        self.trees = Trees(store, on_damage=self.scanned_damage.append, wall_ms=int)
         self.replica = build_replica(
             store,
             Minter(random.Random(1)),
@@ -125,7 +125,7 @@ large_notes = st.lists(
 @given(large_notes)
 def test_large_records_are_hashed_in_steps_and_count_like_others(notes):
     rows: dict[bytes, bytes] = {}
-    trees = Trees(Rows(rows), on_damage=lambda partition: None)
+    trees = Trees(Rows(rows), on_damage=lambda partition: None, wall_ms=int)
     wanted = []
     trees.on_wanted.subscribe(lambda: wanted.append(P))
     trees.want(P)

@@ -54,7 +54,7 @@ class Home:
     def __init__(self) -> None:
         self.engine = MemoryEngine()
         self.engine.apply([RowChange(Space.RECORDS, p, KEY, RECORD) for p in range(3)])
-        self.trees = Trees(cast(Any, self.engine), on_damage=lambda partition: None)
+        self.trees = Trees(cast(Any, self.engine), on_damage=lambda partition: None, wall_ms=int)
         self.receiver = FakeReceiver()
         self.requests = TransferRequests(
             cast(Any, self.receiver), self.trees, lambda: [0, 2], lambda: RUNNING
