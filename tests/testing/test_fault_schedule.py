@@ -109,7 +109,7 @@ def test_every_node_answers_while_a_copy_of_its_directory_runs():
     others = {name for name, kind in KINDS.items() if kind.excludes != "copy"}
     assert others == {
         *("memory", "loss", "delay", "firewall", "slow", "full", "rot", "jump", "drift"),
-        *("join", "leave", "copy", "replies", "skew"),
+        *("join", "leave", "copy", "replies", "skew", "reads"),
     }
 
 
