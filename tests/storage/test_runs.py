@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import shutil
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -173,3 +174,30 @@ def test_a_damaged_key_does_not_make_a_range_seem_empty(tmp_path, at):
         move_all(engine)
         assert held >= readable
         assert all(found[1, key] for key in readable)
+
+
+@pytest.mark.parametrize("durability", ["commit", "interval", "none"])
+@pytest.mark.parametrize("failing", ["mark_closed", "receipt"])
+async def test_a_failed_run_is_synced_and_counted_before_anything_relies_on_it(
+    tmp_path, nursery, monkeypatch, durability, failing
+):
+    with closing(LoggedEngine(tmp_path / "store", durability)) as engine:
+        engine.apply_run(changes(KEYS, b"v"), MARK)
+        store, commits = build_committer(engine, trio.to_thread.run_sync), Commits()
+        nursery.start_soon(store.run)
+        tables, synced_at, full = engine._tables, [], Mock(side_effect=DiskFull("full"))
+        monkeypatch.setattr(tables, "sync", lambda: synced_at.append(engine.sequence))
+        monkeypatch.setattr(engine, "checkpoint", Mock(return_value=False))
+        with monkeypatch.context() as disk:
+            if failing == "receipt":
+                disk.setattr(tables, "checkpoint", lambda: disk.setattr(engine, "apply", full))
+            else:
+                disk.setattr(tables, failing, full)
+            store.submit_run(changes(KEYS, None), commits.add())
+            with pytest.raises(DiskFull):
+                await commits.wait()
+        await store.drain(durable=True)
+        await store.aclose()
+        assert not rows(engine)
+        assert 2 in synced_at
+        assert engine.sequence > 2, "a snapshot with batch 2 may still have the rows"

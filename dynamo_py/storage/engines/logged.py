@@ -303,6 +303,13 @@ class LoggedEngine:
             self._tables.sync()
             self._tables.checkpoint()
 
+    def apply_after_failed_run(self, batch: Sequence[RowChange]) -> None:
+        """Sync the rows that a failed run has left in the tables, then apply and sync a batch."""
+        with self._checkpoint_lock:
+            self._tables.sync()
+        self.apply(batch)
+        self.sync()
+
     def begin_commit(
         self,
         batch: Sequence[RowChange],
