@@ -3,8 +3,7 @@
 If any row is lost, the rest of the store must not rely on it:
 
 - The replicas are no longer marked as in sync, so they bootstrap from any other primaries.
-- The store counts one more batch than the indexes and the change log have seen. The indexes are
-  then built again, and the feed's cursors expire.
+- The indexes and the saved Merkle trees are built again, and the feed's cursors expire.
 - If the cluster state is lost, the store becomes a new cluster of one node, because no node can
   start without that state.
 
@@ -33,6 +32,10 @@ from dynamo_py.cluster.state import KEY, decode_row, state_row
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import WrongState
 from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.change_log.rows import LOG_RESET
+from dynamo_py.replica.index.index_parts import INDEX_RESET
+from dynamo_py.replica.tombstones.due_index import DUE_RESET
+from dynamo_py.replica.trees.tree_journal import HEAD, TREES
 from dynamo_py.replica.voting import status_row
 from dynamo_py.storage.directory import (
     DATABASE_FILE,
@@ -49,7 +52,7 @@ from dynamo_py.storage.directory import (
     write_identity,
 )
 from dynamo_py.storage.durable_files import create_private, sync_file
-from dynamo_py.storage.engine import STORE_NAMES, DamagedStore, Space
+from dynamo_py.storage.engine import STORE_NAMES, DamagedStore, RowChange, Space
 from dynamo_py.storage.engines.sqlite import SqliteTables
 from dynamo_py.storage.process_lock import is_locked
 from dynamo_py.storage.salvage.rows import CopiedRows, copy_rows
@@ -118,7 +121,10 @@ def salvage(
             identity = _found_cluster(tables, identity, new, random_)
         elif not result.is_complete:
             tables.apply([status_row(each, None) for each in range(PARTITION_COUNTS[-1])])
-        tables.sync(tables.sequence + (not result.is_complete))
+        if not result.is_complete:
+            trees_reset = RowChange(Space.META, TREES, HEAD, None)
+            tables.apply([*INDEX_RESET, DUE_RESET, LOG_RESET, trees_reset])
+        tables.sync(tables.sequence or int(not result.is_complete))  # 0 means a new store.
     for path in damaged.iterdir():
         if path.is_file() and not path.name.startswith(_NOT_COPIED):
             _copy_file(path, new / path.name)

@@ -9,6 +9,7 @@ import random
 import shutil
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,8 +18,10 @@ from dyn_cli.main import run
 from dynamo_py import CursorExpired, WrongState
 from dynamo_py.cluster.state import KEY
 from dynamo_py.node.salvage import salvage
+from dynamo_py.replica.trees.tree_journal import TreeJournal, is_in_last_batch
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.engines.sqlite import SqliteTables
 from dynamo_py.sync import open_node
 
 KEYS = 600
@@ -174,3 +177,22 @@ def test_root_gives_the_new_directory_to_the_owner_of_the_damaged_one(old, capsy
     salvaged(old, capsys)
     new = old.with_name("new")
     assert {path.stat().st_uid for path in (new, *new.iterdir())} == {1234}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ahead", [0, 1])
+def test_no_derived_row_is_trusted_after_a_loss(healthy, old, capsys, ahead):
+    """The rows are ahead of the batch number if the log of an unfinished checkpoint is lost."""
+    lose_rows(old, "meta WHERE partition = -2")
+    with closing(SqliteTables(old / "store.sqlite3")) as tables:
+        tables.apply(TreeJournal(Mock()).rows_for_batch(tables.sequence))
+        tables.sync(sequence := tables.sequence - ahead)
+    assert salvaged(old, capsys)[0] == 1
+    with closing(LoggedEngine(old.with_name("new") / "store.sqlite3")) as engine:
+        assert not is_in_last_batch(engine)
+        assert engine.sequence == sequence, "a higher number could hide a rollback"
+    with open_node(old.with_name("new")) as node:
+        bucket = node.store.bucket("b", codec="json")
+        assert len(list(bucket.find("n", 1))) == KEYS // 3
+        with pytest.raises(CursorExpired):
+            list(bucket.changes(cursor=healthy[1], follow=False))

@@ -28,6 +28,8 @@ from dynamo_py.storage.engine import KeyRange, RowChange, Space, with_prefix
 CHANGES: Final = -3
 """The partition number under which `Space.META` stores the log. The ring never uses it."""
 COVERAGE, DOWNTIMES, GAPS, JOURNAL, RESTORES, PACKED = b"c", b"d", b"g", b"j", b"r", b"p"
+LOG_RESET: Final = RowChange(Space.META, CHANGES, JOURNAL, b"")
+"""An empty journal row. It counts as damaged, so the next start begins a new log."""
 OPEN: Final = 2**62
 """The end of a gap that has not ended yet."""
 GAPS_MAX = 64

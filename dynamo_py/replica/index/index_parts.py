@@ -28,6 +28,8 @@ from dynamo_py.wire.terms import has_quoted_step
 
 _ROW = b"index"
 _BATCH = b"index-batch-3"
+INDEX_RESET: Final = [RowChange(Space.META, 0, key, None) for key in (b"index-batch", _BATCH)]
+"""The changes that make the next start of any release build the indexes again."""
 _QUOTED = " quoted"
 """The suffix of the codec of a part whose name has a quoted step. Release 0.4 gives such a part
 fewer entries. Both releases rebuild a part whose codec differs, so neither trusts the other."""

@@ -42,6 +42,8 @@ ALL_PARTITIONS = 2**32
 DAMAGED_MAX = 10_000
 """Number of damaged entries after which a process no longer rebuilds partitions."""
 _STATE = b"due-1"
+DUE_RESET = RowChange(Space.META, 0, _STATE, None)
+"""The change that makes the next start build the index again."""
 
 
 class Unbuilt(NamedTuple):

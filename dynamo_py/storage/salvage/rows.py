@@ -233,11 +233,12 @@ class _Copier:
             _copy_readable(path, new.with_name(new.name + path.name.removeprefix(damaged.name)))
         with closing(CommitLog(new, is_synced=False)) as log:
             before_log = max(0, log.first_sequence() - 1)
-            doubled, closed_at = self._totals.get(BATCHES, (2 * before_log, 0))
+            doubled, _ = self._totals.get(BATCHES, (2 * before_log, 0))
             stored = max(0, doubled // 2)
             if self._has_sums() and self._checked_sequence is not None:
                 stored = self._checked_sequence
-            closed_at = min(closed_at, self._sums.get((NO_SPACE, LOST_BATCHES), (0, closed_at))[1])
+            marks = self._totals.get(BATCHES), self._sums.get((NO_SPACE, LOST_BATCHES))
+            closed_at = min((mark[1] for mark in marks if mark), default=0)
             sequence, batches = max(stored, before_log), 0
             skipped = sequence - stored
             for batch in log.recover(sequence, closed_at):
