@@ -7,7 +7,7 @@
     store.rocksdb    takes its place, also in the names below, if the engine is RocksDB
 
     store.sqlite3.damaged-20261220T101500Z    a damaged store that was set aside, with its files
-    store.sqlite3.damaged-*Z.moving           exists while those files are being renamed
+    store.sqlite3.damaged-*Z.moving           its main file, while the others are being renamed
     store.sqlite3.damaged-*Z.unchecked        exists while that store may have writes of its own
 
     admin.token      with security enabled: gives access to this node to anyone who can read it
@@ -267,25 +267,27 @@ class DataDirectory:
         # Never overwrite a kept store.
         while fnmatch.filter(names, (aside := _aside_name(store, time_s)) + "*"):
             time_s += 1
-        replace_file(self.path / (aside + _MOVING), b"", files=self._files)
-        self._move_store(aside)
+        replace_file(self.path / (aside + _UNCHECKED), b"", files=self._files)
+        self._rename_existing({store: aside + _MOVING})
+        self._finish_move(aside)
         return self.path / aside
 
     def resume_setting_aside(self) -> None:
-        """Finish an interrupted `set_store_aside`, whose store may already lack its logs."""
+        """Finish an interrupted `set_store_aside`."""
         for name in fnmatch.filter(self._names(), KEPT_STORES + _MOVING):
-            self._move_store(name.removesuffix(_MOVING))
+            self._finish_move(name.removesuffix(_MOVING))
 
-    def _move_store(self, aside: str) -> None:
+    def _finish_move(self, aside: str) -> None:
+        names, store = self._names(), self.database_path.name
+        if store not in names:  # Otherwise, an earlier release has created a new store since.
+            own = [n for n in names if n.startswith(store) and not n.startswith(store + _ASIDE)]
+            self._rename_existing({name: aside + name.removeprefix(store) for name in own})
+        self._rename_existing({aside + _MOVING: aside})  # Last, because it needs its logs.
+
+    def _rename_existing(self, new_names: dict[str, str]) -> None:
         try:
-            names, store = self._files.names(self.path), self.database_path.name
-            # Rename the main file last, because a kept store must have its logs.
-            for name in sorted(names, reverse=True):
-                if name.startswith(store) and not name.startswith(store + _ASIDE):
-                    new_name = aside + name.removeprefix(store)
-                    self._files.rename(self.path / name, self.path / new_name)
-            sync_directory(self.path, files=self._files)
-            self._files.rename(self.path / (aside + _MOVING), self.path / (aside + _UNCHECKED))
+            for name in sorted(new_names.keys() & self._names()):
+                self._files.rename(self.path / name, self.path / new_names[name])
         except OSError as error:
             raise StorageError(
                 f"{self.database_path} is damaged, and could not be renamed ({error.strerror})"

@@ -115,7 +115,7 @@ class FewRenames(SystemFiles):
         super().rename(path, new_path)
 
 
-@pytest.mark.parametrize("renames", range(1, 5))
+@pytest.mark.parametrize("renames", range(2, 5))
 def test_the_next_start_finishes_setting_a_store_aside(tmp_path: Path, renames: int):
     config = NodeConfig(name="n1", data_dir=str(tmp_path))
     with ExitStack() as until:
@@ -131,3 +131,20 @@ def test_the_next_start_finishes_setting_a_store_aside(tmp_path: Path, renames: 
     assert storage.directory.set_store_aside(now_ms=0).name != kept, "it was overwritten"
     with closing(LoggedEngine(tmp_path / kept)) as engine:
         assert engine.get(*ROW) == b"v"
+
+
+@pytest.mark.parametrize("renames", range(2, 5))
+def test_a_store_that_an_earlier_release_has_used_since_stays(tmp_path: Path, renames: int):
+    config = NodeConfig(name="n1", data_dir=str(tmp_path))
+    with ExitStack() as until:
+        opened(config, until)
+    with open_storage(config, real_environment(), files=FewRenames(renames)) as storage:
+        pass
+    with pytest.raises(StorageError):
+        storage.directory.set_store_aside(now_ms=0)
+    with closing(LoggedEngine(storage.directory.database_path)) as engine:
+        engine.apply([RowChange(*ROW, b"live")])
+    with ExitStack() as until:
+        storage = opened(config, until)
+        assert storage.engine.get(*ROW) == b"live"
+        assert storage.unchecked_store()
