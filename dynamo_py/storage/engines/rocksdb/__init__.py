@@ -1,1 +1,8 @@
 """Tables in RocksDB, for large server nodes. The modules need the package ``rocksdict``."""
+
+from importlib import import_module
+
+try:
+    import_module("rocksdict")
+except ImportError as error:
+    raise ImportError(f"rocksdb needs another package: pip install rocksdict ({error})") from error
