@@ -26,13 +26,13 @@ def test_they_reach_modules_that_import_a_bound_but_not_another_of_its_name():
 @pytest.mark.slow
 def test_copies_of_a_short_run_are_compared_as_large_ones_are(monkeypatch):
     compared = []
-    repair_ranges = exchange._Exchange._repair_ranges
+    narrowed = exchange._Exchange._narrowed
 
-    async def note(self, roots):
-        compared.append(roots)
-        await repair_ranges(self, roots)
+    async def note(self, span):
+        compared.append(span)
+        return await narrowed(self, span)
 
-    monkeypatch.setattr(exchange._Exchange, "_repair_ranges", note)
+    monkeypatch.setattr(exchange._Exchange, "_narrowed", note)
     run = StandardRun(3, duration_s=10.0, faults="small,split,crash,wipe", workloads="bulk")
     assert run_standard(run).violations == ()
     assert compared
