@@ -95,6 +95,7 @@ nav:
       - Running a cluster: docs/OPERATIONS.md
       - Regions: docs/REGIONS.md
       - The web console: docs/CONSOLE.md
+      - Sizing a node: docs/SIZING.md
       - Choosing a storage engine: docs/ENGINES.md
       - Finding the cause of a problem: docs/DOCTOR.md
       - Troubleshooting: docs/SYMPTOMS.md
