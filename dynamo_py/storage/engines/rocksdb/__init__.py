@@ -1,5 +1,7 @@
 """Tables in RocksDB, for large server nodes. The modules need the package ``rocksdict``."""
 
+from __future__ import annotations
+
 from importlib import import_module
 
 try:
