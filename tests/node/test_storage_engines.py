@@ -75,6 +75,10 @@ async def test_a_node_changes_its_engine_and_replaces_a_damaged_store(make_clust
     async with cluster.store_at("n1") as store:
         for name in ("plain", "strong/s", "sorted/s"):
             await store.bucket(name).overwrite_many({f"g/{n}": bytes(n * 500) for n in range(20)})
+    # A strong write is acknowledged as a proposal, and becomes a record shortly afterwards.
+    await cluster.wait_for(
+        lambda: all(sum(node.trees.size(p)[0] for p in range(8)) == 60 for node in cluster.nodes)
+    )
     path = tmp_path / "rocks/store.rocksdb"
     for is_damaged in (False, True):
         await cluster.stop("n3")
