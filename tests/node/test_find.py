@@ -162,6 +162,7 @@ async def test_an_index_that_was_built_outlasts_a_restart(cluster):
         await index(store)
         await store.bucket(BUCKET, codec="json").overwrite("ann", {"city": "Lima"})
         await wait_indexed(cluster)
+        await store.bucket("other").put("key", b"")  # This commits the index's progress too.
     await cluster.crash("n1")
     node = await cluster.start("n1")
     assert node.copies.index.parts.unbuilt() is None
