@@ -97,6 +97,10 @@ class HybridClock:
         else:
             self._last = timestamp
 
+    def recent_ms(self) -> int:
+        """Return the wall time of the latest timestamp, or the current time if there was none."""
+        return milliseconds(self._last) or self._wall_ms()
+
     def own(self) -> int:
         """Return this machine's uncorrected wall time as a timestamp with a counter of 0."""
         return timestamp_at(self._own_wall_ms())

@@ -73,7 +73,7 @@ class StoredCopies:
         """Called with the partition whenever a damaged record is found."""
         self.on_sorted: Subscribers[[int, bytes]] = Subscribers()
         """Called with the partition and the key whenever a record is stored in a sorted bucket."""
-        self.trees = Trees(self.store, on_damage=self.on_damage, wall_ms=wall_ms)
+        self.trees = Trees(self.store, on_damage=self.on_damage, wall_ms=clock.recent_ms)
         self.due = DueIndex(self.store, after_s=config.forget_after_s)
         self.store.number_batches(self.due.rows_for_batch)
         parts = IndexParts(
