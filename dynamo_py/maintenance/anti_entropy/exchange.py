@@ -624,7 +624,7 @@ class _Exchange:
     ) -> set[bytes]:
         """Copy the peer's records after ``start`` and up to ``last``, of which this node has few.
 
-        Return those of the keys ``held`` whose records are now equal on both nodes. The next page
+        Return the keys in ``held`` whose records are now equal on both nodes. The next page
         is in transit while one page is being stored.
         """
         commits, limit, equal = Commits(), PAGE_ROWS, set[bytes]()

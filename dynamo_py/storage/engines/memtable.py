@@ -84,7 +84,7 @@ class Memtable:
         return self._rows.get((space, partition), _NONE)
 
     def logged_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
-        """Return those of the sorted ``keys`` that may ever have had a change here.
+        """Return the subset of the sorted ``keys`` that may ever have been changed here.
 
         That includes moved rows, because a restart reads them from the commit log again.
         """
