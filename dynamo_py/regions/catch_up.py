@@ -40,6 +40,8 @@ POLL_S = 0.5
 POLL_S_MAX = 8.0
 """The pause doubles up to this limit while pulls fail and no partition is confirmed. Otherwise a
 region with full disks would saturate the link by fetching the same records again and again."""
+RECONNECT_S = 3.0
+"""Maximum wait for the other nodes of a region after an outage, once the first is connected."""
 PULL_S = 60.0
 """Timeout for a pull. It continues after that, and the next round only waits for the rest."""
 REQUESTS_MAX = 6
@@ -95,6 +97,7 @@ class CatchUp:
             await self._offer_missed_writes(self._view())
             view = self._view()
             if not view.is_reachable(self._region):
+                await self._wait_reconnected()
                 checked_s, self._pause_s = trio.current_time(), POLL_S
                 continue
             self._backlog.keep(view.placement.partitions_of(view.me))
@@ -106,6 +109,18 @@ class CatchUp:
             if trio.current_time() >= checked_s + intervals * self._interval_s():
                 await self._run_check(self._view())
                 checked_s = trio.current_time()
+
+    async def _wait_reconnected(self) -> None:
+        """Wait until an outage has ended.
+
+        The links return one by one. Senders that started with their first link would choose
+        different primaries, and each of those would fetch the same records.
+        """
+        while not self._view().is_reachable(self._region):  # noqa: ASYNC110
+            await trio.sleep(POLL_S)
+        with trio.move_on_after(RECONNECT_S):
+            while not self._view().up.issuperset(self._view().nodes_in(self._region)):  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
 
     async def _repair(self, view: ClusterView) -> bool:
         """Offer the partitions in the backlog. Return whether any has reached a majority."""

@@ -110,6 +110,25 @@ async def test_each_record_crosses_the_long_link_once(sim, eu, us, away_s, monke
     assert 1e6 < crossed.count < 1.3e6
 
 
+@in_regions()
+async def test_links_that_return_one_by_one_cause_no_second_copy(sim, eu, us, monkeypatch):
+    sim.cut("us")
+    await trio.sleep(60)
+    for number in range(100):
+        await eu.bucket("b").put(f"k{number}", bytes(10_000))
+    crossed = LongLinkBytes(sim, monkeypatch)
+    sim.heal()
+    for near, far in product((1, 2, 3), (4, 5, 6)):
+        if far != near + 3:
+            sim.split([near], [far])
+    await eventually(lambda: any(len(sim.nodes[k].view.up) > 3 for k in (1, 2, 3)))
+    await trio.sleep(1)
+    assert crossed.count < 1e5
+    sim.heal()
+    await eventually(lambda: records_in(sim, "us") == 300)
+    assert crossed.count < 1.3e6
+
+
 @in_regions(exchange_interval_s=3600)
 async def test_a_slow_link_delays_no_put_and_loses_no_key_that_is_skipped(sim, eu, us, monkeypatch):
     monkeypatch.setattr(streaming, "WAITING_BYTES_MAX", 2000)
@@ -184,11 +203,12 @@ async def test_neighbours_send_the_writes_of_a_node_that_cannot_reach_the_region
 
 @in_regions(partitions=64)
 async def test_a_long_repair_turns_to_a_primary_that_has_come_up(sim, eu, us, monkeypatch):
-    request, is_first = CatchUp._request_pull, []
+    request, is_first, senders = CatchUp._request_pull, [], set()
 
     async def slow_request(self, node, partition, only):
         if self._view().region == "":
             is_first.append(node == self._primaries_up(self._view(), partition)[0])
+            senders.add(self)
             await trio.sleep(10)
         await request(self, node, partition, only)
 
@@ -198,10 +218,12 @@ async def test_a_long_repair_turns_to_a_primary_that_has_come_up(sim, eu, us, mo
     await eu.bucket("b").overwrite_many({f"k{number}": b"v" for number in range(300)})
     monkeypatch.setattr(CatchUp, "_request_pull", slow_request)
     sim.heal()
-    await eventually(lambda: is_first)
+    # A round that began during the restart would skip the node, whose trees are not yet loaded.
+    await eventually(lambda: len(senders) == 3)
+    first_requests = len(is_first)
     sim.restart(4)
     await trio.sleep(15)
-    assert len(is_first) > 18  # The first requests fill six slots on each of three nodes.
+    assert len(is_first) > first_requests
     assert all(is_first)
 
 
