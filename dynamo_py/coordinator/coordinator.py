@@ -23,6 +23,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import cast
 
+import trio
 from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
@@ -68,6 +69,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.storage.engine import KeyAddress
+from dynamo_py.storage.prefetch import slow_read
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import (
     VALUES_MAX,
@@ -259,7 +261,10 @@ class Coordinator:
         They run as one batch, except for the gets that need `carry_out`.
         """
         if self.prefetch.is_active:
-            await self.load([get.key for get in gets])
+            with trio.move_on_after(self.left_s(deadline)) as loading:
+                await self.load([get.key for get in gets])
+            if loading.cancelled_caught:
+                return [slow_read() for _ in gets]
         found = Outcomes()
         unbatched = self.begin(gets, found.take, wait_s=self.left_s(deadline))
         await found.wait(len(gets) - len(unbatched))

@@ -25,7 +25,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import trio
 
-from dynamo_py.errors import StorageError
+from dynamo_py.errors import DeadlineExceeded, StorageError
 from dynamo_py.runtime.environment import READS_MAX, DiskReads
 from dynamo_py.storage.engine import (
     ALL_KEYS,
@@ -61,6 +61,12 @@ class ColdRead(Exception):
 
     def __init__(self, records: Sequence[KeyAddress], pages: Sequence[PageRead]) -> None:
         self.records, self.pages = records, pages
+
+
+def slow_read() -> DeadlineExceeded:
+    """Return the error for a request whose deadline has passed while its records were loaded."""
+    message = "timed out while waiting for a read from disk: check the node's disk"
+    return DeadlineExceeded(message, outcome="not_applied")
 
 
 class PrefetchedRows(Protocol):

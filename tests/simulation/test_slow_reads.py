@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py import DeadlineExceeded, DynamoError, Store
+from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.testing.simulation import Simulation
+from dynamo_py.wire.client.values import Get, Quorum
 
 READ_S = 0.05
 
@@ -62,3 +65,43 @@ def test_coordinators_and_replicas_read_in_threads(operation, nodes):
         assert sum(map(int.__gt__, after, before)) >= nodes
 
     Simulation(seed=1, nodes=3, partitions=8).run(scenario)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        lambda bucket: bucket.get("k", timeout=1),
+        lambda bucket: bucket.put("k", b"v", timeout=1),
+        lambda bucket: bucket.overwrite_many({"k": b"v"}, timeout=1),
+    ],
+)
+def test_a_hung_read_does_not_hold_an_embedded_caller_past_its_timeout(operation):
+    async def scenario(sim):
+        (host,) = sim.hosts
+        bucket = Store(EmbeddedRequests(host.node)).bucket("b")
+        host.read_delays_s.append(READ_S)
+        await bucket.get("first")
+        host.read_delays_s.append(100)
+        with trio.fail_after(1.1), pytest.raises(DynamoError, match="read from disk") as raised:
+            await operation(bucket)
+        assert raised.value.outcome == "not_applied"
+        assert host.node.requests.in_flight == 1, "admission still counts the read"
+        host.read_delays_s.clear()
+        assert not (await bucket.get("k", timeout=1000)).values
+        await host.node.requests.finish()
+
+    Simulation(seed=1, nodes=1, partitions=8).run(scenario)
+
+
+def test_the_gets_of_a_page_do_not_wait_for_a_hung_read_past_their_deadline():
+    async def scenario(sim):
+        (host,) = sim.hosts
+        host.read_delays_s.append(READ_S)
+        await sim.store.bucket("b").get("first")
+        host.read_delays_s.append(100)
+        coordinator, get = host.node.requests._coordinator, Get(b"b\0k", Quorum(), 0)
+        with trio.fail_after(1.1):
+            (outcome,) = await coordinator.get_all([get], deadline=coordinator.monotonic() + 1)
+        assert isinstance(outcome, DeadlineExceeded)
+
+    Simulation(seed=1, nodes=1, partitions=8).run(scenario)

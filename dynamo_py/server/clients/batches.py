@@ -21,6 +21,7 @@ from dynamo_py.coordinator.retries import Retry
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.admission import after_queue_wait
 from dynamo_py.observability.unexpected_errors import refusal
+from dynamo_py.runtime.loop.timers import Timer
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode, SharedTicket
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.tasks import ClientTasks, too_late
@@ -140,13 +141,17 @@ class ClientBatches:
         for addresses in filter(None, (claimed, cold)):
             keys = {key for _, key in addresses}
             group = [job for job, each in zip(jobs, requests, strict=True) if each.key in keys]
-            resume = partial(self._resume, group, ticket)
+            timer = self._tasks.limit_wait(group)
+            resume = partial(self._resume, group, ticket, timer)
             if prefetch.defer(resume, addresses, keeps_order=isinstance(requests[0], Put)):
                 deferred |= keys
+            else:
+                timer.cancel()
         return [job for job, each in zip(jobs, requests, strict=True) if each.key not in deferred]
 
-    def _resume(self, jobs: list[ClientJob], ticket: SharedTicket) -> None:
+    def _resume(self, jobs: list[ClientJob], ticket: SharedTicket, timer: Timer) -> None:
         """Begin deferred jobs. None is shed for its wait, because that would waste the read."""
+        timer.cancel()
         now_s, is_serving, ready = self._monotonic(), self._is_serving(), []
         for job in jobs:
             job.is_loaded = True
