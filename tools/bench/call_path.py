@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
+from statistics import median_low
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -46,10 +47,10 @@ TAIL_S = 0.02
 TOGETHER = 32
 """Number of concurrent requests in the rows that measure batches."""
 BUDGET = {
-    "put": 732,
-    "get": 260,
-    "overwrite": 735,
-    "put with a ttl": 745,
+    "put": 738,
+    "get": 262,
+    "overwrite": 744,
+    "put with a ttl": 756,
     "concurrent puts": 4300,
     "concurrent gets": 2825,
 }
@@ -69,7 +70,8 @@ class CallPath(NamedTuple):
     functions: list[CodeType]
     """The functions that ran for every request, in the order of their first calls."""
     calls: int
-    """The lowest total number of calls for one request. Background work adds to the others."""
+    """The sum of each function's median number of calls for one request. Background work adds calls
+    to some requests, and messages that happen to arrive together save some."""
 
 
 def file_of(function: CodeType) -> str:
@@ -114,7 +116,7 @@ async def path_of(request: Callable[[str], Awaitable[object]]) -> CallPath:
             await trio.sleep(TAIL_S)
         runs.append(functions)
     always = [each for each in runs[0] if all(each in run for run in runs)]
-    return CallPath(always, min(sum(run[each] for each in always) for run in runs))
+    return CallPath(always, sum(median_low(run[each] for run in runs) for each in always))
 
 
 async def _together(request: Callable[[str], Awaitable[object]], key: str) -> None:
