@@ -8,6 +8,8 @@ HISTORY_S = 60.0
 """The rate is the average over about this long, or since the last progress before that."""
 SPACING_S = 1.0
 """Minimum interval between the samples that are kept, and the minimum time for an estimate."""
+STALLED_STEPS = 3
+"""A job has stalled after `HISTORY_S` without progress, plus this many times its last step."""
 
 
 class JobMeter:
@@ -16,7 +18,7 @@ class JobMeter:
     def __init__(self) -> None:
         self.left = 0.0
         self.per_s = 0.0
-        """The recent rate, or 0 if it is not known yet."""
+        """The recent rate, or 0 if it is not known yet or the job has stalled."""
         self._done = 0.0
         self._samples: deque[tuple[float, float]] = deque()
         """Times at which the job had advanced, with the work that was done until then."""
@@ -32,10 +34,13 @@ class JobMeter:
         while len(samples) > 2 and now_s - samples[1][0] >= HISTORY_S:
             samples.popleft()
         since_s, done_before = samples[0]
-        if now_s - since_s >= SPACING_S:
+        last_step_s = samples[-1][0] - samples[-2][0] if len(samples) > 1 else 0.0
+        if now_s - samples[-1][0] > HISTORY_S + STALLED_STEPS * last_step_s:
+            self.per_s = 0.0
+        elif now_s - since_s >= SPACING_S:
             self.per_s = (self._done - done_before) / (now_s - since_s)
 
     @property
     def left_s(self) -> float | None:
-        """The remaining time at the recent rate, or None if the job has not advanced yet."""
+        """The remaining time at the recent rate, or None if the job is not advancing."""
         return self.left / self.per_s if self.per_s else None

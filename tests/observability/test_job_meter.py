@@ -15,6 +15,7 @@ from dynamo_py.observability.job_meter import JobMeter
         pytest.param([500, 400, 300], ", 10 keys/s, about 30 s left", id="steady"),
         pytest.param([500, 300, 400], ", 10 keys/s, about 40 s left", id="new work"),
         pytest.param([9000, *range(100, 20, -10)], ", 60 keys/min, about 30 s left", id="slower"),
+        pytest.param([30, 20] + [10] * 11, "", id="stalled"),
         pytest.param([13] * 30 + [12] * 31, ", 6 keys/h, about 2 h left", id="large units"),
     ],
 )
