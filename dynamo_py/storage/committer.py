@@ -45,7 +45,6 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
 from dynamo_py.storage.disk_health import HUNG_S, PROBE_REMOVAL, DiskHealth
 from dynamo_py.storage.engine import Engine, RowChange
-from dynamo_py.storage.engines.commit_log import RUN_RECEIPT
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.pending import OnCommit, PendingBatch, call_back, copied
 from dynamo_py.storage.row_cache import RowCache
@@ -137,9 +136,6 @@ class Committer(VisibleRows):
         """The current commit's work for a thread, and the callback that receives its outcome."""
         self._bug: Exception | None = None
         """An unexpected exception from a commit, which `run` will re-raise."""
-        self._lacks_receipt = False
-        """Whether a run may be visible although it has failed. The next batch then syncs the
-        tables and takes a new number, which no snapshot from the middle of the run can have."""
         self._is_unsynced = False
         self._synced_at = -math.inf
         self._changes = self._failures = 0
@@ -213,7 +209,7 @@ class Committer(VisibleRows):
             raise Overloaded(f"{size_bytes} bytes are waiting to be written already")
         if isinstance(self.engine, LoggedEngine):
             self._pending.add_run(changes, _ignore)
-            self._pending.add([RUN_RECEIPT], on_commit, durable=False)
+            self._pending.add((), on_commit, durable=False)  # This batch gets the receipt.
         else:
             self._pending.add_run(changes, on_commit)
         if not self._is_in_flight:
@@ -240,8 +236,8 @@ class Committer(VisibleRows):
         """Commit the oldest batch. `_end` gets the outcome, possibly before this returns."""
         self._is_in_flight = True
         batch = self._pending.take()
-        if self._lacks_receipt:  # An empty batch would get no number.
-            row = PROBE_REMOVAL
+        if isinstance(self.engine, LoggedEngine) and self.engine.lacks_receipt:
+            row = PROBE_REMOVAL  # An empty batch would get no number.
             batch.changes[row.space, row.partition, row.key] = row
         is_synced = self._is_sync_needed(batch)
         self._waiting_since = started = trio.current_time()
@@ -264,8 +260,8 @@ class Committer(VisibleRows):
             run, others = changes[: batch.run_rows], changes[batch.run_rows :]
             self._for_thread = partial(engine.apply_run, run, others), end
             self._wake_run()
-        elif self._lacks_receipt and isinstance(engine, LoggedEngine):
-            self._for_thread = partial(engine.apply_after_failed_run, changes), end
+        elif isinstance(engine, LoggedEngine) and engine.lacks_receipt:
+            self._for_thread = partial(engine.apply_with_receipt, changes), end
             self._wake_run()
         elif (
             sync_file is None
@@ -316,7 +312,6 @@ class Committer(VisibleRows):
             self._changes += len(batch.changes)
             self.durations.count(now - started)
             self._recent_s.append(now - started)
-        self._lacks_receipt = False
         self._pending.drop(batch)
         self._cache.renew(batch.changes.values())
         call_back([batch], None)
@@ -328,7 +323,6 @@ class Committer(VisibleRows):
         dropped = self._pending.drop_all()
         if dropped and dropped[0].run_rows:  # A part of the run may have been applied.
             self._cache.renew([RowChange(*address, None) for address in dropped[0].changes])
-        self._lacks_receipt |= any(RUN_RECEIPT in each.changes.values() for each in dropped[:2])
         is_known = self.disk.is_full and isinstance(error, DiskFull)
         self.disk.refuse(error)
         # A full disk is retried every second. Report a repeated failure only if it has dropped

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 import shutil
-from contextlib import closing
-from unittest.mock import Mock
+from contextlib import closing, suppress
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
@@ -116,6 +116,7 @@ async def test_a_half_failed_run_leaves_no_stale_row_in_the_cache(engine, nurser
 
     store, commits = build_committer(engine, trio.to_thread.run_sync), Commits()
     engine.apply_run(changes(KEYS, b"v"), [])
+    engine.apply(changes(KEYS[:1], b"v"))
     nursery.start_soon(store.run)
     assert store.get(Space.RECORDS, 1, KEYS[0]) == b"v"
     monkeypatch.setattr(engine._tables, "apply", fail)
@@ -201,3 +202,25 @@ async def test_a_failed_run_is_synced_and_counted_before_anything_relies_on_it(
         assert not rows(engine)
         assert 2 in synced_at
         assert engine.sequence > 2, "a snapshot with batch 2 may still have the rows"
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("error", [None, DiskFull("full")])
+async def test_a_run_gets_its_receipt_however_it_ended(tmp_path, nursery, error, restarts):
+    LoggedEngine(path := tmp_path / "store").close()
+    outdated, engine = path.read_bytes(), LoggedEngine(path)
+    with patch.object(engine._tables, "checkpoint", side_effect=error), suppress(DiskFull):
+        engine.apply_run(changes(KEYS, b"v"), MARK)
+    if restarts:
+        engine.close()
+        engine = LoggedEngine(path)
+    with closing(engine), patch.object(engine, "checkpoint", return_value=False):
+        store = build_committer(engine, trio.to_thread.run_sync)
+        nursery.start_soon(store.run)
+        await store.drain(durable=True)
+        await store.aclose()
+        assert len(rows(engine)) == len(KEYS)
+    path.write_bytes(outdated)
+    with closing(LoggedEngine(path)) as engine:
+        assert not engine.lacks_receipt
+        assert engine.scrub.step([WHOLE], 1000) != [Integrity.INTACT]

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from dynamo_py.storage.engine import RowChange, Space
-from dynamo_py.storage.engines.commit_log import RUN_RECEIPT, segment_paths
+from dynamo_py.storage.engines.commit_log import segment_paths
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
 from dynamo_py.storage.salvage.pages import (
@@ -280,7 +280,7 @@ def test_a_raised_count_of_batches_discards_no_batch_of_the_log(store, bit):
 def test_a_run_is_not_lost_with_the_totals(store):
     with closing(LoggedEngine(store)) as engine:
         engine.apply_run([RowChange(Space.RECORDS, 1, key, b"v") for key in (b"a", b"b")], [])
-        engine.apply([RUN_RECEIPT])
+        engine.apply_with_receipt([])
     with closing(sqlite3.connect(store)) as connection, connection:
         connection.execute("DELETE FROM totals")
     assert salvaged(store)[0].lost_batches == 0

@@ -81,6 +81,8 @@ _LOST_BATCHES_MAX = 1 << 24
 _encode = msgpack_encode()
 _decode = msgspec.msgpack.Decoder(list[RowChange]).decode
 
+RUN_START = RowChange(Space.META, -1, b"run start", None)
+"""The first change of a run's batch, from which a restart learns that a receipt is due."""
 RUN_RECEIPT = RowChange(Space.META, -1, b"run", None)
 """The first change of the batch after a run. It removes a row that never exists.
 

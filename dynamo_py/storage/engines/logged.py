@@ -45,7 +45,7 @@ from dynamo_py.storage.engine import (
     Space,
     last_changes,
 )
-from dynamo_py.storage.engines.commit_log import CommitLog
+from dynamo_py.storage.engines.commit_log import RUN_RECEIPT, RUN_START, CommitLog
 from dynamo_py.storage.engines.memtable import MISSING, Memtable, Missing
 from dynamo_py.storage.engines.opening import open_tables
 from dynamo_py.storage.engines.sqlite import ROW_BYTES, SqliteTables
@@ -96,6 +96,8 @@ class LoggedEngine:
         """The number of the last batch in `_full`."""
         self._full_rows = self._moved_rows = 0
         """The original number of rows in `_full`, and the number already moved to the tables."""
+        self.lacks_receipt = False
+        """Whether a run has begun since the last `apply_with_receipt`, even before a restart."""
         self._is_compacting = False
         """Whether the next checkpoint steps compact the file instead of moving rows."""
         self._compacted_at = -1
@@ -112,6 +114,8 @@ class LoggedEngine:
             opened.callback(self._log.close)
             for batch in self._log.recover(self._sequence, self._tables.closed_at):
                 self._make_visible(batch.changes, self._hint_growth(batch.changes))
+                if batch.changes[:1] in ([RUN_START], [RUN_RECEIPT]):
+                    self.lacks_receipt = batch.changes[0] == RUN_START
             if self._log.complete_until is not None:
                 # Rewind to the last batch before the loss, so that other nodes notice the loss.
                 self._sequence = self._log.complete_until
@@ -279,36 +283,45 @@ class LoggedEngine:
                 raise outcomes[0]
 
     def apply_run(self, run: Sequence[RowChange], others: Sequence[RowChange]) -> None:
-        """Apply and sync one batch, but write its ``run`` straight into the tables.
+        """Apply one batch, but write its ``run`` straight into the tables.
 
         The run consists of sorted changes to the records of one partition. Unlike `apply`, a crash
-        or an error can leave ``others`` and a part of the run without the rest.
+        or an error can leave ``others`` and a part of the run without the rest. Nothing may rely
+        on the run until `apply_with_receipt` has succeeded.
         """
         address, keys = (Space.RECORDS, run[0].partition), list(map(_key_of, run))
         with self._visibility_lock:
             logged = self._recent.logged_among(*address, keys)
             logged |= self._full.logged_among(*address, keys)
-        if not others:
-            logged.add(keys[0])  # Each batch needs a number, which only the log can give it.
         if logged:  # An older version in the log would override the row in the tables.
             others = [*others, *(change for change in run if change.key in logged)]
             run = [change for change in run if change.key not in logged]
-        self.apply(others)
-        self.sync()  # The run must not survive a crash that loses an earlier batch.
+        self._begin_run(others)
         with self._checkpoint_lock:
             if run:
                 with self.scrub.following(run):
                     self._tables.apply(run)
-            self._tables.mark_closed(self._sequence)  # See `RUN_RECEIPT`.
-            self._tables.sync()
             self._tables.checkpoint()
 
-    def apply_after_failed_run(self, batch: Sequence[RowChange]) -> None:
-        """Sync the rows that a failed run has left in the tables, then apply and sync a batch."""
+    def _begin_run(self, logged: Sequence[RowChange]) -> None:
+        """Log a run's batch. Every write that bypasses the log must call this first."""
+        self.apply([RUN_START, *logged])
+        self.lacks_receipt = True
+        self.sync()  # The run must not survive a crash that loses an earlier batch.
+
+    def apply_with_receipt(self, batch: Sequence[RowChange]) -> None:
+        """Sync the rows of earlier runs, then apply and sync a batch that has a `RUN_RECEIPT`.
+
+        It does not matter whether those runs succeeded, failed or were interrupted by a crash. The
+        batch takes a new number, which no snapshot from the middle of a run can have.
+        """
+        self.sync()  # The mark must not be ahead of the log.
         with self._checkpoint_lock:
+            self._tables.mark_closed(self._sequence)
             self._tables.sync()
-        self.apply(batch)
+        self.apply([RUN_RECEIPT, *batch])
         self.sync()
+        self.lacks_receipt = False
 
     def begin_commit(
         self,
