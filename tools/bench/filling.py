@@ -53,11 +53,15 @@ def fill(
     keys: int,
     *,
     bucket: str = BUCKET,
+    group: str = "",
     partitions: int = 256,
     only: Iterable[int] | None = None,
 ) -> None:
-    """Store the keys numbered from 0 to ``keys - 1``, or ``only`` those in certain partitions."""
-    pattern = f"{bucket}\0{_KEY}".encode()
+    """Store the keys numbered from 0 to ``keys - 1``, or ``only`` those in certain partitions.
+
+    In a sorted bucket, ``group`` is the prefix of all keys, including its slash.
+    """
+    pattern = f"{bucket}\0{group}{_KEY}".encode()
     dot = Dot(2**62 + 1, 1, 1)
     sibling = Sibling(dot, value_of(0), timestamp_at(1_750_000_000_000), b"filled directly.")
     before, after = encode_record(Record(VersionVector((dot,)), (sibling,))).split(value_of(0))
