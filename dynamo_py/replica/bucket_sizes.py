@@ -119,6 +119,11 @@ class BucketMeter:
         for key, added in growth:
             _add(sizes, key.partition(SEPARATOR)[0], added)
 
+    def forget(self, partition: int) -> None:
+        """Discard the sizes in a partition that is being erased, and count them as removed."""
+        for bucket, size_bytes in self._partitions.pop(partition, _Partition()).sizes.items():
+            _add(self._growth, bucket, -size_bytes)
+
     def reset(self) -> None:
         """Discard the sizes. Call this if records may have changed without `note_changes`."""
         self._partitions.clear()

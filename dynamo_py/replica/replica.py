@@ -102,10 +102,8 @@ class Replica:
         ``before_fields`` is called before a record with named fields is stored, and can reject the
         record by raising an exception.
         """
-        self._store = store
-        self._minter = minter
-        self._clock = clock
-        self._wall_ms = wall_ms
+        self._store, self._minter = store, minter
+        self._clock, self._wall_ms = clock, wall_ms
         self._on_damage = on_damage
         self._before_fields = before_fields
         self._on_changes = on_changes
@@ -126,6 +124,8 @@ class Replica:
         """Called with the partition before a write or a merge replaces a damaged record."""
         self.unreliable = frozenset[int]()
         """The partitions in which known damage may have lost data without a trace."""
+        self.unchanged: set[int] = set()
+        """The partitions that are being erased. Any change to a record removes its partition."""
         self.mirror = WriteMirror()
         self.records = RecordMaker(
             minter,
@@ -383,6 +383,8 @@ class Replica:
         self._on_changes(changes)
         self.conflicts.note_changes(changes)
         self.bucket_sizes.note_changes(changes)
+        if self.unchanged:
+            self.unchanged -= {change.partition for change in changes}
         for change in changes:
             if change.key.startswith(STRONG_KEYS):
                 self.on_strong(change.partition, change.key, change.before, change.after)
@@ -446,26 +448,34 @@ class Replica:
 
     # --- runs ----------------------------------------------------------------------------------
 
-    def split_run(self, partition: int, rows: Rows) -> tuple[RecordRun | None, Rows]:
+    def split_run(
+        self, partition: int, rows: Rows, *, is_arriving: bool = False
+    ) -> tuple[RecordRun | None, Rows]:
         """Return the ``rows`` that can be added or removed as a run, and the other rows."""
         if self.mirror.covers(partition) or partition in self.unreliable:
             return None, rows
-        return split_run(partition, rows, self._is_indexed)
+        return split_run(partition, rows, self._is_indexed, is_arriving=is_arriving)
 
     def new_run(self, partition: int, rows: Rows) -> tuple[RecordRun | None, Rows]:
         """Like `split_run`, but leave out the keys that have a record, and so need a merge."""
-        run, rest = self.split_run(partition, rows)
+        run, rest = self.split_run(partition, rows, is_arriving=True)
         try:
             held = self._store.stored_among(Space.RECORDS, partition, run.keys) if run else ()
         except DamagedStore:
             return None, rows
         if held:
-            run, rest = self.split_run(partition, [row for row in rows if row[0] not in held])
+            new = [row for row in rows if row[0] not in held]
+            run, rest = self.split_run(partition, new, is_arriving=True)
             rest = [*rest, *(row for row in rows if row[0] in held)]
         return (run, rest) if run else (None, rows)
 
     def add_run(self, run: RecordRun, on_commit: OnCommit) -> None:
         """Store the result of `new_run`. Do not await in between. Store errors propagate."""
+        if run.collectable:
+            if any(map(has_fields, run.records)):
+                self._before_fields()
+            # An entry without its record is harmless, but a record without its entry would stay.
+            self._store.submit(self._derive(run.collectable), None)
         self._submit_run(run, run.records, 1, on_commit)
 
     def drop_run(self, run: RecordRun, on_commit: OnCommit) -> None:
@@ -480,6 +490,7 @@ class Replica:
         rows = map(RowChange, repeat(Space.RECORDS), repeat(run.partition), run.keys, values)
         self._store.submit_run(list(rows), on_commit)
         self._on_run(run, sign)
+        self.unchanged.discard(run.partition)
         self.bucket_sizes.note_run(run, sign)
 
     # --- failures ------------------------------------------------------------------------------
@@ -498,6 +509,7 @@ class Replica:
         self._minter.draw_boot()
         self.hints.recount()
         self.bucket_sizes.reset()
+        self.unchanged.clear()
 
     def _check(self) -> None:
         self._minter._check()

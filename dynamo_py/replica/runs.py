@@ -1,30 +1,40 @@
-"""Runs: many *plain* records of one partition, which arrive or leave together. No I/O.
+"""Runs: many small records of one partition, which arrive or leave together. No I/O.
 
 A plain record has one small value from one writer, and neither an expiry time nor named fields. Its
 bucket is neither strong nor indexed. No row and no Paxos state is derived from such a record, so it
 can bypass the commit log (docs/design/ownership-transfer.md).
+
+A run that arrives may also have records that only need entries in the due index, such as expiring
+values and tombstones. Those entries are committed first.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
-from itertools import compress
-from operator import lt, not_
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import compress, repeat
+from operator import add, lt, not_
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
-from dynamo_py.errors import UNREADABLE
+from dynamo_py.causality import Record, decode_record, has_fields
+from dynamo_py.errors import UNREADABLE, ProtocolError
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.terms import HEADER_INDEX
 
 RUN_ROWS_MIN = 200
 """Minimum number of records in a run. For fewer, its additional syncs cost more than it saves."""
 RUN_ROWS_MAX = 2000
 """Maximum number of records in a run. Other commits wait while a run is being written."""
+BUSY_RUN_ROWS = 1000
+"""Replaces `RUN_ROWS_MAX` for the runs that arrive at a node with clients."""
+DECODED_ROWS_MAX = 500
+"""Maximum size of a page in which most records are not plain, and take longer to process."""
 RUN_BYTES_MAX = 1024 * 1024
 """Approximate maximum size of a run's records."""
 PLAIN_BYTES_MAX = RUN_BYTES_MAX // RUN_ROWS_MIN
@@ -37,15 +47,18 @@ _Sibling = tuple[_Dot, bytes, _Count, bytes, bool, Literal[0]]
 _Record = tuple[tuple[tuple[_Dot], tuple[()]], tuple[_Sibling], tuple[()], tuple[()]]
 # The format byte 2 is also a MessagePack number, so `_PAIR` turns a record into one valid array.
 _decode_plain = msgspec.msgpack.Decoder(tuple[Literal[2], _Record]).decode
+_HEADER_INDEX = HEADER_INDEX.encode()
 _PAIR = b"\x92"
 
 
 class RecordRun(NamedTuple):
-    """Plain records in key order, as columns."""
+    """Records in key order, as columns."""
 
     partition: int
     keys: Sequence[bytes]
     records: Sequence[bytes]
+    collectable: Sequence[RecordChange] = ()
+    """The changes that add the records which may need entries in the due index."""
 
     def changes(self, sign: int) -> list[RecordChange]:
         """Return the changes that add (1) or remove (-1) the run, without decoded records."""
@@ -86,29 +99,59 @@ def is_plain(record: bytes) -> bool:
         return False
 
 
+def _are_plain(records: Sequence[bytes]) -> Iterable[bool]:
+    """Apply `is_plain` to many records, which is faster if all of them are plain."""
+    with suppress(*UNREADABLE):
+        is_small = max(map(len, records)) <= PLAIN_BYTES_MAX
+        if is_small and all(map(_decode_plain, map(add, repeat(_PAIR), records))):
+            return [True] * len(records)
+    return map(is_plain, records)
+
+
+def _as_collectable(encoded: bytes) -> Record | None:
+    """Decode a record from which only entries of the due index are derived, or return None."""
+    if len(encoded) > PLAIN_BYTES_MAX or (has_fields(encoded) and _HEADER_INDEX in encoded):
+        return None
+    try:
+        record = decode_record(encoded)
+    except ProtocolError:
+        return None
+    return record if len(record.siblings) == 1 else None
+
+
 def split_run(
-    partition: int, rows: Rows, is_indexed: Callable[[bytes], bool]
+    partition: int, rows: Rows, is_indexed: Callable[[bytes], bool], *, is_arriving: bool
 ) -> tuple[RecordRun | None, Rows]:
-    """Return a run of the plain ``rows``, if they are enough and in order, and all other rows."""
+    """Return a run of the suitable ``rows``, if they are enough and in order, and the rest."""
     if not RUN_ROWS_MIN <= len(rows) <= RUN_ROWS_MAX:
         return None, rows
     keys, records = [row[0] for row in rows], [row[1] for row in rows]
     if not all(map(lt, [b"", *keys], keys)):
         return None, rows
     chosen = [False] * len(rows)
+    decoded: list[RecordChange] = []
     for bucket, part in buckets_in(keys):
         if not (bucket.startswith(STRONG_KEYS) or is_indexed(keys[part.start])):
-            chosen[part] = map(is_plain, records[part])
+            # Buckets are mostly uniform, and a failing `is_plain` costs more than decoding.
+            if not is_arriving or is_plain(records[part.start]):
+                chosen[part] = _are_plain(records[part])
+            if is_arriving and not all(chosen[part]):
+                for at in range(part.start, part.stop):
+                    if not chosen[at] and (record := _as_collectable(records[at])) is not None:
+                        chosen[at] = True
+                        decoded.append(RecordChange(partition, keys[at], None, records[at], record))
     if all(chosen):
-        return RecordRun(partition, keys, records), ()
+        return RecordRun(partition, keys, records, decoded), ()
     if sum(chosen) < RUN_ROWS_MIN:
         return None, rows
-    run = RecordRun(partition, list(compress(keys, chosen)), list(compress(records, chosen)))
-    return run, list(compress(rows, map(not_, chosen)))
+    keys, records = list(compress(keys, chosen)), list(compress(records, chosen))
+    return RecordRun(partition, keys, records, decoded), list(compress(rows, map(not_, chosen)))
 
 
 def rows_per_page(previous: Rows) -> int:
-    """Return the number of records to read next, if they are as large as the ``previous`` ones."""
+    """Return the number of records to read next, if they are like the ``previous`` ones."""
     sample = previous[:: 1 + len(previous) // 16]
     fitting = RUN_BYTES_MAX * len(sample) // (1 + sum(len(record) for _, record in sample))
+    if 2 * sum(is_plain(record) for _, record in sample) < len(sample):
+        fitting = min(fitting, DECODED_ROWS_MAX)
     return max(RUN_ROWS_MIN, min(RUN_ROWS_MAX, fitting))

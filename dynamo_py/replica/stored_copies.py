@@ -11,6 +11,7 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.changes import RecordChange
+from dynamo_py.replica.eraser import Eraser
 from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
@@ -29,7 +30,7 @@ from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engine import RowChange, RowPage, Space
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.locks import LOCK_PREFIX
 
@@ -91,7 +92,7 @@ class StoredCopies:
             on_changes=self._on_changes,
             derive=self._derive,
             on_run=self._on_run,
-            is_indexed=lambda key: bool(self.index.buckets.properties_of_key(key).indexed),
+            is_indexed=self._is_indexed,
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
@@ -103,6 +104,25 @@ class StoredCopies:
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms
         )
+
+    def eraser(self) -> Eraser:
+        """Return an object that deletes whole replicas."""
+
+        def needs_records(key: bytes) -> bool:
+            if self.snapshots.by_cut or self._is_indexed(key):
+                return True
+            # Any record with named fields may have entries for HTTP index headers.
+            return self._storage.has_fields and self._has_index_entries()
+
+        return Eraser(
+            self.store, self.replica, self.trees, self.due, self.inspections, needs_records
+        )
+
+    def _has_index_entries(self) -> bool:
+        return self.store.scan(Space.META, ENTRIES, b"", 1) != RowPage(())
+
+    def _is_indexed(self, key: bytes) -> bool:
+        return bool(self.index.buckets.properties_of_key(key).indexed)
 
     def _start_alone(self, config: NodeConfig) -> None:
         self.replica.records.is_alone = True  # Until the node learns of another member.
@@ -165,7 +185,9 @@ class StoredCopies:
                 self.on_sorted(change.partition, change.key)
 
     def _on_run(self, run: RecordRun, sign: int) -> None:
-        self.trees.note_run(*run, sign)
+        self.trees.note_run(run.partition, run.keys, run.records, sign)
+        if run.collectable:
+            self.due.count_accepted()
         if self.snapshots.by_cut:
             self.snapshots.keep_replaced(run.changes(sign))
         self.inspections.note_run(run)

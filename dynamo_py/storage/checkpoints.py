@@ -30,6 +30,7 @@ import trio
 from dynamo_py.errors import StorageError
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.engine import STEP_ROWS, Engine
+from dynamo_py.storage.engines.logged import LoggedEngine
 
 CHECKPOINT_LOG_BYTES = 32 * 1024 * 1024
 """Log size at which a checkpoint starts immediately. A restart reads up to twice this much,
@@ -53,6 +54,11 @@ CHECKPOINT_AFTER_S = 60.0
 STEP_S = 0.008
 """Target duration of one checkpoint step, including the time spent waiting for the disk."""
 STEP_ROWS_MIN, STEP_ROWS_MAX = 64, 4096
+
+FLUSHED_RUN_BYTES = 1024 * 1024
+"""Amount of data in runs after which the tables' own log is written out."""
+RUN_OVERHEAD_BYTES = 64 * 1024
+"""Approximate size of the pages that any run or erasure changes, in addition to its rows."""
 
 PAUSE_FACTOR = 10.0
 """The longest pause after a step, as a multiple of the step's duration."""
@@ -83,12 +89,16 @@ class Checkpoints:
         """Set to end the pause after a step early."""
         self._target_bytes = CHECKPOINT_LOG_BYTES
         """The log size from which a checkpoint does not pause."""
+        self._run_bytes = 0
+        self._needs_flush = trio.Event()
         self.count = 0
         """Number of completed checkpoints."""
         self.start_now()  # Rows that an earlier process left in the log have waited long enough.
 
     def on_commit(self) -> None:
         """Check the log's size, and schedule a checkpoint if needed. Call this after a commit."""
+        if self._run_bytes >= FLUSHED_RUN_BYTES:
+            self._needs_flush.set()
         log_bytes = self._engine.log_bytes
         if log_bytes:
             self._is_due.set()
@@ -96,6 +106,20 @@ class Checkpoints:
                 self._is_urgent.set()
             if log_bytes >= self._target_bytes:
                 self._resume.set()
+
+    def on_run(self, size_bytes: int) -> None:
+        """Count a run or an erasure. A flush waits for the next commit, which needs the tables."""
+        self._run_bytes += size_bytes + RUN_OVERHEAD_BYTES
+
+    async def flush_runs(self, engine: LoggedEngine) -> None:
+        """Keep runs from accumulating in the tables' own log, until cancelled."""
+        while True:
+            await self._needs_flush.wait()
+            self._needs_flush, self._run_bytes = trio.Event(), 0
+            try:
+                await self._offload(engine.flush_runs)
+            except StorageError as error:
+                self._on_failure(error)
 
     def start_now(self) -> None:
         """Start the next checkpoint immediately, unless the log is empty."""

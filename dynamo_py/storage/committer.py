@@ -44,7 +44,7 @@ from dynamo_py.runtime.environment import DiskReads, Offload, Phases, SyncFile
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
 from dynamo_py.storage.disk_health import HUNG_S, PROBE_REMOVAL, DiskHealth
-from dynamo_py.storage.engine import Engine, RowChange
+from dynamo_py.storage.engine import ALL_KEYS, DamagedStore, Engine, Erasure, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.pending import OnCommit, PendingBatch, call_back, copied
 from dynamo_py.storage.row_cache import RowCache
@@ -201,12 +201,7 @@ class Committer(VisibleRows):
         They bypass the commit log, and so are not atomic (`LoggedEngine.apply_run`). They still
         reach the disk after all earlier submissions, and before all later ones.
         """
-        if self._closed is not None:
-            raise copied(self._closed, is_applied=False)
-        if self.disk.refusal is not None:
-            self.disk.check(changes)
-        if (size_bytes := self._pending.size_bytes) >= self._bytes_max:
-            raise Overloaded(f"{size_bytes} bytes are waiting to be written already")
+        self._check_accepted(changes)
         if isinstance(self.engine, LoggedEngine):
             self._pending.add_run(changes, _ignore)
             self._pending.add((), on_commit, durable=False)  # This batch gets the receipt.
@@ -214,6 +209,43 @@ class Committer(VisibleRows):
             self._pending.add_run(changes, on_commit)
         if not self._is_in_flight:
             self._schedule()
+
+    def submit_erasure(
+        self, space: Space, partition: int, start: bytes, limit: int, on_commit: OnCommit
+    ) -> bytes | None:
+        """Remove about ``limit`` rows after the key ``start``, with the guarantees of a run.
+
+        Return the next ``start``, or None at the end of the partition. The rows are not read, if
+        the engine can avoid that.
+        """
+        engine, left = self.engine, ALL_KEYS.after(start)
+        if not (isinstance(engine, LoggedEngine) and engine.erases_ranges):
+            page = self.scan(space, partition, start, limit)
+            keys = sorted({*dict(page.rows), *page.damaged_keys})
+            submit = self.submit_run if keys and space is Space.RECORDS else self.submit
+            submit([RowChange(space, partition, key, None) for key in keys], on_commit)
+            return page.next_start
+        self._check_accepted([PROBE_REMOVAL])
+        try:
+            last = engine.end_of_erasure(space, partition, left, limit)
+        except DamagedStore:
+            self._report_damage(space, partition)
+            raise
+        self.prefetch.note_read(is_page=True)
+        self._pending.add_erasure(Erasure(space, partition, left.until(last)), PROBE_REMOVAL)
+        self._pending.add((), on_commit, durable=False)  # This batch gets the receipt.
+        if not self._is_in_flight:
+            self._schedule()
+        return last
+
+    def _check_accepted(self, changes: Sequence[RowChange]) -> None:
+        """Raise the same errors as `submit`, which inlines this check."""
+        if self._closed is not None:
+            raise copied(self._closed, is_applied=False)
+        if self.disk.refusal is not None:
+            self.disk.check(changes)
+        if (size_bytes := self._pending.size_bytes) >= self._bytes_max:
+            raise Overloaded(f"{size_bytes} bytes are waiting to be written already")
 
     def _schedule(self) -> None:
         """Schedule the next commit for when all data that has arrived has been read."""
@@ -259,6 +291,9 @@ class Committer(VisibleRows):
         elif batch.run_rows and isinstance(engine, LoggedEngine):
             run, others = changes[: batch.run_rows], changes[batch.run_rows :]
             self._for_thread = partial(engine.apply_run, run, others), end
+            self._wake_run()
+        elif batch.erasure and isinstance(engine, LoggedEngine):
+            self._for_thread = partial(engine.apply_erasure, batch.erasure, changes), end
             self._wake_run()
         elif isinstance(engine, LoggedEngine) and engine.lacks_receipt:
             self._for_thread = partial(engine.apply_with_receipt, changes), end
@@ -314,8 +349,12 @@ class Committer(VisibleRows):
             self._recent_s.append(now - started)
         self._pending.drop(batch)
         self._cache.renew(batch.changes.values())
+        if batch.erasure:
+            self._cache.drop_partition(batch.erasure.partition)
         call_back([batch], None)
         self._checkpoints.on_commit()
+        if batch.erasure or batch.run_rows:
+            self._checkpoints.on_run(batch.size_bytes)
         self.disk.count_written(batch.size_bytes)
 
     def _fail(self, error: StorageError) -> None:
@@ -323,6 +362,8 @@ class Committer(VisibleRows):
         dropped = self._pending.drop_all()
         if dropped and dropped[0].run_rows:  # A part of the run may have been applied.
             self._cache.renew([RowChange(*address, None) for address in dropped[0].changes])
+        if dropped and dropped[0].erasure:
+            self._cache.drop_partition(dropped[0].erasure.partition)
         is_known = self.disk.is_full and isinstance(error, DiskFull)
         self.disk.refuse(error)
         # A full disk is retried every second. Report a repeated failure only if it has dropped
@@ -347,6 +388,8 @@ class Committer(VisibleRows):
         try:
             async with background() as nursery:
                 nursery.start_soon(self._checkpoints.run)
+                if isinstance(self.engine, LoggedEngine):
+                    nursery.start_soon(self._checkpoints.flush_runs, self.engine)
                 await self._commit_all()
         finally:
             self._close("the storage of this node was stopped")

@@ -140,6 +140,18 @@ def with_prefix(prefix: bytes) -> KeyRange:
     return KeyRange(prefix, stem[:-1] + bytes([stem[-1] + 1]) if stem else ABOVE_ALL)
 
 
+class Erasure(msgspec.Struct, frozen=True, gc=False):
+    """The removal of all rows in a range of keys."""
+
+    space: Space
+    partition: int
+    keys: KeyRange
+
+    def covers(self, space: Space, partition: int, key: bytes) -> bool:
+        """Return whether a row with this address is removed."""
+        return partition == self.partition and space is self.space and key in self.keys
+
+
 class RowPage(msgspec.Struct, frozen=True):
     """One page of a scan, with its rows in scan order.
 

@@ -18,7 +18,16 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.engine import Address, FoundRecords, KeyAddress, KeyRange, RowChange, Space
+from dynamo_py.storage.engine import (
+    Address,
+    Erasure,
+    FoundRecords,
+    KeyAddress,
+    KeyRange,
+    RowChange,
+    RowPage,
+    Space,
+)
 from dynamo_py.storage.overlay import Newer
 
 BATCH_CHANGES_MAX = 4096
@@ -37,7 +46,15 @@ OnCommit: TypeAlias = Callable[[StorageError | None], None]
 class PendingBatch:
     """Submissions that are committed together. Only the last change to each row is kept."""
 
-    __slots__ = ("callbacks", "changes", "is_durable", "is_in_flight", "run_rows", "size_bytes")
+    __slots__ = (
+        "callbacks",
+        "changes",
+        "erasure",
+        "is_durable",
+        "is_in_flight",
+        "run_rows",
+        "size_bytes",
+    )
 
     def __init__(self) -> None:
         self.changes: dict[Address, RowChange] = {}
@@ -48,11 +65,13 @@ class PendingBatch:
         self.is_in_flight = False
         self.run_rows = 0
         """The number of leading changes that are a run. See `Committer.submit_run`."""
+        self.erasure: Erasure | None = None
+        """The rows that the batch removes without listing them. See `Committer.submit_erasure`."""
 
     def is_open(self) -> bool:
         """Return whether the batch can accept another submission."""
         return (
-            not (self.is_in_flight or self.run_rows)
+            not (self.is_in_flight or self.run_rows or self.erasure)
             and self.size_bytes < BATCH_BYTES_MAX
             and len(self.changes) < BATCH_CHANGES_MAX
         )
@@ -111,6 +130,13 @@ class PendingChanges:
         batch.run_rows = len(changes)
         assert batch.run_rows == len(batch.changes) > 0, "a run changes distinct rows"
 
+    def add_erasure(self, erasure: Erasure, marker: RowChange) -> None:
+        """Add a durable batch for an erasure. The ``marker`` ensures that it gets a number."""
+        self._batches.append(batch := PendingBatch())
+        self.counts.queued += 1
+        self.add([marker], None, durable=True)
+        batch.erasure = erasure
+
     @property
     def is_awaited(self) -> bool:
         """Whether a commit should start: a callback is waiting, or there are several batches."""
@@ -151,6 +177,8 @@ class PendingChanges:
             change = batch.changes.get(address)
             if change is not None:
                 return change
+            if batch.erasure and batch.erasure.covers(*address):
+                return RowChange(*address, None)
         return None
 
     def records_among(self, addresses: Sequence[KeyAddress]) -> FoundRecords:
@@ -161,6 +189,10 @@ class PendingChanges:
             for partition, key in addresses:
                 if (space, partition, key) in changes:
                     found[partition, key] = changes[space, partition, key].value
+            if batch.erasure:
+                for address in addresses:
+                    if batch.erasure.covers(space, *address):
+                        found[address] = None
         return found
 
     def keys_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
@@ -174,14 +206,28 @@ class PendingChanges:
 
     def among(self, space: Space, partition: int, keys: KeyRange) -> Newer:
         """Return the newest pending change to each row in a key range. O(pending changes)."""
-        return Newer(
-            {
+        rows: dict[bytes, bytes | None] = {}
+        for batch in self._batches:
+            if erasure := batch.erasure:
+                rows |= {key: None for key in rows if erasure.covers(space, partition, key)}
+            rows |= {
                 key: change.value
-                for batch in self._batches
                 for (its_space, its_partition, key), change in batch.changes.items()
                 if its_partition == partition and its_space == space and key in keys
             }
-        )
+        return Newer(rows)
+
+    def without_erased(self, space: Space, partition: int, page: RowPage) -> RowPage:
+        """Return a page of committed rows without those that a pending erasure removes."""
+        for batch in self._batches:
+            erasure = batch.erasure
+            if erasure and (erasure.space, erasure.partition) == (space, partition):
+                page = RowPage(
+                    tuple(row for row in page.rows if row[0] not in erasure.keys),
+                    tuple(key for key in page.damaged_keys if key not in erasure.keys),
+                    page.next_start,
+                )
+        return page
 
     def stores_into(self, space: Space) -> bool:
         """Return whether any pending change stores a row in ``space``. O(pending changes)."""

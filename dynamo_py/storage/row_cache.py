@@ -95,6 +95,14 @@ class RowCache:
             if self.size_bytes > self._bytes_max:
                 self._evict(rows)
 
+    def drop_partition(self, partition: int) -> None:
+        """Remove all rows of a partition, and end its reservations."""
+        self.reserved -= {address for address in self.reserved if address[0] == partition}
+        if rows := self._partitions.get(partition):
+            self.size_bytes -= sum(map(len, rows)) + sum(map(len, rows.values()))
+            self.size_bytes -= len(rows) * ROW_OVERHEAD_BYTES
+            rows.clear()
+
     def _evict(self, growing: OrderedDict[bytes, bytes]) -> None:
         """Evict rows until the cache is within its limit.
 

@@ -137,6 +137,7 @@ class VisibleRows(ABC):
                 self._rewrite_cached(partition, page.damaged_keys)
         if self._pending:
             left = within.after(start)
+            page = self._pending.without_erased(space, partition, page)
             page = cut(
                 overlaid(page, self._pending.among(space, partition, left), left), limit, left
             )

@@ -5,6 +5,7 @@ The stand-ins accept everything, so a test of a check must pass the real check.
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 from dynamo_py.client.arguments import OPEN
@@ -26,6 +27,9 @@ from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.storage.prefetch import Prefetcher
+
+NO_ERASER: Any = SimpleNamespace(may_erase=lambda *_: False, has_due_entries=lambda _: False)
+"""An eraser that makes `Cleanup` read all records."""
 
 
 def ignore(*event: object) -> None:

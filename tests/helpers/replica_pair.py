@@ -83,7 +83,7 @@ class Side:
             wall_ms=clock.wall_ms,
             on_damage=self.damaged.append,
             on_changes=self.trees.note_changes,
-            on_run=lambda run, sign: self.trees.note_run(*run, sign),
+            on_run=lambda run, sign: self.trees.note_run(*run[:3], sign),
             is_indexed=lambda key: False,
         )
         self.replica.on_unreadable.subscribe(self.trees.damage_found)

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from builders import NO_ERASER
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import StorageError
@@ -63,6 +64,7 @@ class World:
             store=store,
             replica=replica,
             trees=self.trees,
+            eraser=lambda: NO_ERASER,
             saved_trees=SavedTrees(store, self.trees, replica.bucket_sizes, lambda: None),
             due=DueIndex(store, after_s=0),
             index=empty_index(store),

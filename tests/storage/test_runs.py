@@ -13,7 +13,7 @@ import trio
 from builders import build_committer
 from dynamo_py.errors import DiskFull
 from dynamo_py.replica.commits import Commits
-from dynamo_py.storage.engine import STORE_NAMES, RowChange, Space
+from dynamo_py.storage.engine import ALL_KEYS, STORE_NAMES, Erasure, KeyRange, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
 
@@ -23,6 +23,10 @@ MARK = [RowChange(Space.META, 0, b"mark", b"")]
 
 def changes(keys, value):
     return [RowChange(Space.RECORDS, 1, key, value) for key in keys]
+
+
+def erasure_of(keys):
+    return Erasure(Space.RECORDS, 1, KeyRange(keys[0]).until(keys[-1]))
 
 
 def rows(store):
@@ -79,7 +83,7 @@ def test_any_mix_of_runs_and_batches_matches_a_dictionary(engine, tmp_path, seed
     chance, model = random.Random(seed), {}
     engine.allow_large_table()
     for step in range(150):
-        first, kind = chance.randrange(0, 400, 100), chance.randrange(5)
+        first, kind = chance.randrange(0, 400, 100), chance.randrange(6)
         value = chance.choice([None, None, b"%d" % step, b"%d" % step, b"%3000d" % step])
         if kind == 0:
             engine.apply(changes(keys := chance.sample(KEYS, 3), value))
@@ -87,12 +91,16 @@ def test_any_mix_of_runs_and_batches_matches_a_dictionary(engine, tmp_path, seed
         elif kind == 1:
             engine.apply_run(changes(keys := KEYS[first : first + 100], value), MARK)
             model |= dict.fromkeys(keys, value)
+        elif kind == 5:
+            keys = KEYS[first + 10 : first + 150]
+            engine.apply_erasure(erasure_of(keys), MARK)
+            model |= dict.fromkeys(keys)
         elif kind == 2:
             assert set(engine.scrub.step([StorePart(Space.RECORDS, 1)], 80)) <= {Integrity.INTACT}
         else:
             engine.checkpoint(chance.choice([2, 500]))
         assert rows(engine) == {key: value for key, value in model.items() if value}
-        if kind == 1:
+        if kind in (1, 5):
             assert after_crash(tmp_path) == (rows(engine), engine.sequence)
 
 
@@ -132,8 +140,9 @@ async def test_a_half_failed_run_leaves_no_stale_row_in_the_cache(engine, nurser
 @pytest.mark.parametrize("name", STORE_NAMES)
 @pytest.mark.parametrize("durability", ["commit", "interval"])
 @pytest.mark.parametrize("outdated", ["tables", "log", None])
+@pytest.mark.parametrize("is_erasure", [False, True])
 async def test_a_run_that_only_some_files_have_is_a_loss(
-    tmp_path, nursery, name, durability, outdated
+    tmp_path, nursery, name, durability, outdated, is_erasure
 ):
     def copy(kind):
         for file in (tmp_path / "live").iterdir():
@@ -144,13 +153,16 @@ async def test_a_run_that_only_some_files_have_is_a_loss(
         pytest.importorskip("rocksdict")
     (tmp_path / "live").mkdir()
     with closing(LoggedEngine(tmp_path / "live" / STORE_NAMES[name], durability)) as engine:
-        engine.apply(MARK)
+        engine.apply(changes(KEYS, b"old") if is_erasure else MARK)
         move_all(engine)
         if outdated:
             copy(outdated)
         store, commits = build_committer(engine, trio.to_thread.run_sync), Commits()
         nursery.start_soon(store.run)
-        store.submit_run(changes(KEYS, b"v"), commits.add())
+        if is_erasure:
+            store.submit_erasure(Space.RECORDS, 1, b"", 1000, commits.add())
+        else:
+            store.submit_run(changes(KEYS, b"v"), commits.add())
         await commits.wait()
         for kind in {"tables", "log"} - {outdated}:
             copy(kind)
@@ -191,7 +203,7 @@ async def test_a_failed_run_is_synced_and_counted_before_anything_relies_on_it(
         monkeypatch.setattr(engine, "checkpoint", Mock(return_value=False))
         with monkeypatch.context() as disk:
             if failing == "receipt":
-                disk.setattr(tables, "checkpoint", lambda: disk.setattr(engine, "apply", full))
+                disk.setattr(tables, "mark_closed", lambda _: disk.setattr(engine, "apply", full))
             else:
                 disk.setattr(tables, failing, full)
             store.submit_run(changes(KEYS, None), commits.add())
@@ -209,7 +221,13 @@ async def test_a_failed_run_is_synced_and_counted_before_anything_relies_on_it(
 async def test_a_run_gets_its_receipt_however_it_ended(tmp_path, nursery, error, restarts):
     LoggedEngine(path := tmp_path / "store").close()
     outdated, engine = path.read_bytes(), LoggedEngine(path)
-    with patch.object(engine._tables, "checkpoint", side_effect=error), suppress(DiskFull):
+
+    def apply_and_end(run, apply=engine._tables.apply):
+        apply(run)
+        if error:
+            raise error
+
+    with patch.object(engine._tables, "apply", apply_and_end), suppress(DiskFull):
         engine.apply_run(changes(KEYS, b"v"), MARK)
     if restarts:
         engine.close()
@@ -224,3 +242,73 @@ async def test_a_run_gets_its_receipt_however_it_ended(tmp_path, nursery, error,
     with closing(LoggedEngine(path)) as engine:
         assert not engine.lacks_receipt
         assert engine.scrub.step([WHOLE], 1000) != [Integrity.INTACT]
+
+
+def test_an_erasure_covers_moved_and_logged_rows_and_spares_its_neighbours(engine, tmp_path):
+    engine.apply_run([RowChange(Space.RECORDS, 2, key, b"v") for key in KEYS], MARK)
+    move_all(engine)
+    engine.apply(changes(KEYS[:300], b"v"))
+    assert engine.checkpoint(100)
+    engine.apply(changes(KEYS[300:], b"v"))
+    engine.apply_erasure(erasure_of(KEYS[1:-1]), MARK)
+    assert after_crash(tmp_path)[0] == rows(engine) == {KEYS[0]: b"v", KEYS[-1]: b"v"}
+    assert len(engine.scan(Space.RECORDS, 2, b"", 1000).rows) == len(KEYS)
+
+
+def test_an_erasure_is_limited_by_logged_rows_stored_rows_and_bytes(engine):
+    def end(limit):
+        return engine.end_of_erasure(Space.RECORDS, 1, ALL_KEYS, limit)
+
+    engine.allow_large_table()
+    engine.apply(changes(KEYS, b"v"))
+    assert end(50) == KEYS[49]
+    move_all(engine)
+    assert (end(50), end(401)) == (KEYS[49], None)
+    engine.apply(changes(KEYS[10:15], bytes(2**20)))
+    move_all(engine)
+    assert end(50) == KEYS[13]
+
+
+def test_an_erasure_does_not_hide_a_lost_row_from_the_scrub(engine):
+    engine.apply_run(changes(KEYS, b"v"), MARK)
+    engine._tables.execute([("DELETE FROM records WHERE key = ?", [KEYS[5]])])
+    engine.apply_erasure(erasure_of(KEYS), MARK)
+    assert engine.scrub.step([StorePart(Space.RECORDS, 1)], 1000) == [Integrity.DIFFERS]
+
+
+async def test_an_erasure_is_visible_at_once_and_ordered_among_the_writes(engine, nursery):
+    def check():
+        expected = dict.fromkeys(KEYS[100:], b"v") | {KEYS[1]: b"later"}
+        found = store.get_records([(1, key) for key in KEYS])
+        assert rows(store) == expected
+        for key in KEYS:
+            assert store.get(Space.RECORDS, 1, key) == found[1, key] == expected.get(key)
+        store._check()
+
+    store, commits = build_committer(engine, trio.to_thread.run_sync), Commits()
+    engine.apply_run(changes(KEYS, b"v"), MARK)
+    nursery.start_soon(store.run)
+    assert store.get(Space.RECORDS, 1, KEYS[2])
+    store.submit(changes(KEYS[:1], b"earlier"), None)
+    assert store.submit_erasure(Space.RECORDS, 1, b"", 100, commits.add()) == KEYS[99]
+    store.submit(changes(KEYS[1:2], b"later"), commits.add())
+    check()
+    await commits.wait()
+    check()
+    await store.aclose()
+
+
+async def test_commits_continue_while_runs_are_flushed(engine, nursery):
+    async def offload(work):
+        if work == engine.flush_runs:
+            is_flushing.set()
+            await trio.sleep_forever()
+        return work()
+
+    store, is_flushing = build_committer(engine, offload), trio.Event()
+    nursery.start_soon(store.run)
+    store.submit_run(changes(KEYS, bytes(3000)), Commits().add())
+    await is_flushing.wait()
+    store.submit(MARK, None)
+    await store.drain()
+    await store.aclose()

@@ -26,6 +26,7 @@ any part of the work may have been done, and it is safe to repeat the exchange.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
@@ -47,7 +48,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.runs import RUN_ROWS_MIN, Rows, rows_per_page
+from dynamo_py.replica.runs import BUSY_RUN_ROWS, RUN_ROWS_MIN, Rows, rows_per_page
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.trees.hash_tree import FANOUT, LEAVES, digest_of
 from dynamo_py.replica.trees.range_digests import (
@@ -638,7 +639,7 @@ class _Exchange:
                 ahead = await self._ask_page(start, last, limit)
             self.outcome.differences += len(page.rows)
             before, commits = commits, Commits()
-            await self._merge(await self._store_run(page.rows, commits), commits)
+            await self._merge(await self._store_runs(page.rows, commits), commits)
             await before.wait()
             if ahead is None:
                 await commits.wait()
@@ -654,8 +655,15 @@ class _Exchange:
         asked = GetPage(*placement, b"", start, limit, False, not self._is_urgent, high=high)
         return self._send(asked, LISTING_S)
 
+    async def _store_runs(self, rows: Rows, commits: Commits) -> Rows:
+        """Like `_store_run`, but in two halves if clients' writes would wait too long otherwise."""
+        if len(rows) <= BUSY_RUN_ROWS or self._anti_entropy.throttle.rate == math.inf:
+            return await self._store_run(rows, commits)
+        halves = rows[: len(rows) // 2], rows[len(rows) // 2 :]
+        return [row for half in halves for row in await self._store_run(half, commits)]
+
     async def _store_run(self, rows: Rows, commits: Commits) -> Rows:
-        """Store the new, plain records among ``rows`` as a run, and return the other rows."""
+        """Store the new, suitable records among ``rows`` as a run, and return the other rows."""
         async with self._anti_entropy.run_turn:
             run, rest = self._replica.new_run(self._partition, rows)
             if run is None:

@@ -27,9 +27,11 @@ from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.eraser import Eraser
 from dynamo_py.replica.runs import rows_per_page
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import RowPage, Space
+from dynamo_py.wire.keys import SEPARATOR
 
 REMOVED_ROWS = 200
 """Number of records outside of runs that are deleted per throttle permit."""
@@ -51,6 +53,7 @@ class Cleanup:
         anti_entropy: AntiEntropy,
         receiver: TransferReceiver,
         proposals: ProposalHandover,
+        eraser: Eraser,
         *,
         is_logged: Callable[[int], bool],
     ) -> None:
@@ -63,6 +66,7 @@ class Cleanup:
         self._view = anti_entropy.view
         self._receiver = receiver
         self._proposals = proposals
+        self._eraser = eraser
         receiver.on_abandoned.subscribe(self.recheck_all)
         self._work = Signal()
         self._replaced: dict[int, int] = {}
@@ -147,7 +151,11 @@ class Cleanup:
 
     def _holds_any(self, partition: int) -> bool:
         page = self._replica.scan(partition, b"", 1)
-        return bool(page.rows or page.damaged_keys) or self._proposals.holds_any(partition)
+        return (
+            bool(page.rows or page.damaged_keys)
+            or self._proposals.holds_any(partition)
+            or self._eraser.has_due_entries(partition)
+        )
 
     async def _remove(self, partition: int) -> None:
         """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
@@ -169,20 +177,30 @@ class Cleanup:
             root = await self._send_to_primaries(partition)
         if self._is_logged(partition):
             raise NodeUnavailable("the primaries have not taken over the change log yet")
-        removed = await self._delete(partition, root, compared_placement)
+        removed = self._trees.size(partition)[0]
+        skipped = await self._delete(partition, root, compared_placement)
+        if skipped or self._eraser.has_due_entries(partition):
+            await self._erase(partition, skipped, compared_placement)
         if self._is_unneeded(partition):
             self._trees.drop(partition)
         log.info("copy removed", partition=partition, records=removed)
 
-    async def _delete(self, partition: int, root: int | None, placement: int | None) -> int:
-        """Delete the records of a replica that has this root, and return their number."""
-        replica, removed, limit = self._replica, 0, REMOVED_ROWS
+    async def _delete(self, partition: int, root: int | None, placement: int | None) -> list[bytes]:
+        """Delete the records of a replica that has this root, except for large, erasable buckets.
+
+        Return a key of each such bucket.
+        """
+        replica, skipped, limit = self._replica, [], REMOVED_ROWS
         start: bytes | None = b""
         while start is not None:
             await self._throttle.permit()
             await replica.prefetch.page(Space.RECORDS, partition, start, limit)
             page = replica.scan(partition, start, limit)
             self._check_unchanged(partition, root, placement)
+            if self._starts_erasable_bucket(partition, page):
+                skipped.append(key := page.rows[0][0])
+                start, limit = _bucket_of(key) + b"\1", REMOVED_ROWS
+                continue
             start, limit, commits = page.next_start, rows_per_page(page.rows), Commits()
             await trio.lowlevel.checkpoint()  # Reading and deleting each take a few milliseconds.
             self._check_unchanged(partition, root, placement)
@@ -197,16 +215,38 @@ class Cleanup:
                 self._check_unchanged(partition, root, placement)
                 replica.drop(partition, RowPage(tuple(rest[first : first + REMOVED_ROWS])))
                 root = self._root(partition)
-            removed += len(page.rows) + len(page.damaged_keys)
-        return removed
+        self._check_unchanged(partition, root, placement)
+        return skipped
+
+    def _starts_erasable_bucket(self, partition: int, page: RowPage) -> bool:
+        """Return whether one bucket fills the page, and its records need not be read."""
+        return (
+            bool(page.rows and page.next_start)
+            and _bucket_of(page.rows[0][0]) == _bucket_of(page.next_start or b"")
+            and self._trees.is_built(partition)  # Otherwise, the root omits a damaged record.
+            and self._eraser.may_erase(partition, page.rows[0][0])
+        )
+
+    async def _erase(self, partition: int, skipped: list[bytes], placement: int | None) -> None:
+        """Erase the buckets that `_delete` has skipped. Do not await in between."""
+
+        def check() -> None:
+            self._check_placed(partition, placement)
+            if not all(self._eraser.may_erase(partition, key) for key in skipped):
+                raise NodeUnavailable("the remaining records have to be read")
+
+        await self._eraser.erase(partition, self._throttle.permit, check)
 
     def _check_unchanged(self, partition: int, root: int | None, placement: int | None) -> None:
         """Raise if the deletion must stop. An unchanged root shows that a page is still current."""
+        self._check_placed(partition, placement)
+        if root is None or self._root(partition) != root:
+            raise NodeUnavailable("the copy has changed meanwhile")
+
+    def _check_placed(self, partition: int, placement: int | None) -> None:
         is_placed = placement in (None, self._view().placement.digest(partition))
         if not (is_placed and self._is_unneeded(partition)):
             raise NodeUnavailable("the ring is changing")
-        if root is None or self._root(partition) != root:
-            raise NodeUnavailable("the copy has changed meanwhile")
 
     async def _send_to_primaries(self, partition: int) -> int:
         """Send each primary the records it is missing. Return the root hash from before sending."""
@@ -224,3 +264,7 @@ class Cleanup:
         """Return the replica's current root hash, or None if its Merkle tree is not built."""
         tree = self._trees.tree(partition)
         return None if tree is None else tree.root()
+
+
+def _bucket_of(key: bytes) -> bytes:
+    return key.partition(SEPARATOR)[0]

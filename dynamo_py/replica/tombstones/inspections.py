@@ -92,6 +92,12 @@ class Inspections:
             for key in run.keys:
                 self.note(run.partition, key)
 
+    def note_partition(self, partition: int) -> None:
+        """Mark all watched keys of a partition as changed."""
+        for its_partition, key in self._watched:
+            if its_partition == partition:
+                self.note(partition, key)
+
     def note(self, partition: int, key: bytes) -> None:
         """Mark a watched key as changed, because a record, hint or proposal is stored for it."""
         if self._watched and (partition, key) in self._watched:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -37,6 +38,7 @@ from dynamo_py.storage.engine import (
     DiskSpace,
     Durability,
     EngineStats,
+    Erasure,
     FoundRecords,
     KeyAddress,
     KeyRange,
@@ -48,6 +50,7 @@ from dynamo_py.storage.engine import (
 from dynamo_py.storage.engines.commit_log import RUN_RECEIPT, RUN_START, CommitLog
 from dynamo_py.storage.engines.memtable import MISSING, Memtable, Missing
 from dynamo_py.storage.engines.opening import open_tables
+from dynamo_py.storage.engines.scrub import StorePart, TableScrub
 from dynamo_py.storage.engines.sqlite import ROW_BYTES, SqliteTables
 from dynamo_py.storage.overlay import cut, overlaid
 
@@ -301,7 +304,54 @@ class LoggedEngine:
             if run:
                 with self.scrub.following(run):
                     self._tables.apply(run)
+
+    def flush_runs(self) -> None:
+        """Write out the tables' own log after runs. Ordinary commits continue meanwhile."""
+        with self._checkpoint_lock:
             self._tables.checkpoint()
+
+    @property
+    def erases_ranges(self) -> bool:
+        """Whether the tables support `end_of_erasure` and `apply_erasure`."""
+        return isinstance(self._tables, SqliteTables)
+
+    def end_of_erasure(
+        self, space: Space, partition: int, keys: KeyRange, limit: int
+    ) -> bytes | None:
+        """Return the key up to which a range has about ``limit`` rows, or None if it has fewer."""
+        assert isinstance(self._tables, SqliteTables)
+        with self._visibility_lock:
+            last = self._tables.end_of_erasure(space, partition, keys, limit)
+            for newer in (self._full, self._recent):
+                last = newer.next_rows(space, partition, keys.until(last), limit).end or last
+        return last
+
+    def apply_erasure(self, erasure: Erasure, others: Sequence[RowChange]) -> None:
+        """Like `apply_run`, for a run that removes a range."""
+        assert isinstance(self._tables, SqliteTables)
+        assert isinstance(self.scrub, TableScrub)
+        part = erasure.space, erasure.partition
+        logged = [RowChange(*part, key, None) for key in self._logged_in(erasure)]
+        self._begin_run([*others, *logged])
+        with self._checkpoint_lock:
+            self.scrub.restart(StorePart(*part))
+            self._tables.erase(erasure)
+
+    def _logged_in(self, erasure: Erasure) -> list[bytes]:
+        """Return the keys whose rows the log could bring back, now or after a restart."""
+        part = erasure.space, erasure.partition
+        logged: dict[bytes, bytes | None] = {}
+        with self._visibility_lock:
+            for newer in (self._full, self._recent):
+                logged.update(newer.next_rows(*part, erasure.keys, sys.maxsize).rows)
+            moved = self._full.moved_within(*part, erasure.keys)
+        keys = [key for key, value in logged.items() if value is not None]
+        start: bytes | None = b""
+        while moved and start is not None:
+            page = self._tables.scan(*part, start, STEP_ROWS, moved)
+            keys += page.keys_in(moved)
+            start = page.next_start
+        return keys
 
     def _begin_run(self, logged: Sequence[RowChange]) -> None:
         """Log a run's batch. Every write that bypasses the log must call this first."""

@@ -92,6 +92,13 @@ class Memtable:
         moved = keys[bisect_left(keys, first) : bisect_right(keys, last)]
         return (self.rows_of(space, partition).keys() & keys).union(moved)
 
+    def moved_within(self, space: Space, partition: int, keys: KeyRange) -> KeyRange | None:
+        """Return the part of a range in which rows may have been moved to the tables, if any."""
+        if (moved := self._moved.get((space, partition))) is None:
+            return None
+        part = KeyRange(max(keys.low, moved[0]), keys.high).until(moved[1])
+        return part if part.low < part.high else None
+
     def next_rows(self, space: Space, partition: int, keys: KeyRange, limit: int) -> Newer:
         """Return the first ``limit`` rows in a key range. O(limit + rows added since last call)."""
         address = (space, partition)

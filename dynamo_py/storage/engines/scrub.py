@@ -319,6 +319,11 @@ class TableScrub:
         yield
         self._scan = scan
 
+    def restart(self, part: StorePart) -> None:
+        """Discard the progress through a part. The caller must hold the checkpoint lock."""
+        if self._scan is not None and self._scan.part == part:
+            self._scan = None
+
     def distrust_misses(self, partitions: Iterable[int]) -> None:
         """Verify every miss in these partitions, even for a write or next to a large value."""
         self._tables.suspect_partitions = frozenset(partitions)

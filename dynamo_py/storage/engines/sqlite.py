@@ -43,6 +43,7 @@ from dynamo_py.storage.engine import (
     Address,
     DamagedStore,
     EngineStats,
+    Erasure,
     FoundRecords,
     KeyAddress,
     KeyRange,
@@ -71,6 +72,8 @@ from dynamo_py.storage.engines.sqlite_runs import (
     CHECKSUM_HEADER,
     apply_range,
     checksums_of,
+    erase_range,
+    last_erased,
 )
 from dynamo_py.storage.engines.sums import (
     CLAIM_WRITES,
@@ -571,6 +574,12 @@ class SqliteTables:
             stored = longer
         return page
 
+    def end_of_erasure(
+        self, space: Space, partition: int, keys: KeyRange, limit: int
+    ) -> bytes | None:
+        """Return the last key of a scan's first page, or None if no page follows."""
+        return last_erased(self._reader, Erasure(space, partition, keys), limit, INLINE_BYTES_MAX)
+
     def value_bytes(self, space: Space, partition: int, key: bytes) -> int | None:
         """Return the length of a row's value, even if it is damaged, or None if there is no row."""
         row = self._reader.row(_LENGTH[space], (partition, key))
@@ -656,6 +665,13 @@ class SqliteTables:
         else:
             with self._translating():
                 self._store(changes)
+        self._invalidate()
+
+    def erase(self, erasure: Erasure) -> None:
+        """Remove a range of rows atomically. The change is on disk once `sync` returns."""
+        with self._transaction():
+            if not erase_range(self._writer, erasure):
+                raise marked_damage(self._path, "a range of rows is out of order")
         self._invalidate()
 
     def _apply_as_range(self, changes: Sequence[RowChange]) -> bool:

@@ -12,8 +12,9 @@ from operator import lt
 from struct import Struct
 from zlib import crc32
 
-from dynamo_py.storage.engine import RowChange, Space
-from dynamo_py.storage.engines.sqlite_file import TABLES
+from dynamo_py.storage.engine import SCAN_BYTES_MAX, Erasure, RowChange, Space
+from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE, TABLES
+from dynamo_py.storage.engines.sqlite_reader import SnapshotReader
 from dynamo_py.storage.engines.sums import STORED_CHECKSUM, adding
 
 CHECKSUM_HEADER = Struct(">BqI")
@@ -28,6 +29,12 @@ ANY_BETWEEN = (
 )
 """Selects a row unless a range of keys is empty. It searches from both ends, because SQLite stops
 at the first key beyond the range, even if damage has put it there."""
+_ERASED = "FROM {table} AS erased WHERE partition = ? AND key >= ? AND key < ?"
+_SIZE = (
+    "CASE typeof(erased.value) WHEN 'integer' THEN"
+    f" (SELECT length(value) FROM {LARGE_TABLE} WHERE id = erased.value)"
+    " ELSE length(erased.value) END"
+)
 
 
 def checksums_of(
@@ -77,12 +84,64 @@ def apply_range(writer: sqlite3.Connection, changes: Sequence[RowChange]) -> boo
         if has_large or listed != lengths + b"".join(keys):
             return False
         rows = -writer.execute(f"DELETE {within}", bounds).rowcount
-    writer.execute(adding(1), (space, partition, rows, total))
+    _count(writer, (space, partition), rows, total, size_bytes)
+    return True
+
+
+def last_erased(
+    reader: SnapshotReader, rest: Erasure, limit: int, inline_bytes_max: int
+) -> bytes | None:
+    """Return the key at which a range reaches ``limit`` rows or much data, if it does."""
+    within, keys = _ERASED.format(table=TABLES[rest.space]), rest.keys
+    found = reader.rows(
+        f"SELECT CAST(key AS BLOB) {within} ORDER BY key LIMIT 2 OFFSET ?",
+        (rest.partition, keys.low, keys.high, limit - 1),
+    )
+    # A damaged key may be out of order, and must neither stall the erasure nor make it huge.
+    last: bytes | None = min((key for (key,) in found if key and key in keys), default=None)
+    large = reader.rows_up_to(
+        f"SELECT CAST(key AS BLOB), coalesce({_SIZE}, 0) {within}"
+        " AND (typeof(value) = 'integer' OR length(value) > ?) ORDER BY key",
+        (rest.partition, keys.low, keys.until(last).high, inline_bytes_max),
+        total_max=SCAN_BYTES_MAX,
+    )
+    if sum(size for _, size in large) >= SCAN_BYTES_MAX and large[-1][0] and large[-1][0] in keys:
+        last = large[-1][0]
+    return last
+
+
+def erase_range(writer: sqlite3.Connection, erasure: Erasure) -> bool:
+    """Remove a range of rows. Needs a transaction, which must be rolled back after a False.
+
+    The sums lose only the rows that were found, so they still reveal a lost or outdated page.
+    """
+    space, partition, keys = erasure.space, erasure.partition, erasure.keys
+    # Damage can make SQLite start in the previous partition. A unary plus makes it test every row.
+    within = _ERASED.format(table=TABLES[space]) + " AND +partition = ?"
+    bounds = partition, keys.low, keys.high, partition
+    rows, total, size_bytes, large = writer.execute(
+        f"SELECT count(*), total({STORED_CHECKSUM}), total(length(key) + length(value)),"
+        f" count(*) FILTER (WHERE typeof(value) = 'integer') {within}",
+        bounds,
+    ).fetchone()
+    if large:
+        sizes = f"SELECT total(length(key)) + total({_SIZE}) {within}"
+        (size_bytes,) = writer.execute(sizes, bounds).fetchone()
+        ids = f"SELECT value {within} AND typeof(value) = 'integer'"
+        writer.execute(f"DELETE FROM {LARGE_TABLE} WHERE id IN ({ids})", bounds)
+    if rows:
+        _count(writer, (space, partition), -rows, -int(total), -int(size_bytes))
+    return bool(writer.execute(f"DELETE {within}", bounds).rowcount == rows)
+
+
+def _count(
+    writer: sqlite3.Connection, part: tuple[Space, int], rows: int, checksums: int, size_bytes: int
+) -> None:
+    writer.execute(adding(1), (*part, rows, checksums))
     writer.execute(
         "UPDATE totals SET rows = rows + ?, bytes = bytes + ? WHERE space = ?",
-        (rows, size_bytes, space),
+        (rows, size_bytes, part[0]),
     )
-    return True
 
 
 def _insert(
@@ -103,4 +162,6 @@ def _insert(
 
 @cache
 def _inserting(space: Space, rows: int) -> str:
-    return f"INSERT INTO {TABLES[space]} SELECT ?, * FROM (VALUES {','.join(['(?,?,?)'] * rows)})"
+    # Without ``OR FAIL``, SQLite would copy the changed pages in order to undo the statement.
+    values = ",".join(["(?,?,?)"] * rows)
+    return f"INSERT OR FAIL INTO {TABLES[space]} SELECT ?, * FROM (VALUES {values})"

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from builders import NO_ERASER
 from dynamo_py.errors import Damaged, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import ExchangeOutcome
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
@@ -86,6 +87,7 @@ class Holder:
             cast(Any, self.primaries),
             cast(Any, receiver),
             NO_PROPOSALS,
+            NO_ERASER,
             is_logged=self.logged.__contains__,
         )
 

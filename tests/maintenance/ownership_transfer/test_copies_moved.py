@@ -6,6 +6,7 @@ import dataclasses
 
 import trio
 
+from builders import NO_ERASER
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
@@ -70,7 +71,9 @@ def test_a_copy_is_removed_after_its_primary_has_every_record_in_it():
         receiver = TransferReceiver(
             PartitionCopier(holder.anti_entropy, holder.committer, NO_PROPOSALS, NO_LOGS)
         )
-        cleanup = Cleanup(holder.anti_entropy, receiver, NO_PROPOSALS, is_logged=lambda _: False)
+        cleanup = Cleanup(
+            holder.anti_entropy, receiver, NO_PROPOSALS, NO_ERASER, is_logged=lambda _: False
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cleanup.run)
             await trio.sleep(KEEP_S + 5)

@@ -1,0 +1,99 @@
+"""Deletes an unneeded replica by key ranges, without reading its records.
+
+An ordinary deletion needs each record to update the state that is derived from it. If the whole
+replica is going, most of that state can be discarded instead (docs/design/ownership-transfer.md).
+Index entries and Paxos state cannot, so the caller first deletes the buckets that have them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.replica.tombstones.due_index import DueIndex
+from dynamo_py.replica.tombstones.inspections import Inspections
+from dynamo_py.replica.trees.trees import Trees
+from dynamo_py.storage.committer import Committer
+from dynamo_py.storage.engine import Space
+from dynamo_py.wire.client.buckets import STRONG_KEYS
+
+ERASED_ROWS = 3000
+"""Number of rows that one step deletes. Other commits wait for the step."""
+
+
+@dataclass
+class Eraser:
+    """Erases one node's replicas. Use it only from the event loop's thread."""
+
+    _store: Committer
+    _replica: Replica
+    _trees: Trees
+    _due: DueIndex
+    _inspections: Inspections
+    _needs_records: Callable[[bytes], bool]
+    """Returns whether an index or a snapshot has to see the deleted records of a key's bucket."""
+
+    def may_erase(self, partition: int, key: bytes) -> bool:
+        """Return whether the records of this key's bucket can now be deleted without a read."""
+        return not (
+            key.startswith(STRONG_KEYS)
+            or self._needs_records(key)
+            or partition in self._replica.unreliable
+        )
+
+    def has_due_entries(self, partition: int) -> bool:
+        """Return whether the partition has entries in the due index, as after a crash."""
+        page = self._store.scan(Space.META, FIRST_PARTITION - partition, b"", 1)
+        return bool(page.rows)
+
+    async def erase(
+        self, partition: int, permit: Callable[[], Awaitable[None]], check: Callable[[], None]
+    ) -> None:
+        """Delete the replica as it is now. ``check`` runs before each step, and raises to stop.
+
+        Raises `NodeUnavailable` if a record changes meanwhile. Store errors propagate. In each
+        case, the remaining records are intact, and have their due entries.
+        """
+        unchanged = self._replica.unchanged
+        unchanged.add(partition)
+        parts = [(Space.RECORDS, partition)]
+        if partition in self._due.queues or not self._due.is_discovered:
+            parts.append((Space.META, FIRST_PARTITION - partition))
+        try:
+            for part in parts:
+                start: bytes | None = b""
+                while start is not None:
+                    await permit()
+                    await self._store.prefetch.page(*part, start, ERASED_ROWS)
+                    check()
+                    if partition not in unchanged:
+                        raise NodeUnavailable("the copy has changed meanwhile")
+                    if part[0] is Space.RECORDS and not start:
+                        self._forget_conflicts(partition)
+                    commits = Commits()
+                    start = self._store.submit_erasure(*part, start, ERASED_ROWS, commits.add())
+                    self._discard_derived(partition)
+                    await commits.wait()
+        finally:
+            unchanged.discard(partition)
+
+    def _forget_conflicts(self, partition: int) -> None:
+        if conflicts := self._replica.conflicts.values:
+            for key in self._store.stored_among(Space.RECORDS, partition, list(conflicts)):
+                del conflicts[key]
+
+    def _discard_derived(self, partition: int) -> None:
+        """Discard the derived state. Any task may have computed it again since the last step."""
+        if self._trees.is_building(partition):
+            self._trees.mark_dirty(partition)  # A task may be waiting for the tree.
+        else:
+            self._trees.drop(partition)
+        if partition in self._due.queues:
+            self._due.reset(partition)
+        self._inspections.note_partition(partition)
+        self._replica.records.record_loss(partition)
+        self._replica.bucket_sizes.forget(partition)
