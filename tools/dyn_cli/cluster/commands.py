@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dyn_cli.cluster.jobs import job_lines
 from dyn_cli.cluster.waiting import CONDITIONS, wait_for
 from dyn_cli.framework.command import CommandGroup, LazyCommands
 from dyn_cli.framework.options import Settings
@@ -92,19 +93,9 @@ def _text(found: Status) -> Iterator[str | TextTable]:
     if len({node.release for node in found.nodes if node.release}) > 1:
         older = ", ".join(node.name for node in found.nodes if node.release == found.release)
         yield f"of release {found.release}: {older}; upgrade them as well"
-    yield from _job_lines(found)
+    yield from job_lines(found)
     yield from (f"waiting: {reason}" for reason in found.waiting_for)
     yield from (f"warning: {warning}" for warning in found.warnings)
-
-
-def _job_lines(found: Status) -> Iterator[str]:
-    from dynamo_py.diagnosis.words import counted, rate_and_time_left
-
-    for node in found.nodes:
-        for job in node.jobs:
-            estimate = rate_and_time_left(job.per_hour / 3600, job.unit, job.eta_s)
-            left = counted(job.left, job.unit)
-            yield f"running: {job.kind} on {node.name}, {left} to go{estimate}"
 
 
 def _conditions(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, ...]:

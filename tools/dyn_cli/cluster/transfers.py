@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from dyn_cli.cluster.jobs import job_lines
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import ask, with_store_in_trio
 from dyn_cli.framework.options import Settings
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 COPIED = "copied"
 """The state of a transfer whose data has been copied, but whose token has not changed owner yet."""
 POLL_S = 0.5
+POLLS_PER_ESTIMATE = 4
+"""Number of polls after which `--follow` fetches the rates and remaining times again."""
 NONE_RUNNING = "no transfers are running"
 
 
@@ -187,10 +191,15 @@ def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) ->
     """Poll until all committed changes are complete, passing each result to ``show``."""
 
     async def follow(store: Store) -> None:
+        polls, jobs = itertools.count(), list[str]()
+
         async def is_complete() -> bool:
             found = await store.admin.transfers()
             pending = await _pending_transfers(store, found)
-            show(found, pending)
+            lines = [f"waiting: {reason}" for reason in pending]
+            if pending and not settings.is_json and next(polls) % POLLS_PER_ESTIMATE == 0:
+                jobs[:] = job_lines(await store.admin.status())
+            show(found, lines + jobs if pending else [])
             return not pending
 
         await poll_until(is_complete, lambda error: None, poll_s=POLL_S)
@@ -220,10 +229,10 @@ def _lines(found: Transfers, pending: list[str]) -> Iterator[str]:
             f" {each.keys} of {each.keys_total} keys,"
             f" {size(each.bytes)} of {size(each.bytes_total)}, {each.state}"
         )
-    yield from [f"waiting: {reason}" for reason in pending] or [NONE_RUNNING]
+    yield from pending or [NONE_RUNNING]
 
 
 def _progress(found: Transfers, pending: list[str]) -> Iterator[str | TextTable]:
-    yield from (f"waiting: {reason}" for reason in pending)
+    yield from pending
     if found.transfers:
         yield from ("", _table(found))

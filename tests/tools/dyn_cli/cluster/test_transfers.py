@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -163,3 +164,15 @@ def test_follow_on_a_terminal_shows_the_table_again_and_again(cluster, capsys, m
     assert "waiting: n1 has 3 tokens to hand over" in shown
     assert "4.0 KiB of 4.0 KiB" in shown
     assert shown.endswith("no transfers are running\n")
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_follow_shows_the_rate_and_the_time_left(cluster, capsys, monkeypatch, is_terminal):
+    monkeypatch.setattr("dyn_cli.cluster.transfers.is_terminal", lambda stream: is_terminal)
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    job = Mock(kind="transfer", unit="partition", left=30, per_hour=600, eta_s=180)
+    nodes = cluster.answers["status"][0].nodes
+    nodes[0] = msgspec.structs.replace(nodes[0], jobs=[job])
+    cluster.answers["transfers"] = [BUSY, IDLE]
+    assert run(["cluster", "transfers", "--follow"]) == 0
+    assert "10 partitions/min, about 3" in capsys.readouterr().out
