@@ -17,9 +17,11 @@ import errno
 import os
 import random
 import shutil
+import threading
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -42,10 +44,13 @@ from dynamo_py.storage.directory import (
     FORMAT_WITH_FIELDS,
     KEPT_STORES,
     LOCK_FILE,
+    MOVING_STORES,
     NODE_FILE,
     OWNER_LOCK_FILE,
     PEERS_FILE,
     NodeIdentity,
+    format_with_fields,
+    link_moving_store,
     lock_holder,
     prepare_directory,
     read_identity,
@@ -53,7 +58,8 @@ from dynamo_py.storage.directory import (
 )
 from dynamo_py.storage.durable_files import create_private, sync_file
 from dynamo_py.storage.engine import STORE_NAMES, DamagedStore, RowChange, Space
-from dynamo_py.storage.engines.sqlite import SqliteTables
+from dynamo_py.storage.engines.opening import check_installed, open_tables
+from dynamo_py.storage.engines.tables import SortedTables
 from dynamo_py.storage.process_lock import is_locked
 from dynamo_py.storage.salvage.rows import CopiedRows, copy_rows
 from dynamo_py.wire.peer.membership import Table
@@ -68,7 +74,14 @@ _UNKNOWN = NodeIdentity(
     FORMAT_WITH_FIELDS, "", None, NodeConfig(name=FOUNDER_NAME, data_dir="").cluster, 0
 )
 """The starting point for an identity that is lost."""
-_NOT_COPIED = (DATABASE_FILE, NODE_FILE, PEERS_FILE, LOCK_FILE, OWNER_LOCK_FILE, "owner.json")
+_NOT_COPIED = (
+    *STORE_NAMES.values(),
+    NODE_FILE,
+    PEERS_FILE,
+    LOCK_FILE,
+    OWNER_LOCK_FILE,
+    "owner.json",
+)
 """The name prefixes of the files that are rebuilt, or that describe a running process."""
 
 log = get_logger(__name__)
@@ -105,18 +118,21 @@ def salvage(
     """
     store = _store_at(damaged)
     damaged = store.parent
-    identity = _check_directories(damaged, new)
+    identity = _check_directories(store, new)
+    engine = next(each for each, name in STORE_NAMES.items() if store.name.startswith(name))
+    check_installed(engine)
     prepare_directory(new)
-    rows = copy_rows(
-        store, new / DATABASE_FILE, _merged, on_progress, copies_unlisted=copies_unlisted
-    )
-    with closing(SqliteTables(new / DATABASE_FILE)) as tables:
+    new_store = new / STORE_NAMES[engine]
+    rows = _copy_store(store, new_store, on_progress, copies_unlisted)
+    with closing(open_tables(new_store, threading.Lock())[0]) as tables:
         state = tables.get(Space.META, 0, KEY)
         is_new_cluster = state is None and (identity is None or bool(identity.cluster_id))
         identity = identity or _UNKNOWN
+        if identity.engine != engine:
+            identity = replace(identity, format=format_with_fields(engine))
         if state is not None:
             identity = _identity_in(decode_row(state), identity, tables)
-        result = Salvaged(rows, tables.stats().records, is_new_cluster)
+        result = Salvaged(rows, tables.total(Space.RECORDS)[0], is_new_cluster)
         if is_new_cluster:
             identity = _found_cluster(tables, identity, new, random_)
         elif not result.is_complete:
@@ -131,10 +147,24 @@ def salvage(
     if is_locked(damaged / LOCK_FILE):
         raise WrongState(f"a node has started on {damaged} meanwhile: stop it, and empty {new}")
     write_identity(new, identity)
-    for path in (new / DATABASE_FILE, new / NODE_FILE):
+    for path in (*new_store.glob("*"), *new.glob(f"{new_store.name}*"), new / NODE_FILE):
         _keep_owner(path, (store if store.exists() else damaged).stat())
     _keep_owner(new, damaged.stat())
     return result
+
+
+def _copy_store(
+    store: Path, new: Path, on_progress: Callable[[float], None], copies_unlisted: bool
+) -> CopiedRows:
+    with ExitStack() as stack:
+        if store.match(MOVING_STORES):
+            links = stack.enter_context(TemporaryDirectory(dir=new.parent))
+            store = link_moving_store(store, Path(links))
+        if new.name == DATABASE_FILE:
+            return copy_rows(store, new, _merged, on_progress, copies_unlisted=copies_unlisted)
+        from dynamo_py.storage.salvage.rocksdb import copy_rocksdb_rows
+
+        return copy_rocksdb_rows(store, new, on_progress, copies_unlisted=copies_unlisted)
 
 
 def _copy_file(source: Path, target: Path) -> None:
@@ -164,24 +194,23 @@ def _keep_owner(path: Path, original: os.stat_result) -> None:
 
 def _store_at(path: Path) -> Path:
     """Return the main file of the store that the user has named."""
-    rocks = STORE_NAMES["rocksdb"] + "*"
-    if path.match(rocks) or any(path.glob(rocks)):
-        raise WrongState(
-            f"{path} uses the engine rocksdb, and only SQLite files can be salvaged: keep the"
-            " files. If the other replicas are intact, refill the node from an empty directory."
-            " Otherwise, restore a backup"
-        )
-    if path.is_file() and (path.name == DATABASE_FILE or path.match(KEPT_STORES)):
+    names = STORE_NAMES.values()
+    if path.exists() and any(map(path.match, (*names, KEPT_STORES, MOVING_STORES))):
         return path
-    if kept := max(path.glob(KEPT_STORES), default=None):
+    # If the main file is lost, the names of the other files still show the engine.
+    current = path / next((name for name in names if any(path.glob(f"{name}*"))), DATABASE_FILE)
+    aside = sorted([*path.glob(KEPT_STORES), *path.glob(MOVING_STORES)])
+    if aside and aside[-1].match(MOVING_STORES) and not current.exists():
+        current = aside.pop()
+    if aside:
         raise WrongState(
-            f"{path} has several stores: name {kept}, which was set aside because of damage, or"
-            f" {path / DATABASE_FILE}, which has replaced it"
+            f"{path} has several stores: name {aside[-1]}, which was set aside because of damage,"
+            f" or {current}, which has replaced it"
         )
-    return path / DATABASE_FILE
+    return current
 
 
-def _identity_in(state: Table, stated: NodeIdentity, tables: SqliteTables) -> NodeIdentity:
+def _identity_in(state: Table, stated: NodeIdentity, tables: SortedTables) -> NodeIdentity:
     """Correct an identity with the cluster state, which has a checksum."""
     node_id = stated.node_id
     if node_id not in (each.node.hex() for each in state.members):
@@ -197,13 +226,13 @@ def _identity_in(state: Table, stated: NodeIdentity, tables: SqliteTables) -> No
     return replace(stated, node_id=node_id, cluster_id=cluster_id, cluster_name=state.cluster)
 
 
-def _check_directories(damaged: Path, new: Path) -> NodeIdentity | None:
-    """Return the identity in ``damaged``, or None if it is lost."""
-    identity = None
+def _check_directories(store: Path, new: Path) -> NodeIdentity | None:
+    """Return the identity beside ``store``, or None if it is lost."""
+    damaged, identity = store.parent, None
     with suppress(DamagedStore):
         identity = read_identity(damaged)
-    if identity is None and not (damaged / DATABASE_FILE).exists():
-        raise WrongState(f"{damaged} is not a data directory: it has no {DATABASE_FILE}")
+    if identity is None and not store.exists():
+        raise WrongState(f"{damaged} is not a data directory: it has no {store.name}")
     if is_locked(damaged / LOCK_FILE):
         holder = lock_holder(damaged / LOCK_FILE)
         raise WrongState(f"{damaged} is in use by process {holder}: stop that process first")
@@ -219,7 +248,7 @@ def _merged(first: bytes, second: bytes) -> bytes:
 
 
 def _found_cluster(
-    tables: SqliteTables, identity: NodeIdentity, directory: Path, random_: random.Random
+    tables: SortedTables, identity: NodeIdentity, directory: Path, random_: random.Random
 ) -> NodeIdentity:
     """Store the state of a new cluster, and return the identity of its only node."""
     config = NodeConfig(name=FOUNDER_NAME, data_dir=str(directory), cluster=identity.cluster_name)
@@ -231,7 +260,7 @@ def _found_cluster(
     return replace(identity, node_id=node_id.hex(), cluster_id=table.cluster_id.hex())
 
 
-def _partition_count(tables: SqliteTables, default: int) -> int:
+def _partition_count(tables: SortedTables, default: int) -> int:
     """Return a number of partitions for which each record is in its key's partition."""
     counts = PARTITION_COUNTS
     for partition, key in tables.keys(Space.RECORDS):

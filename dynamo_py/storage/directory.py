@@ -67,6 +67,8 @@ _ASIDE = ".damaged-"
 _MOVING, _UNCHECKED, _CHECKED = ".moving", ".unchecked", ".checked"
 KEPT_STORES = f"store.*{_ASIDE}*Z"
 """The pattern of the stores that were set aside. It matches the main file, renamed last."""
+MOVING_STORES = KEPT_STORES + _MOVING
+"""The pattern of the main file while a store is being set aside."""
 
 _NOT_FOREIGN = frozenset({LOCK_FILE, OWNER_LOCK_FILE, NODE_FILE + TEMPORARY_SUFFIX, "lost+found"})
 """Files that a directory may contain before it has a ``node.json``. ``lost+found`` is allowed
@@ -206,7 +208,7 @@ class DataDirectory:
     @property
     def has_fields(self) -> bool:
         """Whether the store may hold records with named fields."""
-        return self._identity.format == _FORMATS[self._identity.engine][1]
+        return self._identity.format == format_with_fields(self._identity.engine)
 
     def allow_fields(self) -> None:
         """Durably record in ``node.json`` that the store may hold records with named fields.
@@ -215,7 +217,7 @@ class DataDirectory:
         cannot be written.
         """
         if not self.has_fields:
-            _, with_fields = _FORMATS[self._identity.engine]
+            with_fields = format_with_fields(self._identity.engine)
             upgraded = msgspec.structs.replace(self._identity, format=with_fields)
             write_identity(self.path, upgraded, self._files)
             self._identity = upgraded
@@ -274,14 +276,11 @@ class DataDirectory:
 
     def resume_setting_aside(self) -> None:
         """Finish an interrupted `set_store_aside`."""
-        for name in fnmatch.filter(self._names(), KEPT_STORES + _MOVING):
+        for name in fnmatch.filter(self._names(), MOVING_STORES):
             self._finish_move(name.removesuffix(_MOVING))
 
     def _finish_move(self, aside: str) -> None:
-        names, store = self._names(), self.database_path.name
-        if store not in names:  # Otherwise, an earlier release has created a new store since.
-            own = [n for n in names if n.startswith(store) and not n.startswith(store + _ASIDE)]
-            self._rename_existing({name: aside + name.removeprefix(store) for name in own})
+        self._rename_existing(_left_behind(self._names(), aside))
         self._rename_existing({aside + _MOVING: aside})  # Last, because it needs its logs.
 
     def _rename_existing(self, new_names: dict[str, str]) -> None:
@@ -335,6 +334,29 @@ class DataDirectory:
         self.close()
 
 
+def _left_behind(names: list[str], aside: str) -> dict[str, str]:
+    """Return the old and new names of the files that have yet to follow a moving main file."""
+    store = aside.partition(_ASIDE)[0]
+    if store in names:  # An earlier release has created a new store since.
+        return {}
+    own = [n for n in names if n.startswith(store) and not n.startswith(store + _ASIDE)]
+    return {name: aside + name.removeprefix(store) for name in own}
+
+
+def link_moving_store(moving: Path, directory: Path) -> Path:
+    """Link a moving store's files into a directory under their final names. Return the main one."""
+    names, aside = SYSTEM_FILES.names(moving.parent), moving.name.removesuffix(_MOVING)
+    moved = {name: name for name in names if name.startswith(aside)}
+    for name, final in (moved | _left_behind(names, aside) | {moving.name: aside}).items():
+        (directory / final).symlink_to(moving.with_name(name).absolute())
+    return directory / aside
+
+
+def format_with_fields(engine: str) -> int:
+    """Return the format of an engine's directory that may hold records with named fields."""
+    return _FORMATS[engine][1]
+
+
 def _aside_name(store: str, time_s: int) -> str:
     return f"{store}{_ASIDE}{datetime.fromtimestamp(time_s, UTC):%Y%m%dT%H%M%SZ}"
 
@@ -375,13 +397,8 @@ def _refuse_foreign_files(directory: Path, files: Files) -> None:
             f"the directory {directory} cannot be read ({error.strerror})"
         ) from error
     foreign = sorted(names - _NOT_FOREIGN)
-    if DATABASE_FILE in names and NODE_FILE not in names:
+    if names.intersection(STORE_NAMES.values()) and NODE_FILE not in names:
         refuse_lost_identity(directory)
-    if STORE_NAMES["rocksdb"] in names and NODE_FILE not in names:
-        raise WrongState(
-            f"{directory} has a RocksDB store but no {NODE_FILE}: refill the node from an empty"
-            " directory, or restore a backup"
-        )
     if foreign and NODE_FILE not in names:
         raise WrongState(
             f"{directory} is not a data directory and not empty (it holds {foreign[0]!r}):"
@@ -392,7 +409,7 @@ def _refuse_foreign_files(directory: Path, files: Files) -> None:
 def refuse_lost_identity(directory: Path) -> NoReturn:
     """Raise `WrongState`, with damage as its cause, for a store without a ``node.json``."""
     raise WrongState(
-        f"{directory} has a {DATABASE_FILE} but no {NODE_FILE}. If it is a data directory,"
+        f"{directory} has a store but no {NODE_FILE}. If it is a data directory,"
         f" `dyn-cli salvage {directory} NEW_DIR` creates that file again"
     ) from DamagedStore(f"{NODE_FILE} is missing")
 

@@ -220,19 +220,18 @@ def _has_peers(directory: DataDirectory, config: NodeConfig) -> bool:
 
 def _replaced_before(error: DamagedStore, directory: DataDirectory, kept: str) -> DamagedStore:
     command = f"dyn-cli salvage {directory.database_path} NEW_DIR"
-    salvage = f". To keep the intact rows instead, run `{command}`"
     return DamagedStore(
         f"{error.message}. The node has replaced its store before; to allow it again, move"
-        f" {directory.path / kept}* elsewhere{salvage * (directory.identity.engine == 'sqlite')}"
+        f" {directory.path / kept}* elsewhere. To keep the intact rows instead, run `{command}`"
     )
 
 
 def _with_advice(problem: str, config: NodeConfig) -> DamagedStore:
-    salvage = f", or copy the intact rows with `dyn-cli salvage {config.data_dir} NEW_DIR`"
     return DamagedStore(
         f"{problem}. If the cluster has other nodes, start this one with the peer address of one of"
         " them as seed: it is filled again, and the damaged files are kept. If it has none, restore"
-        f" a backup into an empty directory{salvage * (config.engine == 'sqlite')}"
+        " a backup into an empty directory, or copy the intact rows with"
+        f" `dyn-cli salvage {config.data_dir} NEW_DIR`"
     )
 
 

@@ -30,6 +30,7 @@ TOPS = {"dynamo_py", "dyn_cli", "pytest_dynamo_py", "shopping_cart", "dynamo_py.
 PACKAGES = ("dynamo_py", "ring", "gossip", "dyn_cli", "shopping_cart")
 OPTIONAL_DEPENDENCIES = {
     "dynamo_py.storage.engines.rocksdb": "rocksdict",
+    "dynamo_py.storage.salvage.rocksdb": "rocksdict",
     "dynamo_py.opentelemetry": "opentelemetry-distro",
     "dyn_cli.files.parquet.cells": "pyarrow",
     "dynamo_py.analysis.cells": "pyarrow",

@@ -14,7 +14,7 @@ from dynamo_py.embedded.sharing.guest import open_as_guest
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.node.salvage import salvage
-from dynamo_py.storage.engine import DamagedStore
+from dynamo_py.storage.engine import STORE_NAMES, DamagedStore, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.node_storage import open_storage
 from dynamo_py.sync import open_node
@@ -46,15 +46,12 @@ def test_no_other_way_of_opening_takes_rocksdb_for_an_empty_store(tmp_path: Path
             pass
     with pytest.raises(WrongState, match="engine rocksdb"):
         open_as_guest(path, 5)
-    for named in (path, path / "store.rocksdb"):
-        with pytest.raises(WrongState, match="engine rocksdb"):
-            salvage(named, tmp_path / "new", random.Random(1), print)
     identity = path / "node.json"
     identity.write_text(identity.read_text().replace('"format": 3', '"format": 1'))
     with pytest.raises(DamagedStore, match="does not fit"), opened(path, "sqlite"):
         pass
     identity.unlink()
-    with pytest.raises(WrongState, match="RocksDB store"), opened(path, "sqlite"):
+    with pytest.raises(WrongState, match="dyn-cli salvage"), opened(path, "sqlite"):
         pass
     assert not any(tmp_path.rglob("store.sqlite3*"))
 
@@ -97,3 +94,23 @@ async def test_a_node_changes_its_engine_and_replaces_a_damaged_store(make_clust
     await cluster.stop("n3")
     with closing(LoggedEngine(path)) as engine:
         assert engine.stats().records == 60
+
+
+@pytest.mark.parametrize("engine", STORE_NAMES)
+@pytest.mark.parametrize("renames", [0, 1, 2, 99])
+def test_a_store_is_salvaged_at_any_step_of_being_set_aside(tmp_path: Path, engine, renames):
+    with opened(old := tmp_path / "old", engine) as storage:
+        storage.engine.apply([RowChange(Space.RECORDS, 1, b"in the tables", b"v")])
+        storage.engine._move_all()
+        storage.engine.apply([RowChange(Space.RECORDS, 1, b"in the log", b"v")])
+    name = STORE_NAMES[engine]
+    files = sorted(old.glob(f"{name}*"))
+    for at, file in enumerate(files[:renames]):
+        suffix = file.name.removeprefix(name) or ".moving"
+        files[at] = file.rename(old / f"{name}.damaged-20261229T101500Z{suffix}")
+    for named, new in ((old, tmp_path / "a"), (files[0], tmp_path / "b")):
+        assert salvage(named, new, random.Random(1), print).rows.is_complete
+        with opened(new, engine) as storage:
+            assert storage.engine.stats().records == 2
+        (old / "node.json").unlink(missing_ok=True)
+    assert set(old.glob("store*")) == set(files)

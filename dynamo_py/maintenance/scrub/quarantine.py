@@ -25,7 +25,6 @@ from dynamo_py.maintenance.scrub.other_replicas import OtherReplicas, ask_others
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Offload
-from dynamo_py.storage.engine import STORE_NAMES
 from dynamo_py.storage.node_storage import NodeStorage
 
 CHECK_S = 1.0
@@ -36,8 +35,6 @@ log = get_logger(__name__)
 
 def salvage_advice(kept: str) -> str:
     """Return the steps that bring back the records of the store ``kept``, which was set aside."""
-    if kept.startswith(STORE_NAMES["rocksdb"]):
-        return f"keep {kept}*, which cannot be salvaged, and restore the lost keys from a backup"
     return f"stop the node, run `dyn-cli salvage DATA_DIR/{kept} NEW_DIR`, and start it on NEW_DIR"
 
 

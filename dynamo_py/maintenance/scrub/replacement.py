@@ -146,8 +146,7 @@ class StoreReplacement:
             elif not (is_enough and others.have_every_write(partition)):
                 raise WrongState(
                     f"{others.why_stuck(partition)}. If that lasts, stop this node, run"
-                    " `dyn-cli salvage DATA_DIR NEW_DIR`, and start it on NEW_DIR. With RocksDB,"
-                    " restore a backup into a new cluster instead"
+                    " `dyn-cli salvage DATA_DIR NEW_DIR`, and start it on NEW_DIR"
                 )
         if pending:
             raise WrongState(pending)

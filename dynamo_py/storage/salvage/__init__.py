@@ -1,1 +1,1 @@
-"""Copies the intact rows out of a damaged store, without opening it with SQLite."""
+"""Copies the intact rows out of a damaged store, without changing its files."""

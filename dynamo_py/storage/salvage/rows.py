@@ -62,8 +62,8 @@ class CopiedRows(NamedTuple):
     lost_batches: int
     differs: bool
     """Whether the rows do not match the recorded sums, or some row was found in two versions."""
-    broken_lists: int
-    """The number of pages whose list of rows is broken."""
+    doubts: int
+    """The number of places in which ``copies_unlisted`` may find more records."""
 
     @property
     def is_complete(self) -> bool:
@@ -228,26 +228,39 @@ class _Copier:
 
     def _replay_log(self, damaged: Path, new: Path) -> tuple[int, int]:
         """Return the numbers of applied and of lost batches."""
-        # Recovery changes the files of the log, so it needs its own copy.
-        for path in segment_paths(damaged):
-            _copy_readable(path, new.with_name(new.name + path.name.removeprefix(damaged.name)))
-        with closing(CommitLog(new, is_synced=False)) as log:
-            before_log = max(0, log.first_sequence() - 1)
-            doubled, _ = self._totals.get(BATCHES, (2 * before_log, 0))
-            stored = max(0, doubled // 2)
-            if self._has_sums() and self._checked_sequence is not None:
-                stored = self._checked_sequence
-            marks = self._totals.get(BATCHES), self._sums.get((NO_SPACE, LOST_BATCHES))
-            closed_at = min((mark[1] for mark in marks if mark), default=0)
-            sequence, batches = max(stored, before_log), 0
-            skipped = sequence - stored
-            for batch in log.recover(sequence, closed_at):
-                self._write(list(last_changes(batch.changes).values()))
-                sequence, batches = batch.sequence, batches + 1
+        stored = max(0, self._totals[BATCHES].rows // 2) if BATCHES in self._totals else None
+        if self._has_sums() and self._checked_sequence is not None:
+            stored = self._checked_sequence
+        marks = self._totals.get(BATCHES), self._sums.get((NO_SPACE, LOST_BATCHES))
+        closed_at = min((mark[1] for mark in marks if mark), default=0)
+        sequence, batches, lost = replay_log(damaged, new, self._write, stored, closed_at)
         self._tables.sync(sequence)
-        for path in segment_paths(new):
-            path.unlink()
-        return batches, skipped + log.lost_batches
+        return batches, lost
+
+
+def replay_log(
+    damaged: Path,
+    new: Path,
+    write: Callable[[Sequence[RowChange]], None],
+    stored: int | None,
+    closed_at: int,
+) -> tuple[int, int, int]:
+    """Write the intact batches after number ``stored``, or all of them if that number is lost.
+
+    Return the number of the last batch, and the counts of applied and of lost batches.
+    """
+    # Recovery changes the files of the log, so it needs its own copy.
+    for path in segment_paths(damaged):
+        copy_readable(path, new.with_name(new.name + path.name.removeprefix(damaged.name)))
+    with closing(CommitLog(new, is_synced=False)) as log:
+        sequence, batches = max(stored or 0, log.first_sequence() - 1), 0
+        skipped = 0 if stored is None else sequence - stored
+        for batch in log.recover(sequence, closed_at):
+            write(list(last_changes(batch.changes).values()))
+            sequence, batches = batch.sequence, batches + 1
+    for path in segment_paths(new):
+        path.unlink()
+    return sequence, batches, skipped + log.lost_batches
 
 
 def _verified(partition: int, key: bytes, value: bytes, stored_sum: int) -> RowChange | None:
@@ -258,7 +271,8 @@ def _verified(partition: int, key: bytes, value: bytes, stored_sum: int) -> RowC
     return None
 
 
-def _copy_readable(source: Path, target: Path) -> None:
+def copy_readable(source: Path, target: Path) -> None:
+    """Copy a file, with zeros in place of its bad sectors."""
     create_private(target)
     with source.open("rb") as file:
         target.write_bytes(read_sectors(file.fileno(), 0, os.fstat(file.fileno()).st_size))

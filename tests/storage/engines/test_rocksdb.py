@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import shutil
@@ -15,7 +16,6 @@ from unittest.mock import Mock
 import pytest
 
 from dynamo_py.errors import Damaged, StorageError
-from dynamo_py.maintenance.scrub.quarantine import salvage_advice
 from dynamo_py.storage.engine import ALL_KEYS, DamagedStore, KeyRange, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
@@ -226,8 +226,27 @@ def test_a_bad_sector_counts_as_damage(engine: LoggedEngine, path: Path):
         engine.get(RECORDS, 1, b"0200")
 
 
-def test_a_store_that_was_set_aside_gets_no_advice_to_salvage_it():
-    assert "dyn-cli salvage" not in salvage_advice("store.rocksdb.damaged-20261220T101500Z")
+@pytest.mark.parametrize("code", [errno.EDQUOT, errno.EFBIG])
+def test_writes_resume_after_a_quota_has_ended(engine: LoggedEngine, code: int):
+    database = engine._tables.database
+    database._db = Stuck(database._db, f"IO error: While appending to file: {os.strerror(code)}")
+    with pytest.raises(StorageError):
+        store(engine, ROWS, partition=2)
+    engine._move_all()
+    engine._check()
+
+
+class Stuck:
+    """An instance of RocksDB after a failed write, whose error it repeats."""
+
+    def __init__(self, instance, error: str) -> None:
+        self._instance, self._error = instance, error
+
+    def __getattr__(self, name: str):
+        return getattr(self._instance, name)
+
+    def write(self, batch, options) -> None:
+        raise OSError(self._error)
 
 
 def test_the_space_of_deleted_values_comes_back(engine: LoggedEngine, path: Path):

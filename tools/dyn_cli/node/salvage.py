@@ -26,7 +26,7 @@ _NOUNS = {Space.RECORDS: "records", Space.HINTS: "hints", Space.META: "metadata 
 @click.option(
     "--unlisted",
     is_flag=True,
-    help="Also copy records that a damaged page no longer lists. They may be old or deleted.",
+    help="Also copy records for which the damage hides whether they are outdated or deleted.",
 )
 def salvage(settings: Settings, damaged_dir: Path, new_dir: Path, unlisted: bool) -> Answer:
     """Copy the intact rows of a damaged store into a new directory.
@@ -42,8 +42,8 @@ def salvage(settings: Settings, damaged_dir: Path, new_dir: Path, unlisted: bool
             copies_unlisted=unlisted,
         )
     rows = result.rows
-    if rows.broken_lists and not (unlisted or result.is_complete):
-        note("a page has lost its list of rows: --unlisted may find more records, also old ones")
+    if rows.doubts and not (unlisted or result.is_complete):
+        note("--unlisted may find more records, but they may be outdated or deleted")
     document = {
         "is_complete": result.is_complete,
         "tables": {

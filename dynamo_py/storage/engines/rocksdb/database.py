@@ -19,11 +19,12 @@ import errno
 import os
 import threading
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from struct import Struct
+from typing import Literal
 
 import rocksdict
 
@@ -88,6 +89,12 @@ def _lacks_descriptors(error_text: str) -> bool:
     return any(os.strerror(code) in error_text for code in (errno.EMFILE, errno.ENFILE))
 
 
+def _needs_reopening(error_text: str) -> bool:
+    """Return whether a write has hit a limit. RocksDB resumes by itself only after ENOSPC."""
+    limits = errno.EMFILE, errno.ENFILE, errno.EDQUOT, errno.EFBIG
+    return any(os.strerror(code) in error_text for code in limits)
+
+
 def _load_file(path: str) -> None:
     """Read a file into the page cache, unless a compaction has removed it."""
     piece = bytearray(1024 * 1024)
@@ -96,15 +103,28 @@ def _load_file(path: str) -> None:
             pass
 
 
+def synced_path(path: Path) -> Path:
+    """Return the file with the number of a database's last synced write."""
+    return path.with_name(f"{path.name}-synced")
+
+
 class RocksDatabase:
     """A database in the directory ``path``, which is created if it has never existed.
 
     The constructor raises `DamagedStore`, and changes no file, if synced writes are missing.
+    ``check`` can reject a database before it becomes writable, which deletes unlisted files.
+    The mode ``rebuild`` is like ``read``, but first replaces the manifest with a list of the intact
+    files. That can bring back outdated rows, so use it only on a copy.
     """
 
-    def __init__(self, path: Path) -> None:
-        self.path = path.absolute()
-        self._synced_path = self.path.with_name(f"{path.name}-synced")
+    def __init__(
+        self,
+        path: Path,
+        mode: Literal["write", "read", "rebuild"] = "write",
+        check: Callable[[RocksDatabase], None] | None = None,
+    ) -> None:
+        self.path, self._mode = path.absolute(), mode
+        self._synced_path = synced_path(self.path)
         self._cache = rocksdict.Cache(BLOCK_CACHE_BYTES)
         self._without_waiting = rocksdict.WriteOptions()
         self._without_waiting.no_slowdown = True
@@ -115,20 +135,38 @@ class RocksDatabase:
         self._must_reopen = False
         with self._translating(is_open=False):
             self.path.mkdir(mode=0o700, exist_ok=True)
-            if (synced := self._last_synced()) or any(self.path.glob("*.sst")):
-                self._options.create_if_missing(False)
-                found = self._open(rocksdict.AccessType.read_only(False)).latest_sequence_number()
-                if found < synced:
-                    raise DamagedStore(f"{path} is damaged: check its disk (writes are missing)")
+            if mode == "rebuild":
+                self._synced_path.unlink(missing_ok=True)
+                (self.path / "MANIFEST-000000").touch()  # RocksDB rejects an empty directory.
+                rocksdict.Rdict.repair(str(self.path), self._options)
+            if mode != "write":
+                self._db = self._open_checked()
+                return
+            if self._last_synced() or any(self.path.glob("*.sst")):
+                self._db = self._open_checked()
+                try:
+                    if check is not None:
+                        check(self)
+                finally:
+                    del self._db
             sync_directory(self.path.parent)
             self._db = self._open(rocksdict.AccessType.read_write())
+
+    def _open_checked(self) -> rocksdict.Rdict:
+        """Open the database for reading, and check that it has all synced writes."""
+        self._options.create_if_missing(False)
+        reader = self._open(rocksdict.AccessType.read_only(False))
+        if reader.latest_sequence_number() < self._last_synced():
+            del reader  # In a traceback, it would keep the files open.
+            raise DamagedStore(f"{self.path} is damaged: check its disk (writes are missing)")
+        return reader
 
     def _open(self, access: rocksdict.AccessType) -> rocksdict.Rdict:
         # Without the families, rocksdict would take the settings from the files, with a new cache.
         return rocksdict.Rdict(str(self.path), self._options, {"default": self._options}, access)
 
     def _reopen(self) -> None:
-        """Open the database again, because RocksDB never retries a file that it could not open.
+        """Open the database again, because RocksDB rejects all writes after a failed write.
 
         A read-only instance serves reads until this succeeds. An instance closes with its last
         reference, so a running read is safe, but may make this attempt fail.
@@ -210,6 +248,17 @@ class RocksDatabase:
                 return
             keys = keys.after(rows[-1][0])
 
+    def rows_until_damage(self, keys: KeyRange) -> Iterator[tuple[bytes, bytes]]:
+        """Like `rows`, but yield every row before a damaged block, and only then raise."""
+        last = b""
+        with suppress(DamagedStore):
+            for last, value in self.rows(keys):
+                yield last, value
+            return
+        while rows := self.page(keys.after(last), 1)[0]:
+            yield rows[0]
+            last = rows[0][0]
+
     def read_ahead(self, keys: KeyRange) -> None:
         """Load the files in which a range starts into the page cache, without holding the GIL."""
         first = keys.high if keys.is_reversed else keys.low
@@ -254,7 +303,7 @@ class RocksDatabase:
                     self._db.write(batch, self._without_waiting)
                 except Exception as error:
                     if not str(error).startswith("Result incomplete"):
-                        self._must_reopen = _lacks_descriptors(str(error))
+                        self._must_reopen = _needs_reopening(str(error))
                         raise self._translated(error) from error
                 else:
                     yield
@@ -320,8 +369,10 @@ class RocksDatabase:
         is_passing = _lacks_descriptors(text) or "Permission denied" in text
         is_bad_sector = "While pread" in text and os.strerror(errno.EIO) in text
         is_damage = is_bad_sector or text.startswith("Corruption") or "No such file" in text
+        # In a footer or a manifest, damage can also look like an unknown version or setting.
+        is_damage |= self._mode == "read" and not text.startswith("IO error")
         if is_damage and not is_passing:
-            if is_open:
+            if is_open and self._mode == "write":
                 return marked_damage(path, text)
             return DamagedStore(f"{path} is damaged: check its disk ({text})")
         if "While fsync" in text or "While fdatasync" in text:

@@ -4,8 +4,9 @@
     space, partition                  empty; stops a backward scan from stepping over deleted rows
     space, partition, key             CRC-32, length, and the value unless it is large
     0x80, space, partition, key, n    the piece of a large value at offset n
+    0xFC                              the total of the checksums in all `PartSums`
     0xFD, space, partition            `PartSums`
-    0xFE                              `_Head`
+    0xFE                              `TablesHead`
 
 A space takes one byte, and a partition eight, offset so that negative partitions come first. The
 CRC-32 is the same as in SQLite. To keep the sums exact, a write looks up the rows that it replaces.
@@ -62,9 +63,9 @@ SPARE_BYTES_MAX = 1024 * 1024 * 1024
 FREED_BYTES_MIN = 1024 * 1024
 """Minimum amount of deleted data that is worth a compaction of all files."""
 
-_LARGE, _SUMS, _HEAD = b"\x80", b"\xfd", b"\xfe"
-_PART, _PARTITION_OFFSET = Struct(">BQ"), 2**63
-_ROW, _SUMS_ROW, _HEAD_ROW = Struct(">II"), Struct(">qqqqB"), Struct(">Bqq")
+LARGE, TOTAL, SUMS, HEAD = b"\x80", b"\xfc", b"\xfd", b"\xfe"
+PART, _PARTITION_OFFSET = Struct(">BQ"), 2**63
+ROW, SUMS_ROW, HEAD_ROW = Struct(">II"), Struct(">qqqqB"), Struct(">Bqq")
 _part_of = attrgetter("space", "partition")
 
 
@@ -83,29 +84,62 @@ class PartSums(NamedTuple):
         return PartSums(*totals, self.scrubbed_ms, self.verdict)
 
 
-class _Head(NamedTuple):
+class TablesHead(NamedTuple):
+    """The format of the tables, and their batch numbers (see `SortedTables`)."""
+
     format: int = FORMAT_VERSION
     sequence: int = 0
     closed_at: int = 0
 
 
 def _prefix(space: int, partition: int) -> bytes:
-    return _PART.pack(space, partition + _PARTITION_OFFSET)
+    return PART.pack(space, partition + _PARTITION_OFFSET)
 
 
-def _part_at(stored_key: bytes) -> StorePart:
-    space, number = _PART.unpack_from(stored_key)
+def part_at(stored_key: bytes) -> StorePart:
+    """Return the part to which a key of the database belongs."""
+    space, number = PART.unpack_from(stored_key)
     return StorePart(space, number - _PARTITION_OFFSET)
 
 
-def _pieces(stored_key: bytes, length: int) -> dict[bytes, int]:
+def pieces_of(stored_key: bytes, length: int) -> dict[bytes, int]:
     """Return the key and the offset of each piece of a large value."""
-    return {_LARGE + stored_key + at.to_bytes(4): at for at in range(0, length, PIECE_BYTES)}
+    return {LARGE + stored_key + at.to_bytes(4): at for at in range(0, length, PIECE_BYTES)}
 
 
 def _stored_range(space: int, partition: int, keys: KeyRange) -> KeyRange:
     prefix = _prefix(space, partition)
     return KeyRange(prefix + (keys.low or b"\0"), prefix + keys.high, keys.is_reversed)
+
+
+def decode_head(row: bytes | None, path: Path) -> TablesHead:
+    """Decode the row at `HEAD`. Raises `StorageError` if the store has an unknown format."""
+    if row and row[0] != FORMAT_VERSION:
+        raise StorageError(
+            f"{path} has format {row[0]}, and this program reads format {FORMAT_VERSION}"
+        )
+    return TablesHead(*HEAD_ROW.unpack(row)) if row else TablesHead()
+
+
+def stored_sums(database: RocksDatabase) -> dict[StorePart, PartSums]:
+    """Read the sums of all parts."""
+    rows = database.rows(with_prefix(SUMS))
+    return {part_at(key[1:]): PartSums(*SUMS_ROW.unpack(row)) for key, row in rows}
+
+
+def lacks_file(database: RocksDatabase, sums: Mapping[StorePart, PartSums]) -> bool:
+    """Return whether some of the stored ``sums`` are older than the last write.
+
+    If the manifest loses its end, RocksDB omits the newest file, but still replays its log. That
+    file's rows vanish together with their sums, so every write also stores the total of all sums.
+    """
+    return database.get(TOTAL) not in (None, b"%d" % sum(each.checksums for each in sums.values()))
+
+
+def _check_files(database: RocksDatabase) -> None:
+    decode_head(database.get(HEAD), database.path)
+    if lacks_file(database, stored_sums(database)):
+        raise DamagedStore(f"{database.path} is damaged: check its disk (a file is not listed)")
 
 
 class RocksTables:
@@ -120,31 +154,24 @@ class RocksTables:
         self.sums: dict[StorePart, PartSums] = {}
         """The sums of each part that has ever had a row. Only the writing thread may list them."""
         self._totals = dict.fromkeys(Space, (0, 0))
+        self._checksums = 0
+        """The value of the row at `TOTAL`."""
         self._peak_bytes = 0
         """The highest size of all rows since the last compaction of all files."""
         with ExitStack() as opened:
-            self.database = RocksDatabase(path)
+            self.database = RocksDatabase(path, check=_check_files)
             opened.callback(self.database.close)
-            head = self.database.get(_HEAD) or _HEAD_ROW.pack(*_Head())
-            if head[0] != FORMAT_VERSION:
-                raise StorageError(
-                    f"{path} has format {head[0]}, and this program reads format {FORMAT_VERSION}"
-                )
-            self._head = _Head(*_HEAD_ROW.unpack(head))
-            self._count(self._stored_sums())
+            self._head = decode_head(self.database.get(HEAD), path)
+            self._count(stored_sums(self.database))
             if damage_marker(path).exists():
                 with suppress(DamagedStore) if opens_malformed else nullcontext():
                     self.database.verify()
                     damage_marker(path).unlink()  # The files have been repaired.
             opened.pop_all()
 
-    def _stored_sums(self) -> dict[StorePart, PartSums]:
-        rows = self.database.rows(with_prefix(_SUMS))
-        return {_part_at(key[1:]): PartSums(*_SUMS_ROW.unpack(row)) for key, row in rows}
-
     def verify_sums(self) -> None:
         """Raise `DamagedStore` unless the files have the sums that were written."""
-        if self._stored_sums() != self.sums:
+        if stored_sums(self.database) != self.sums:
             raise marked_damage(self.database.path, "its sums have changed")
 
     @property
@@ -179,12 +206,12 @@ class RocksTables:
 
     def _value_in(self, row: bytes, space: Space, partition: int, key: bytes) -> bytes | None:
         """Return a row's value, or None if it fails its checksum."""
-        stored_sum, length = _ROW.unpack_from(row)
+        stored_sum, length = ROW.unpack_from(row)
         if length > INLINE_BYTES_MAX:
-            pieces = map(self.database.get, _pieces(_prefix(space, partition) + key, length))
+            pieces = map(self.database.get, pieces_of(_prefix(space, partition) + key, length))
             value = b"".join(filter(None, pieces))
         else:
-            value = row[_ROW.size :]
+            value = row[ROW.size :]
         return value if checksum(space, partition, key, value) == stored_sum else None
 
     def get_records(self, addresses: Sequence[KeyAddress], *, is_for_write: bool) -> FoundRecords:
@@ -206,8 +233,8 @@ class RocksTables:
         for address, key, row in zip(addresses, keys, self.database.get_many(keys), strict=True):
             if row is None:
                 continue
-            if (length := _ROW.unpack_from(row)[1]) > INLINE_BYTES_MAX:
-                pieces = [*_pieces(key, length)]
+            if (length := ROW.unpack_from(row)[1]) > INLINE_BYTES_MAX:
+                pieces = [*pieces_of(key, length)]
                 for first in range(0, len(pieces), FETCHED_PIECES):
                     self.database.get_many(pieces[first : first + FETCHED_PIECES])
             elif (value := self._value_in(row, Space.RECORDS, *address)) is not None:
@@ -240,12 +267,12 @@ class RocksTables:
         with self._lock:
             stored, is_cut = self.database.page(_stored_range(space, partition, keys), limit)
             for stored_key, row in stored:
-                key = stored_key[_PART.size :]
+                key = stored_key[PART.size :]
                 if (value := self._value_in(row, space, partition, key)) is None:
                     damaged.append(key)
                 else:
                     rows.append((key, value))
-                stored_sum, length = _ROW.unpack_from(row)
+                stored_sum, length = ROW.unpack_from(row)
                 checksums += stored_sum
                 size_bytes += length
                 if size_bytes >= SCAN_BYTES_MAX:
@@ -257,16 +284,16 @@ class RocksTables:
 
     def value_bytes(self, space: Space, partition: int, key: bytes) -> int | None:
         row = self.database.get(_prefix(space, partition) + key)
-        return None if row is None else _ROW.unpack_from(row)[1]
+        return None if row is None else ROW.unpack_from(row)[1]
 
     def stored_checksum(self, space: Space, partition: int, key: bytes) -> int | None:
         row = self.database.get(_prefix(space, partition) + key)
-        return None if row is None else _ROW.unpack_from(row)[0]
+        return None if row is None else ROW.unpack_from(row)[0]
 
     def keys(self, space: Space) -> Iterator[tuple[int, bytes]]:
         for key, row in self.database.rows(KeyRange(bytes([space]), bytes([space + 1]), True)):
             if row:
-                yield _part_at(key).partition, key[_PART.size :]
+                yield part_at(key).partition, key[PART.size :]
 
     def stats_after(
         self, changes: Sequence[RowChange], weights: Mapping[Space, float]
@@ -289,21 +316,21 @@ class RocksTables:
                 key, value = change.key, change.value
                 assert key, "keys are not empty"
                 if old is not None:
-                    sum_, length = _ROW.unpack_from(old)
+                    sum_, length = ROW.unpack_from(old)
                     rows, checksums = rows - 1, checksums - sum_
                     size_bytes -= len(key) + length
                     written[stored_key] = None
                     if length > INLINE_BYTES_MAX:
-                        written.update(dict.fromkeys(_pieces(stored_key, length)))
+                        written.update(dict.fromkeys(pieces_of(stored_key, length)))
                 if value is not None:
                     sum_, length = checksum(space, partition, key, value), len(value)
                     rows, checksums = rows + 1, checksums + sum_
                     size_bytes += len(key) + length
                     if length > INLINE_BYTES_MAX:
-                        for piece, at in _pieces(stored_key, length).items():
+                        for piece, at in pieces_of(stored_key, length).items():
                             written[piece] = value[at : at + PIECE_BYTES]
                         value = b""
-                    written[stored_key] = _ROW.pack(sum_, length) + value
+                    written[stored_key] = ROW.pack(sum_, length) + value
             if rows or checksums or size_bytes:
                 part = StorePart(space, partition)
                 if (before := sums.get(part) or self.sums.get(part)) is None:
@@ -316,14 +343,18 @@ class RocksTables:
         self._write({}, sums)
 
     def _write(self, rows: dict[bytes, bytes | None], sums: Mapping[StorePart, PartSums]) -> None:
+        total = self._checksums
         for part, its_sums in sums.items():
-            rows[_SUMS + _prefix(*part)] = _SUMS_ROW.pack(*its_sums)
+            total += its_sums.checksums - self.sums.get(part, PartSums()).checksums
+            rows[SUMS + _prefix(*part)] = SUMS_ROW.pack(*its_sums)
+        rows[TOTAL] = b"%d" % total
         with self.database.written(rows, self._lock):
             self._count(sums)
 
     def _count(self, sums: Mapping[StorePart, PartSums]) -> None:
         for part, new in sums.items():
             old, self.sums[part] = self.sums.get(part, PartSums()), new
+            self._checksums += new.checksums - old.checksums
             if part != WHOLE:
                 rows, size_bytes = self._totals[space := Space(part.space)]
                 size_bytes += new.size_bytes - old.size_bytes
@@ -337,9 +368,9 @@ class RocksTables:
         if sequence != self.closed_at:
             self._sync_head(self._head._replace(closed_at=sequence))
 
-    def _sync_head(self, head: _Head) -> None:
-        with self.database.written({_HEAD: _HEAD_ROW.pack(*head)}, self._lock):
-            self._head = head
+    def _sync_head(self, head: TablesHead) -> None:
+        self._write({HEAD: HEAD_ROW.pack(*head)}, {})
+        self._head = head
         self.database.sync()
 
     def checkpoint(self) -> None:
@@ -365,11 +396,11 @@ class RocksTables:
         self.verify_sums()
         counted: dict[StorePart, PartSums] = {}
         large: list[bytes] = []
-        for key, row in self.database.rows(KeyRange(high=_LARGE)):
-            part = _part_at(key)
-            sum_, length = _ROW.unpack_from(row) if row else (0, 0)
-            size_bytes = len(key) - _PART.size + length
+        for key, row in self.database.rows(KeyRange(high=LARGE)):
+            part = part_at(key)
+            sum_, length = ROW.unpack_from(row) if row else (0, 0)
+            size_bytes = len(key) - PART.size + length
             counted[part] = counted.get(part, PartSums()).plus(bool(row), sum_, size_bytes)
-            large += _pieces(key, length) if length > INLINE_BYTES_MAX else ()
+            large += pieces_of(key, length) if length > INLINE_BYTES_MAX else ()
         assert counted == {p: PartSums(*s[:3]) for p, s in self.sums.items() if p != WHOLE}
-        assert sorted(large) == [key for key, _ in self.database.rows(with_prefix(_LARGE))]
+        assert sorted(large) == [key for key, _ in self.database.rows(with_prefix(LARGE))]
