@@ -16,6 +16,7 @@ from dynamo_py.replica.commits import Commits
 from dynamo_py.storage.engine import ALL_KEYS, STORE_NAMES, Erasure, KeyRange, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
+from killed_stores import copy_as_killed
 
 KEYS = [b"b\0%03d" % number for number in range(400)]
 MARK = [RowChange(Space.META, 0, b"mark", b"")]
@@ -147,7 +148,7 @@ async def test_a_run_that_only_some_files_have_is_a_loss(
     def copy(kind):
         for file in (tmp_path / "live").iterdir():
             if ("log" in file.name) == (kind == "log") and not file.name.endswith("-shm"):
-                (shutil.copytree if file.is_dir() else shutil.copy)(file, tmp_path / file.name)
+                (copy_as_killed if file.is_dir() else shutil.copy)(file, tmp_path / file.name)
 
     if name == "rocksdb":
         pytest.importorskip("rocksdict")
