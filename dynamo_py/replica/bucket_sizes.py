@@ -1,7 +1,8 @@
 """The size and the recent growth of each bucket on this node, kept in memory.
 
-Every write adds to its bucket's growth. Sizes are kept by partition: a partition is counted once,
-page by page, and a write updates the count if the pages have already passed its key.
+A write adds to its bucket's growth if its replica is in sync, so a join or a refill does not. Sizes
+are kept by partition: a partition is counted once, page by page, and a write updates the count if
+the pages have already passed its key.
 
 A cluster member counts the pages from which it builds its Merkle trees, and saves the sizes with
 the trees. A single node has no trees. When it is first asked, it reads a bounded sample of whole
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from dynamo_py.errors import StorageError
@@ -54,6 +55,8 @@ class BucketMeter:
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
+        self.is_in_sync: Callable[[int], bool] = lambda partition: True
+        """Returns whether a partition's replica is in sync. The node sets this after joining."""
         self._partitions: dict[int, _Partition] = {}
         self._growth: dict[bytes, int] = {}
         """The net change of each bucket in the current period."""
@@ -74,10 +77,11 @@ class BucketMeter:
             if not added:
                 continue
             bucket = key.partition(SEPARATOR)[0]
-            try:  # Every put passes here, so the usual case avoids the call of `_add`.
-                growth[bucket] += added
-            except KeyError:
-                _add(growth, bucket, added)
+            if self.is_in_sync(change.partition):
+                try:  # Every put passes here, so the usual case avoids the call of `_add`.
+                    growth[bucket] += added
+                except KeyError:
+                    _add(growth, bucket, added)
             counted = partitions.get(change.partition)
             if counted is not None and (counted.cursor is None or key <= counted.cursor):
                 try:
@@ -90,7 +94,8 @@ class BucketMeter:
         counted = self._partitions.get(run.partition)
         for bucket, part in buckets_in(run.keys):
             size_bytes = run.size_bytes(part)
-            _add(self._growth, bucket, sign * size_bytes)
+            if self.is_in_sync(run.partition):
+                _add(self._growth, bucket, sign * size_bytes)
             if counted is not None:
                 if counted.cursor is not None:
                     end = bisect_right(run.keys, counted.cursor, part.start, part.stop)
@@ -120,9 +125,8 @@ class BucketMeter:
             _add(sizes, key.partition(SEPARATOR)[0], added)
 
     def forget(self, partition: int) -> None:
-        """Discard the sizes in a partition that is being erased, and count them as removed."""
-        for bucket, size_bytes in self._partitions.pop(partition, _Partition()).sizes.items():
-            _add(self._growth, bucket, -size_bytes)
+        """Discard the sizes in a partition that is being erased."""
+        self._partitions.pop(partition, None)
 
     def reset(self) -> None:
         """Discard the sizes. Call this if records may have changed without `note_changes`."""

@@ -126,19 +126,6 @@ def test_activity(fields, expected):
     assert lines(THREE, [report(node.name) for node in THREE], [activity]) == expected
 
 
-@pytest.mark.parametrize(
-    ("gains", "expected"),
-    [((0, 0, 9), ""), ((0, 9, 9), ""), ((4, 4, 9), "note growing_bucket: bucket b")],
-)
-def test_a_join_or_a_refill_is_not_growth(gains, expected):
-    idle = NodeActivity("", 1000, [], [], 0, [], [], [], [], [])
-    activity = [
-        idle._replace(node=node.name, buckets=[BucketUsage("b", 9 * MIB, gain * MIB, 9000)])
-        for node, gain in zip(THREE, gains, strict=True)
-    ]
-    assert lines(THREE, [report(node.name) for node in THREE], activity) == expected
-
-
 def test_an_older_node_is_judged_by_its_status():
     nodes = [*THREE[:2], member("n3", release="0.4", disk_full=True)]
     found = lines(nodes, [report("n1"), report("n2")])

@@ -146,3 +146,18 @@ def test_turns_do_not_make_small_queries_time_out_on_idle_nodes_with_distant_rep
         await in_parallel(read, 200)
 
     simulate(main)
+
+
+def test_moved_partitions_do_not_count_as_growth():
+    async def main(sim: Simulation) -> None:
+        async def growth() -> int:
+            return sum(each.growth_bytes for node in await reports(sim) for each in node.buckets)
+
+        await sim.store.bucket("b").overwrite_many({f"k{number}": b"v" for number in range(200)})
+        written = await growth()
+        sim.add()
+        await sim.wait_converged()
+        assert [bool(node.buckets) for node in await reports(sim)] == [True, True]
+        assert await growth() == written > 0
+
+    simulate(main, nodes=1)

@@ -87,14 +87,10 @@ def _large_groups(found: Situation) -> Iterator[Finding]:
 
 def _growing_buckets(found: Situation) -> Iterator[Finding]:
     sizes, gains, hourly = Counter[str](), Counter[str](), Counter[str]()
-    reports = [{each.bucket: each for each in node.buckets} for node in found.activity]
-    copies = min(found.copies, len(reports))
-    for bucket in sorted({bucket for report in reports for bucket in report}):
-        usages = [report[bucket] for report in reports if bucket in report]
-        rates = [each.growth_bytes * 3_600_000 // max(1000, each.growth_ms) for each in usages]
-        sizes[bucket] = sum(each.bytes for each in usages)
-        gains[bucket] = _replicated_growth([each.growth_bytes for each in usages], copies)
-        hourly[bucket] = _replicated_growth(rates, copies)
+    for each in (bucket for node in found.activity for bucket in node.buckets):
+        sizes[each.bucket] += each.bytes
+        gains[each.bucket] += each.growth_bytes
+        hourly[each.bucket] += each.growth_bytes * 3_600_000 // max(1000, each.growth_ms)
     for bucket, rate in hourly.most_common(NAMED_MAX):
         if gains[bucket] >= GROWTH_BYTES_MIN and rate * DOUBLING_S_MAX >= sizes[bucket] * 3600:
             yield Finding(
@@ -105,15 +101,6 @@ def _growing_buckets(found: Situation) -> Iterator[Finding]:
                 f"if {bucket} should not grow, delete its old keys, or let new values expire with"
                 f" {command('bucket', 'set', bucket, 'ttl=SECONDS')}",
             )
-
-
-def _replicated_growth(by_node: list[int], copies: int) -> int:
-    """Add up the nodes' growth, but only as far as ``copies`` nodes share it.
-
-    A write reaches that many nodes, whereas a join or a refill grows only its own node.
-    """
-    shared = sorted(by_node + [0] * copies)[-copies]
-    return sum(min(each, shared) for each in by_node)
 
 
 def _stuck_locks(found: Situation) -> Iterator[Finding]:

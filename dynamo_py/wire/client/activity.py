@@ -121,7 +121,7 @@ class BucketUsage(NamedTuple):
     """The size of the bucket's keys and records, including tombstones."""
     growth_bytes: int
     """The net change of that size during ``growth_ms``. It is negative if the bucket has shrunk.
-    Partitions that the node receives or gives away count too."""
+    Partitions that the node receives or gives away do not count."""
     growth_ms: Counter
     """The length of the period that ``growth_bytes`` covers. It is the last ten minutes, or the
     time since the node started."""
