@@ -30,7 +30,6 @@ import trio
 from dynamo_py.errors import StorageError
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.engine import STEP_ROWS, Engine
-from dynamo_py.storage.engines.logged import LoggedEngine
 
 CHECKPOINT_LOG_BYTES = 32 * 1024 * 1024
 """Log size at which a checkpoint starts immediately. A restart reads up to twice this much,
@@ -111,13 +110,13 @@ class Checkpoints:
         """Count a run or an erasure. A flush waits for the next commit, which needs the tables."""
         self._run_bytes += size_bytes + RUN_OVERHEAD_BYTES
 
-    async def flush_runs(self, engine: LoggedEngine) -> None:
+    async def flush_runs(self, flush: Callable[[], None]) -> None:
         """Keep runs from accumulating in the tables' own log, until cancelled."""
         while True:
             await self._needs_flush.wait()
             self._needs_flush, self._run_bytes = trio.Event(), 0
             try:
-                await self._offload(engine.flush_runs)
+                await self._offload(flush)
             except StorageError as error:
                 self._on_failure(error)
 

@@ -389,7 +389,7 @@ class Committer(VisibleRows):
             async with background() as nursery:
                 nursery.start_soon(self._checkpoints.run)
                 if isinstance(self.engine, LoggedEngine):
-                    nursery.start_soon(self._checkpoints.flush_runs, self.engine)
+                    nursery.start_soon(self._checkpoints.flush_runs, self.engine.flush_runs)
                 await self._commit_all()
         finally:
             self._close("the storage of this node was stopped")
