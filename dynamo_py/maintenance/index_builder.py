@@ -141,6 +141,8 @@ class IndexBuilder:
         known: dict[bytes, _ExpectedEntries] = {}
         has_removed = False
         async for page in Pages(self._permit, copies.store.prefetch, read):
+            if not is_unused:
+                await self._load_records([key_of_row(row) for row, _ in page.rows])
             if page.damaged_keys and not self._is_repairing:
                 self.start_again()  # A damaged row is the only evidence of a missing entry.
             if self._changed.is_set():
@@ -166,6 +168,10 @@ class IndexBuilder:
         if has_removed:
             # After a downgrade, release 0.3 does not rebuild an entry whose removal is in the log.
             copies.store.start_checkpoint()
+
+    async def _load_records(self, keys: list[bytes]) -> None:
+        partitions = self._view().partitions_of_keys(keys)
+        await self._copies.store.prefetch.records(list(zip(partitions, keys, strict=True)))
 
     def _expected_entries(self, key: bytes, earlier: _ExpectedEntries | None) -> _ExpectedEntries:
         """Return a key's correct index entries, reusing ``earlier`` if the record is unchanged."""

@@ -105,3 +105,19 @@ def test_the_gets_of_a_page_do_not_wait_for_a_hung_read_past_their_deadline():
         assert isinstance(outcome, DeadlineExceeded)
 
     Simulation(seed=1, nodes=1, partitions=8).run(scenario)
+
+
+def test_a_sweep_of_the_index_reads_its_records_in_threads():
+    async def scenario(sim):
+        node, bucket = sim.nodes[1], sim.store.bucket("b", codec="json")
+        await sim.store.admin.set_bucket("b", codec="json", index="n")
+        await bucket.overwrite_many({str(n): {"n": n} for n in range(50)})
+        await trio.sleep(5)
+        node.copies.store._cache = RowCache()
+        sim.host(1).read_delays_s.append(READ_S)
+        await bucket.get("first")
+        before = node.replica.prefetch.count
+        await node.background.index_builder._sweep()
+        assert node.replica.prefetch.count >= before + 50
+
+    Simulation(seed=1, nodes=1, partitions=8).run(scenario)
