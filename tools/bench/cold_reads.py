@@ -3,6 +3,10 @@
 Keys are drawn from the whole store. The store's file is evicted from the page cache whenever the
 node has read a tenth of it, and `slow_disk.c` delays each read that reaches the disk. A second
 client reads cached keys at a fixed rate, first alone and then beside the cold gets.
+
+The measurements start once the nodes are idle. A new store is scrubbed first, and release 0.4 scans
+its store at every start. Background work has a latency budget of its own, which would hide the
+effect of the cold gets.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -34,6 +38,8 @@ IN_FLIGHT = 64
 CACHED_KEYS, CACHED_PER_S = 32, 250
 CACHED_SHARE = 0.1
 POLL_S, START_S = 0.02, 120.0
+IDLE_S, IDLE_BYTES = 3.0, 50_000
+"""A node is idle if it reads fewer bytes than this in this time."""
 
 
 class ColdSetup(NamedTuple):
@@ -91,8 +97,8 @@ async def _store(setup: ColdSetup, source: Path) -> Path:
     return data
 
 
-def _read_bytes(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/io").read_text().partition("read_bytes:")[2].split()[0])
+def _read_bytes(pid: int, counter: str = "read_bytes") -> int:
+    return int(Path(f"/proc/{pid}/io").read_text().partition(f"{counter}:")[2].split()[0])
 
 
 def _cpu_s(pid: int) -> float:
@@ -115,8 +121,15 @@ async def _limit_cache(pid: int, path: Path) -> None:
         await trio.sleep(POLL_S)
 
 
-async def _measure(setup: ColdSetup, source: Path, seed: int) -> ColdFigures:
-    data, program = await _store(setup, source), loadgen.built(setup.directory)
+async def _wait_idle(pid: int) -> None:
+    before = -IDLE_BYTES
+    while (read_bytes := _read_bytes(pid, "rchar")) >= before + IDLE_BYTES:
+        before = read_bytes
+        await trio.sleep(IDLE_S)
+
+
+async def _measure(setup: ColdSetup, pid: int, data: Path, seed: int) -> ColdFigures:
+    program = loadgen.built(setup.directory)
     results: dict[str, loadgen.LoadResult] = {}
 
     async def gets(name: str, **options: object) -> None:
@@ -128,7 +141,7 @@ async def _measure(setup: ColdSetup, source: Path, seed: int) -> ColdFigures:
         results[name] = result
 
     cached = partial(gets, records=CACHED_KEYS, in_flight=CACHED_KEYS // 2, rate=CACHED_PER_S)
-    async with _node(setup, source, data) as pid, background() as evicting:
+    async with background() as evicting:
         evicting.start_soon(_limit_cache, pid, data / DATABASE_FILE)
         await cached("alone")
         before_s = _cpu_s(pid)
@@ -142,6 +155,30 @@ async def _measure(setup: ColdSetup, source: Path, seed: int) -> ColdFigures:
     )
 
 
+async def _measure_in_turns(
+    setup: ColdSetup, sources: list[Path], rounds: int
+) -> list[list[ColdFigures]]:
+    """Print each measurement, and return the measurements of each checkout."""
+    async with AsyncExitStack() as stack:
+        nodes = []
+        for number, source in enumerate(sources):
+            its_setup = setup._replace(port=setup.port + 2 * number)
+            data = await _store(its_setup, source)
+            pid = await stack.enter_async_context(_node(its_setup, source, data))
+            await _wait_idle(pid)
+            nodes.append((its_setup, pid, data))
+        results: list[list[ColdFigures]] = [[] for _ in sources]
+        for seed in range(1, rounds + 1):
+            for source, node, figures in zip(sources, nodes, results, strict=True):
+                figures.append(each := await _measure(*node, seed))
+                click.echo(
+                    f"{source}: {each.per_s:,.0f} cold gets a second, {each.cpu_us:.0f} µs of CPU"
+                    f" each; p99 of cached gets {each.beside_p99_ms:.2f} ms,"
+                    f" and {each.alone_p99_ms:.2f} ms alone"
+                )
+    return results
+
+
 @click.command()
 @click.argument("directory", type=Path)
 @click.option("--keys", default=10_000_000, show_default=True, help="Keys in the store.")
@@ -149,7 +186,7 @@ async def _measure(setup: ColdSetup, source: Path, seed: int) -> ColdFigures:
 @click.option("--rounds", default=3, show_default=True, help="Measurements of each checkout.")
 @click.option("--seconds", default=5.0, show_default=True, help="Duration of each load.")
 @click.option("--delay-us", default=500, show_default=True, help="Time added to each disk read.")
-@click.option("--first-port", default=22000, show_default=True, help="The first of two ports.")
+@click.option("--first-port", default=22000, show_default=True, help="The first of four ports.")
 def main(
     directory: Path,
     *,
@@ -165,19 +202,11 @@ def main(
     loadgen.built(setup.directory)
     files = ["-o", str(directory / "slow_disk.so"), str(Path(__file__).with_name("slow_disk.c"))]
     subprocess.run(["cc", "-O2", "-shared", "-fPIC", f"-DDELAY_US={delay_us}", *files], check=True)
-    own, other = list[ColdFigures](), list[ColdFigures]()
-    for seed in range(1, rounds + 1):
-        for source, figures in ((ROOT, own), (against, other)):
-            if source is not None:
-                figures.append(each := trio.run(_measure, setup, source.resolve(), seed))
-                click.echo(
-                    f"{source}: {each.per_s:,.0f} cold gets a second, {each.cpu_us:.0f} µs of CPU"
-                    f" each; p99 of cached gets {each.beside_p99_ms:.2f} ms,"
-                    f" and {each.alone_p99_ms:.2f} ms alone"
-                )
+    sources = [ROOT, against.resolve()] if against else [ROOT]
+    own, *others = trio.run(_measure_in_turns, setup, sources, rounds)
     slowdown = median(each.beside_p99_ms / each.alone_p99_ms for each in own)
     click.echo(f"p99 of cached gets: {slowdown:.1f} times their p99 alone")
-    if other:
+    for other in others:
         speedup = median(a.per_s / b.per_s for a, b in zip(own, other, strict=True))
         click.echo(f"cold gets: {speedup:.1f} times as many as {against}")
 

@@ -8,7 +8,7 @@ has found all its partitions in sync.
 from __future__ import annotations
 
 import random
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -20,7 +20,13 @@ import trio
 from bench.filling import BUCKET, fill, key_of, value_of
 from dyn_cli.bench.servers import cpu_s, named_numbers
 from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dyn_cli.dev.state import STATE_FILE
+from dyn_cli.dev.temporary import (
+    cluster_directory,
+    start_on_free_ports,
+    stopped_afterwards,
+    until_signal,
+)
 from dyn_cli.framework.failures import Failed
 from dynamo_py import Store, connect
 from dynamo_py.maintenance.anti_entropy.tree_builder import SAVE_S
@@ -55,6 +61,9 @@ async def _wait_in_sync(store: Store, since_s: float) -> None:
 
 async def _prepare(cluster: DevCluster, keys: int) -> None:
     """Fill both nodes, let them build and save their trees, and stop them."""
+    async with connect(*cluster.addresses) as store:
+        # Otherwise, the second node might resume its bootstrap with a full store.
+        await _wait_in_sync(store, trio.current_time())
     await cluster.down()
     for node in cluster.nodes:
         fill(cluster.directory.data_of(node), keys, partitions=PARTITIONS)
@@ -63,6 +72,24 @@ async def _prepare(cluster: DevCluster, keys: int) -> None:
         await _wait_in_sync(store, trio.current_time())
     await trio.sleep(2 * SAVE_S)
     await cluster.down()
+
+
+async def _cluster(
+    directory: Path, keys: int, port: int | None, stack: AsyncExitStack
+) -> DevCluster:
+    """Return the stopped cluster in ``directory``. Create and fill it if it is new."""
+    if (filled := directory / "filled").exists():
+        return await stack.enter_async_context(stopped_afterwards(DevCluster.open(directory)))
+    if (directory / STATE_FILE).exists():
+        raise Failed(f"an earlier run has not finished filling {directory}: delete it")
+    await trio.Path(directory).mkdir(parents=True, exist_ok=True)
+    ports = stack.enter_context(ExitStack())
+    cluster = await start_on_free_ports(
+        directory, ports, nodes=2, replicas=2, partitions=PARTITIONS, first_port=port
+    )
+    await _prepare(await stack.enter_async_context(stopped_afterwards(cluster)), keys)
+    filled.touch()
+    return cluster
 
 
 def _cost(pid: int, elapsed_s: float) -> RestartCost:
@@ -90,17 +117,13 @@ async def _turn(cluster: DevCluster, keys: int, writes: int, seed: int) -> Resta
 
 
 async def _measure(
-    keys: tuple[int, ...], writes: int, turns: int, port: int | None, parent: Path | None
+    keys: tuple[int, ...], writes: int, turns: int, port: int | None, keep: Path | None
 ) -> None:
     async with AsyncExitStack() as stack:
         clusters = {}
         for size in keys:
-            clusters[size] = await stack.enter_async_context(
-                temporary_cluster(
-                    nodes=2, replicas=2, partitions=PARTITIONS, first_port=port, parent=parent
-                )
-            )
-            await _prepare(clusters[size], size)
+            directory = keep / str(size) if keep else stack.enter_context(cluster_directory())
+            clusters[size] = await _cluster(directory, size, port, stack)
         costs = [
             {size: await _turn(clusters[size], size, writes, turn) for size in keys}
             for turn in range(turns)
@@ -120,7 +143,7 @@ async def _measure(
 @click.option("--writes", type=click.IntRange(0), default=100_000, help="Writes before each kill.")
 @click.option("--turns", type=click.IntRange(1), default=3, help="Restarts for each size.")
 @click.option("--port", type=int, help="First port to try.")
-@click.option("--parent", type=click.Path(path_type=Path), help="Directory for the nodes' data.")
+@click.option("--keep", type=click.Path(path_type=Path), help="Keep and reuse the data here.")
 def main(**options: Any) -> None:
     """Measure how long a killed node needs until its replicas are compared again."""
     try:
