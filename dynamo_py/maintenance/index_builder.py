@@ -4,8 +4,7 @@
 removes the entries that no longer match a record. Both read one page of rows per throttle permit.
 After an index was removed, the sweep reads only the entries of that index.
 
-If a `find` needs an index that is not complete yet, building bypasses the throttle, because that
-`find` waits for the build.
+As long as a `find` waits for an index that is not complete yet, building bypasses the throttle.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ class IndexBuilder:
                 self._changed.set()
 
     def on_commit_failure(self) -> None:
-        """Resume from the reloaded parts, which may have lost some of their progress."""
+        """Repeat the current partition or sweep, which may have read rows that are now lost."""
         self._changed.set()
 
     def partitions_left(self) -> int:
@@ -108,6 +107,7 @@ class IndexBuilder:
             if lacking:
                 await commit(copies.store, lacking)
             self._parts.progress += 1
+        await copies.store.drain()  # The pages may have included pending changes.
         # If a field was added meanwhile, the pages that were already read lack its entries.
         if not self._changed.is_set():
             self._parts.mark_built(name, partition, partition + 1)
@@ -130,6 +130,7 @@ class IndexBuilder:
                 await self._sweep_range(within, is_unused=not is_used)
             markers = with_prefix(marker_of(bucket.encode() + SEPARATOR))
             await self._sweep_range(markers, is_unused=False)
+        await self._copies.store.drain()
         if not self._changed.is_set() and self._parts.dropped == dropped:
             self._is_repairing = False
             self._parts.mark_swept()

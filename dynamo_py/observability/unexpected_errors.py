@@ -7,9 +7,8 @@ The interrupted operation stays half done, with these consequences:
 
 - The data on disk is consistent, because the store already has to tolerate a crash after any
   submission.
-- In-memory state that is derived from the store may be wrong. The node recovers as it does after a
-  failed commit: it rebuilds that state, makes sure that it never reuses a dot, and restarts
-  tombstone collection.
+- In-memory state that is derived from the store may be wrong. The node rebuilds the affected state,
+  makes sure that it never reuses a dot, and restarts tombstone collection.
 - If a change of the placement is interrupted, some parts of the node may have missed it, and a
   primary without its data might count towards quorums. An error during such a change therefore
   stops the node. It reads the placement from its disk when it restarts.

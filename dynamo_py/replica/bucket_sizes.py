@@ -128,9 +128,10 @@ class BucketMeter:
         """Discard the sizes in a partition that is being erased."""
         self._partitions.pop(partition, None)
 
-    def reset(self) -> None:
-        """Discard the sizes. Call this if records may have changed without `note_changes`."""
-        self._partitions.clear()
+    def keep_only(self, partitions: Collection[int]) -> None:
+        """Discard the sizes in all other partitions, whose records may have changed unnoticed."""
+        for partition in self._partitions.keys() - partitions:
+            del self._partitions[partition]
         self._sampled_rows = self._sampled_bytes = 0
 
     def advance(self, now_s: float) -> None:

@@ -508,7 +508,6 @@ class Replica:
         """
         self._minter.draw_boot()
         self.hints.recount()
-        self.bucket_sizes.reset()
         self.unchanged.clear()
 
     def _check(self) -> None:

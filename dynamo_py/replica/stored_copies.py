@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from dynamo_py.causality import HybridClock, Minter, decode_record
@@ -12,6 +13,7 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.eraser import Eraser
+from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
@@ -43,6 +45,20 @@ class IndexedBuckets(KnownBuckets, Protocol):
         ...
 
 
+@dataclass(slots=True)
+class _OpenUpdates:
+    """Tracks changes that the store may have accepted without an update of the derived state."""
+
+    latest: Sequence[RecordChange] = ()
+    """The changes that are being stored, or whose update was rejected or interrupted."""
+    partitions: set[int] = field(default_factory=set)
+    """The partitions of all earlier such changes."""
+
+    def give_up(self) -> None:
+        self.partitions.update(change.partition for change in self.latest)
+        self.latest = ()
+
+
 class StoredCopies:
     """Connects a node's store, its `Replica`, and derived state such as trees and the index."""
 
@@ -61,6 +77,7 @@ class StoredCopies:
         self._storage = storage
         self._has_indexes = False
         """Whether the properties of any bucket list indexed fields."""
+        self._updates = _OpenUpdates()
         self.store = Committer(
             storage.engine,
             environment.offload,
@@ -77,10 +94,8 @@ class StoredCopies:
         self.trees = Trees(self.store, on_damage=self.on_damage, wall_ms=clock.recent_ms)
         self.due = DueIndex(self.store, after_s=config.forget_after_s)
         self.store.number_batches(self.due.rows_for_batch)
-        parts = IndexParts(
-            self.store, has_fields=storage.has_fields, number_batches=self.store.number_batches
-        )
-        self.index = Index(self.store, parts)
+        self.index = self._open_index(environment.clock.monotonic)
+        self.group_marker = GroupMarker(self.store)
         self.snapshots = Snapshots()
         self.on_damage.subscribe(self.snapshots.lose_partition)
         self.replica = Replica(
@@ -130,6 +145,13 @@ class StoredCopies:
             # A node with a peer port may only seem alone, because its disk was rolled back.
             self.replica.records.retry_window_ms = lambda: self.due.after_ms
 
+    def _open_index(self, now: Callable[[], float]) -> Index:
+        store, has_fields = self.store, self._storage.has_fields
+        parts = IndexParts(
+            store, has_fields=has_fields, number_batches=store.number_batches, now=now
+        )
+        return Index(store, parts)
+
     def _open_change_log(self, clock: HybridClock) -> ChangeLog:
         log = ChangeLog(self.store, hybrid_now=clock.now, wall_ms=self._wall_ms)
         self.store.number_batches(log.entries.rows_for_batch)
@@ -148,14 +170,25 @@ class StoredCopies:
         self.replica.records.is_alone &= len(nodes) == 1
         self.inspections.keep(nodes)
 
-    def rebuild(self) -> None:
-        """Rebuild the derived state from the store, because the state in memory may be wrong."""
+    def recover(self, *, has_lost_batches: bool) -> None:
+        """Correct the derived state after a failed commit, or after an unexpected error.
+
+        A failed commit has lost all pending batches. An unexpected error leaves them, but may have
+        stored records that neither the trees nor their journal include.
+        """
         self.replica.commit_failed()
         self.snapshots.lose_all("a commit or a request has failed")
-        self.index.parts.load()
+        self.index.parts.recover()
         self.due.reload()
         self.change_log.reload()
-        self.trees.mark_all_dirty()
+        if has_lost_batches:
+            self.saved_trees.roll_back()
+        else:
+            self._updates.give_up()
+            self.saved_trees.rebuild_doubtful(self._updates.partitions)
+            if self._updates.partitions:
+                self.group_marker.clear()
+            self._updates.partitions.clear()
         self.lease_ages.reset()
 
     def _time_lock(
@@ -166,6 +199,9 @@ class StoredCopies:
 
     def _derive(self, changes: Sequence[RecordChange]) -> Sequence[RowChange]:
         """Return the changes to the indexes that must be committed together with ``changes``."""
+        if self._updates.latest:
+            self._updates.give_up()
+        self._updates.latest = changes
         rows = self.due.rows_for(changes)
         # Outside of indexed buckets, only HTTP index headers have entries. They are named fields.
         if self._has_indexes or self._storage.has_fields:
@@ -183,6 +219,7 @@ class StoredCopies:
         for change in changes:
             if is_sorted(change.key) and change.after is not None:
                 self.on_sorted(change.partition, change.key)
+        self._updates.latest = ()
 
     def _on_run(self, run: RecordRun, sign: int) -> None:
         self.trees.note_run(run.partition, run.keys, run.records, sign)
@@ -196,6 +233,8 @@ class StoredCopies:
                 self.change_log.add(run.changes(sign))
             for key in run.group_starts():
                 self.on_sorted(run.partition, key)
+        if self._updates.latest is run.collectable:
+            self._updates.latest = ()
 
     def _open_trees(self) -> SavedTrees:
         sizes = self.replica.bucket_sizes

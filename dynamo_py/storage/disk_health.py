@@ -10,8 +10,10 @@ free disk space, such as deletes, are accepted until that reserve is used up.
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Protocol
 
 from dynamo_py.errors import Damaged, DiskFull, StorageError, SyncFailed, without_frames
 from dynamo_py.observability.log import get_logger
@@ -32,6 +34,9 @@ node does not alternate between accepting and rejecting writes."""
 _PROBE_PARTITION = -1  # No partition of the ring has this number.
 PROBE_REMOVAL = RowChange(Space.META, _PROBE_PARTITION, b"probe", None)
 """Removes the row of a test write. Committing it tests the disk without changing any data."""
+_PROBED = (Space.META, _PROBE_PARTITION, b"probed")
+_PROBED_NUMBERS = struct.Struct(">QQ")
+"""The value of that row: the number of the latest test write's batch, and `last_data_batch`."""
 
 HUNG_S = 5.0
 """A disk counts as hung if a write has waited this long, which is the default timeout of a put."""
@@ -156,7 +161,7 @@ class DiskHealth:
             self.refuse(self.refusal)
             return
         try:
-            await offload(partial(_write_and_remove, self._engine))
+            await offload(partial(_write_and_remove, self._engine, last_data_batch(self._engine)))
         except StorageError as error:
             self.refuse(error)
         else:
@@ -164,10 +169,35 @@ class DiskHealth:
             log.info("disk takes writes again")
 
 
-def _write_and_remove(engine: Engine) -> None:
+class _NumberedRows(Protocol):
+    @property
+    def sequence(self) -> int: ...
+
+    def get(self, space: Space, partition: int, key: bytes) -> bytes | None: ...
+
+
+def last_data_batch(store: _NumberedRows) -> int:
+    """Return the number of the last batch that may have changed data.
+
+    Derived state is current if it was stored with this number. Test writes do not count, because
+    they take numbers but lack the rows of `Committer.number_batches`.
+    """
+    try:
+        probe_batch, data_batch = _PROBED_NUMBERS.unpack(store.get(*_PROBED) or b"")
+    except (Damaged, StorageError, struct.error):
+        return store.sequence
+    return int(data_batch) if probe_batch == store.sequence else store.sequence
+
+
+def _write_and_remove(engine: Engine, data_batch: int) -> None:
     """Write a test row to the log and the tables, then remove it. Raises like `Engine.apply`."""
-    engine.apply([RowChange(Space.META, _PROBE_PARTITION, PROBE_REMOVAL.key, bytes(PROBE_BYTES))])
+
+    def apply(change: RowChange) -> None:
+        numbers = _PROBED_NUMBERS.pack(engine.sequence + 1, data_batch)
+        engine.apply([change, RowChange(*_PROBED, numbers)])
+
+    apply(RowChange(Space.META, _PROBE_PARTITION, PROBE_REMOVAL.key, bytes(PROBE_BYTES)))
     # Stop once the log is empty, because the later steps can take a long time.
     while engine.checkpoint() and engine.log_bytes:
         pass
-    engine.apply([PROBE_REMOVAL])
+    apply(PROBE_REMOVAL)

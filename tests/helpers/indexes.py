@@ -9,4 +9,6 @@ from dynamo_py.replica.store import RowStore
 
 def empty_index(store: RowStore) -> Index:
     """The index of a store without records."""
-    return Index(store, IndexParts(store, has_fields=False, number_batches=lambda row_of: None))
+    return Index(
+        store, IndexParts(store, has_fields=False, number_batches=lambda row_of: None, now=float)
+    )

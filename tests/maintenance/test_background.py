@@ -17,6 +17,7 @@ from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.trees.saved_trees import SavedTrees
 from dynamo_py.replica.trees.trees import Trees
@@ -71,6 +72,7 @@ class World:
             change_log=ChangeLog(store, hybrid_now=int, wall_ms=int),
             is_empty=lambda: False,
             inspections=SimpleNamespace(),
+            group_marker=GroupMarker(store),
             on_sorted=Subscribers(),
         )
         progress = OwnProgress(store)

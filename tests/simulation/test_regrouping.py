@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 import trio
 
+from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.testing.final_state import replicas_of
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.keys import routing_key
@@ -15,7 +16,11 @@ from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_SORTED
 AWAY = 4
 KEYS = [f"{user}/{number:03}" for user in ("ann", "bob", "cem", "dee") for number in range(30)]
 MOVED_S = 60.0
-WITHOUT_GROUPS = ("ring.hashing.SORTED", ())
+
+
+def act_without_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ring.hashing.SORTED", ())
+    monkeypatch.setattr(GroupMarker, "set", lambda marker: None)
 
 
 def misplaced(sim: Simulation) -> int:
@@ -75,7 +80,7 @@ def test_keys_from_before_are_moved_once_every_node_is_upgraded(monkeypatch, cap
         await wait_moved(sim)
         assert [(await orders.get(key)).one() for key in KEYS] == [key.encode() for key in KEYS]
 
-    monkeypatch.setattr(*WITHOUT_GROUPS)
+    act_without_groups(monkeypatch)
     with caplog.at_level("INFO"):
         Simulation(nodes=4).run(main)
     assert "keys moved to the partition of their group" in caplog.text
@@ -116,5 +121,5 @@ def test_a_node_that_was_down_brings_no_deleted_key_back(monkeypatch):
     def rows_of(sim: Simulation) -> int:
         return sum(node.committer.stats().records for node in sim.nodes.values())
 
-    monkeypatch.setattr(*WITHOUT_GROUPS)
+    act_without_groups(monkeypatch)
     Simulation(nodes=4, forget_after_s=2.0).run(main)

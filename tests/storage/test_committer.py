@@ -443,7 +443,7 @@ async def test_a_full_disk_refuses_until_a_probe_finds_room(
         committer.submit([put(b"b")], outcomes.of("b"))
         await committer.drain()
         assert outcomes.kinds == [("a", DiskFull), ("b", None)]
-        assert engine.is_empty(Space.META), "a probe leaves nothing behind"
+        assert engine.get(Space.META, -1, b"probe") is None, "the test row is removed"
 
 
 async def test_a_nearly_full_disk_takes_deletes_and_nothing_is_dropped(
@@ -499,7 +499,7 @@ async def test_a_disk_with_room_for_the_log_only_is_still_full(
 
         monkeypatch.setattr(engine, "record", only_the_log)
         await trio.sleep(PROBE_INTERVAL_S)
-        assert engine.calls[1:] == ["apply 1", "checkpoint"]
+        assert engine.calls[1:] == ["apply 2", "checkpoint"]
         with pytest.raises(DiskFull):
             committer.submit([put(b"b")], outcomes.of("b"))
         monkeypatch.setattr(engine, "record", engine.calls.append)

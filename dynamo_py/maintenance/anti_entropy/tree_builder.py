@@ -53,6 +53,7 @@ class TreeBuilder:
         while True:
             unbuilt = self.trees.unbuilt()
             if not unbuilt:
+                self._wake_waiters()  # A saved tree may have replaced an unfinished tree.
                 await self._wanted.wait()
             for partition in unbuilt:
                 await self._build(partition)
@@ -82,6 +83,9 @@ class TreeBuilder:
         while self.trees.is_building(partition):
             await self._throttle.permit()
             await self.trees.prefetch.run(partial(self.trees.build_page, partition))
+        self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
         self._built.set()
         self._built = trio.Event()
 

@@ -10,6 +10,9 @@ Another replica that has not moved its own misplaced record yet may copy it back
 therefore searched again whenever a misplaced key is stored in it. Until a node has finished
 searching, it blocks tombstone collection in sorted buckets, because it may hold a value that one of
 those tombstones deletes.
+
+A finished search stores a marker (`dynamo_py.replica.group_marker`), so a restart does not repeat
+it.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import trio
 
@@ -49,13 +53,18 @@ log = get_logger(__name__)
 class Regrouping:
     """The background loop that finds and moves misplaced keys of sorted buckets.
 
-    Almost always there are none, and the search finishes immediately.
+    Almost always there are none.
     """
 
     def __init__(
         self, copies: StoredCopies, throttle: Throttle, view: Callable[[], ClusterView]
     ) -> None:
         self._replica = copies.replica
+        self._store, self._marker = copies.store, copies.group_marker
+        self._boot = self._replica.boot
+        """Differs from the replica's after a failed commit, which may have undone a move."""
+        self._has_met_damage = False
+        """Whether a search has skipped records, which may become readable again."""
         self._throttle = throttle
         self._view = view
         self._work = Signal()
@@ -63,7 +72,7 @@ class Regrouping:
         """The partitions that still have to be searched."""
         self._rows_read = 0
         self._inspections = copies.inspections
-        self._inspections.is_regrouping = True
+        self._inspections.is_regrouping = self._needs_full_search = not self._marker.is_set
         copies.on_sorted.subscribe(self.on_sorted_key)
 
     def notify(self) -> None:
@@ -74,22 +83,31 @@ class Regrouping:
         """Schedule another search of ``partition`` if the newly stored ``key`` is misplaced."""
         if partition not in self._partitions and self._view().partition_of(key) != partition:
             self._partitions.add(partition)
+            self._marker.clear()
             self._inspections.is_regrouping = True
             self._work.set()
 
     async def run(self) -> None:
         """Search all partitions, then each that receives a misplaced key, until cancelled."""
-        self._partitions.update(range(self._view().ring.partitions))
+        if self._needs_full_search:
+            self._partitions.update(range(self._view().ring.partitions))
         while True:
             pause_s = math.inf
             if self._partitions and not self._view().names_below(LEVEL_WITH_SORTED):
                 try:
                     await self._search()
+                    await self._set_marker()
                 except DynamoError as error:
                     log.warning("keys of sorted buckets not moved yet", reason=error.message)
                     pause_s = RETRY_S
             with trio.move_on_after(pause_s):
                 await self._work.wait()
+
+    async def _set_marker(self) -> None:
+        with suppress(DynamoError):  # The next start searches again.
+            await self._store.drain()
+            if self._replica.boot == self._boot and not (self._partitions or self._has_met_damage):
+                self._marker.set()
 
     async def _search(self) -> None:
         moved: Counter[str] = Counter()
@@ -116,6 +134,7 @@ class Regrouping:
             await self._replica.prefetch.page(Space.RECORDS, partition, start, PAGE_ROWS, within)
             page = self._replica.scan(partition, start, PAGE_ROWS, within)
             self._rows_read += PAGE_COST + len(page.rows)
+            self._has_met_damage |= bool(page.damaged_keys)
             start = page.next_start
             partition_of = self._view().partition_of
             misplaced = [row for row in page.rows if partition_of(row[0]) != partition]

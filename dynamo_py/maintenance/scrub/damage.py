@@ -80,6 +80,8 @@ class KnownDamage:
         view: Callable[[], ClusterView],
     ) -> None:
         self._copies, self._replicas = copies, in_sync_replicas
+        self.on_replacing = copies.replica.on_replacing_damage
+        """Called with the partition before a write or a merge replaces a damaged record."""
         self._index_builder = index_builder
         self._view = view
         self.parts: dict[StorePart, Integrity] = {}

@@ -5,6 +5,7 @@ A part is scrubbed in these cases:
 - `INTERVAL_MS` has passed since its last scrub. That time is stored, so a restart repeats at
   most one part.
 - A read has found a damaged row in it, or its damage may have been repaired.
+- It still has bad rows. These scrubs back off exponentially from `CHECK_S` to `RETRY_S_MAX`.
 - A client has requested a scrub of all parts, which is called a *run*.
 - The node is starting, and its store is so small that this takes only a moment. The
   metadata of the partitions, with the Paxos promises, is scrubbed at every start.
@@ -17,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 
 import trio
 
@@ -41,13 +43,20 @@ from dynamo_py.wire.client.scrub import NodeScrub
 INTERVAL_MS = 24 * 3600 * 1000
 """Time between two scrubs of an intact part."""
 CHECK_S = 60.0
-"""Interval at which the node looks for parts that are due, and scrubs those with bad rows again."""
+"""Interval at which the node looks for parts that are due."""
+RETRY_S_MAX = 3600.0
+"""Maximum time between two scrubs of a part with bad rows."""
 RECORDED_AGE_MS = 3600 * 1000
 """Age from which the stored time of a scrub is updated although the result is the same."""
 STEP_ROWS = 512
 """Number of small rows that one throttle permit covers."""
 STARTUP_ROWS_MAX = 20_000
 """Maximum size, in small rows, of a store that is scrubbed before the node serves requests."""
+
+
+class _ScrubRetry(NamedTuple):
+    due_at: float
+    next_pause_s: float
 
 
 class Scrubber:
@@ -71,6 +80,8 @@ class Scrubber:
         self._suspects: set[StorePart] = set()
         """The parts to scrub as soon as possible."""
         self._unremedied: set[StorePart] = set()
+        self._retries: dict[StorePart, _ScrubRetry] = {}
+        """The backoff of the parts with bad rows. A part without an entry is due."""
         self._first_run = wall_ms() + 1
         """The id of this process's first run. It differs from the ids of earlier processes."""
         self._requested = self._started = self._finished = self._first_run - 1
@@ -83,6 +94,7 @@ class Scrubber:
         self._work = Signal()
         self._caught_up = trio.Event()
         store.on_damaged_page.subscribe(self.on_damage)
+        damage.on_replacing.subscribe(self._end_backoff)
 
     # --- events -----------------------------------------------------------------------------------
 
@@ -115,6 +127,9 @@ class Scrubber:
         """Scrub a damaged partition again, because a bootstrap may have repaired it."""
         if StorePart(Space.RECORDS, partition) in self.damage.parts:
             self._suspect(StorePart(Space.RECORDS, partition))
+
+    def _end_backoff(self, partition: int) -> None:
+        self._retries.pop(StorePart(Space.RECORDS, partition), None)
 
     def _suspect(self, part: StorePart) -> None:
         self._suspects.add(part)
@@ -205,11 +220,13 @@ class Scrubber:
             self._states[part] = self._states.get(part, state)._replace(rows=state.rows)
 
     def _due(self) -> list[StorePart]:
-        now_ms = self._wall_ms()
+        now_ms, now_s = self._wall_ms(), trio.current_time()
+        waiting = {part for part, retry in self._retries.items() if now_s < retry.due_at}
         due = [
             part
             for part, state in self._states.items()
-            if abs(now_ms - state.scrubbed_ms) >= INTERVAL_MS or state.verdict is Integrity.BAD_ROWS
+            if abs(now_ms - state.scrubbed_ms) >= INTERVAL_MS
+            or (state.verdict is Integrity.BAD_ROWS and part not in waiting)
         ]
         due.sort(key=lambda part: self._states[part].scrubbed_ms)
         return list(dict.fromkeys([*sorted(self._suspects), *due, WHOLE]))
@@ -268,8 +285,19 @@ class Scrubber:
             if is_acceptable or (verdict and verdict is not self.damage.parts.get(part)):
                 self._unremedied.add(part)
             self._set_verdict(tables, part, verdict)
+            self._back_off(part, verdict)
         if changed:
             await self._offload(partial(tables.record, changed, now_ms))
+
+    def _back_off(self, part: StorePart, verdict: Integrity) -> None:
+        now_s, retry = trio.current_time(), self._retries.get(part)
+        if verdict is not Integrity.BAD_ROWS:
+            self._retries.pop(part, None)
+        elif retry is None:  # The first remedy usually works, so the next check looks again.
+            self._retries[part] = _ScrubRetry(now_s, CHECK_S)
+        elif now_s >= retry.due_at:
+            pause_s = retry.next_pause_s
+            self._retries[part] = _ScrubRetry(now_s + pause_s, min(2 * pause_s, RETRY_S_MAX))
 
     def _set_verdict(self, tables: PartScrub, part: StorePart, verdict: Integrity) -> None:
         if verdict is not self.damage.parts.get(part, Integrity.INTACT):

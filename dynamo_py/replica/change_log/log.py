@@ -28,6 +28,7 @@ from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.subscribers import Subscribers
+from dynamo_py.storage.disk_health import last_data_batch
 from dynamo_py.storage.engine import KeyAddress, with_prefix
 
 RESTORES_MAX = 256
@@ -68,7 +69,7 @@ class ChangeLog:
         """The time of the last restore, by prefix. Do not change it directly."""
         downtimes = dict(rows.scan_rows(store, with_prefix(DOWNTIMES), 1)).get(DOWNTIMES)
         self._downtimes = rows.decode_downtimes(downtimes) if downtimes else []
-        if not self.entries.load(sequence=store.sequence):
+        if not self.entries.load(sequence=last_data_batch(store)):
             self.stop_all()
         self.clock.stopped_at = self.clock.floor
 

@@ -11,6 +11,9 @@ rebuilt.
 Release 0.3 keeps that number in a different row, ``index-batch``, and does not support parsed
 terms, compound indexes or markers. The index is therefore also rebuilt after an upgrade from 0.3,
 and after a downgrade to it.
+
+Invariant: the parts in memory claim only progress that is committed. Any batch may therefore store
+them, and they stay valid after a failed commit.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ import msgspec
 
 from dynamo_py.errors import Damaged, DynamoError
 from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.disk_health import last_data_batch
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.terms import has_quoted_step
 
@@ -42,6 +46,9 @@ T = TypeVar("T")
 
 COMPLETE: Final = 2**32
 """The value of `Part.built` for a fully built part. It is greater than any partition number."""
+HURRY_S = 1.0
+"""Time for which a query makes the build run at full speed. A waiting `find` repeats its query more
+often, so the build slows down again only if the `find` has ended."""
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
@@ -78,42 +85,47 @@ class IndexParts:
         *,
         has_fields: bool,
         number_batches: Callable[[Callable[[int], list[RowChange]]], None],
+        now: Callable[[], float],
     ) -> None:
         """``has_fields`` is True if the store may already hold values with named fields.
 
+        Create this object before any change is submitted to the store.
+
         ``number_batches`` registers a function that turns a batch's sequence number into a row. The
-        store then adds that row to every later batch.
+        store then adds that row to every later batch. ``now`` returns the time in seconds.
         """
-        self._store = store
+        self._store, self._now = store, now
         self._number_batches = number_batches
-        self._has_fields = has_fields
-        self._wanted: Mapping[PartId, str] = {}
-        self._waited_for: set[PartId] = set()
+        self._hurried_until: dict[PartId, float] = {}
+        self._is_unsaved = False
+        """Whether the next batch has to store the parts."""
         self.progress = 0
         """Number of pages of records that the builder has indexed since the node started."""
-        self.load()
-
-    def load(self) -> None:
-        """Read the parts from the store. Call this before any change is submitted."""
         self.parts: dict[PartId, Part] = {}
         self.is_swept = True
         """Whether the index is free of stale entries, which no longer match their records."""
         self.dropped: list[PartId] = []
         """The only parts that have stale entries. If this is empty, any part may have some."""
         row, number = _stored(self._store, _ROW, _rows), _stored(self._store, _BATCH, _numbers)
-        if row is None and not self._has_fields:
+        if row is None and not has_fields:
             self.parts = dict(_WITHOUT_FIELDS)
-        elif row is not None and number == self._store.sequence:
+        elif row is not None and number == last_data_batch(store):
             self.parts = {_parse_part_id(name): part for name, part in row.parts.items()}
             self.is_swept, self.dropped = row.is_swept, row.dropped
         else:
             self.is_swept = row is None
+            self._is_unsaved = True  # Otherwise, a new batch number would validate the old row.
         self.is_stored = row is not None
         """Whether the store has a row that describes the parts."""
         if self.is_stored:
-            self._number_batches(_batch_number_row)
-        if self._wanted:
-            self.want(self._wanted)
+            self._number_batches(self._rows_for_batch)
+
+    def recover(self) -> None:
+        """Store the parts with the next batch, because a failed commit may have lost their row.
+
+        This submits nothing, because each failure would then cause the next one.
+        """
+        self._is_unsaved = True
 
     def built(self, part_id: PartId) -> int:
         """Return how many partitions are indexed for a field, or 0 if the part does not exist.
@@ -129,7 +141,7 @@ class IndexParts:
         come first.
         """
         incomplete = [
-            (part_id not in self._waited_for, part.built, part_id[0])
+            (not self._is_hurried(part_id), part.built, part_id[0])
             for part_id, part in self.parts.items()
             if part.built < COMPLETE
         ]
@@ -139,14 +151,18 @@ class IndexParts:
         return name, partition
 
     def hurry(self, part_id: PartId) -> None:
-        """Record that a query needs a part. If it is not complete, it is built at full speed."""
+        """Record that a query needs a part. If it is not complete, see `HURRY_S`."""
         if part_id in self.parts and self.built(part_id) < COMPLETE:
-            self._waited_for.add(part_id)
+            self._hurried_until[part_id] = self._now() + HURRY_S
+
+    def _is_hurried(self, part_id: PartId) -> bool:
+        until = self._hurried_until.get(part_id)
+        return until is not None and self._now() < until
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether a query has needed a part that is still not complete."""
-        return bool(self._waited_for)
+        """Whether a query has recently needed a part that is still not complete."""
+        return any(map(self._is_hurried, self._hurried_until))
 
     def mark_built(self, name: str, partition: int, built: int) -> None:
         """Record that bucket ``name`` is indexed in ``partition``, and that ``built`` is next."""
@@ -154,7 +170,7 @@ class IndexParts:
             if part_id[0] == name and part.built == partition:
                 self.parts[part_id] = Part(part.codec, built)
                 if built == COMPLETE:
-                    self._waited_for.discard(part_id)
+                    self._hurried_until.pop(part_id, None)
         self.save()
 
     def mark_stale(self) -> None:
@@ -180,17 +196,17 @@ class IndexParts:
         ``codecs`` maps each bucket and field to the codec of the bucket's values. Parts for all
         other fields are dropped.
         """
-        self._wanted = {HEADER_PART: "", **codecs}
         wanted = {
             part_id: codec + _QUOTED * has_quoted_step(part_id[1])
-            for part_id, codec in self._wanted.items()
+            for part_id, codec in {HEADER_PART: "", **codecs}.items()
         }
         parts = {
             part_id: part
             for part_id, part in self.parts.items()
             if wanted.get(part_id) == part.codec
         }
-        self._waited_for &= parts.keys()
+        for part_id in self._hurried_until.keys() - parts.keys():
+            del self._hurried_until[part_id]
         if len(parts) < len(self.parts) and (self.is_swept or self.dropped):
             self.dropped = sorted({*self.dropped, *(self.parts.keys() - parts.keys())})
             self.is_swept = False
@@ -205,25 +221,28 @@ class IndexParts:
     def save(self) -> None:
         """Write the parts to the store, unless this store has never had an index."""
         if self.is_stored or self.parts != _WITHOUT_FIELDS:
-            with suppress(DynamoError):  # Harmless: the next start repeats some of the build.
+            with suppress(DynamoError):  # The next batch stores the parts anyway.
                 self._store.submit((self.row(),), _ignore)
 
     def row(self) -> RowChange:
-        """Return the row that stores the parts, and start storing each batch's sequence number."""
-        if not self.is_stored:
-            self.is_stored = True
-            self._number_batches(_batch_number_row)
-        parts = {"\0".join(part_id): part for part_id, part in self.parts.items()}
-        return RowChange(Space.META, 0, _ROW, _encode(_Row(parts, self.is_swept, self.dropped)))
+        """Make the next batch store the parts, and return a change that only causes a batch."""
+        self.is_stored = self._is_unsaved = True
+        self._number_batches(self._rows_for_batch)
+        return RowChange(Space.META, 0, _BATCH, None)
+
+    def _rows_for_batch(self, batch: int) -> list[RowChange]:
+        rows = [RowChange(Space.META, 0, _BATCH, _encode(batch))]
+        if self._is_unsaved:
+            self._is_unsaved = False
+            parts = {"\0".join(part_id): part for part_id, part in self.parts.items()}
+            value = _encode(_Row(parts, self.is_swept, self.dropped))
+            rows.append(RowChange(Space.META, 0, _ROW, value))
+        return rows
 
 
 def _parse_part_id(name: str) -> PartId:
     bucket, _, field = name.partition("\0")
     return bucket, field
-
-
-def _batch_number_row(batch: int) -> list[RowChange]:
-    return [RowChange(Space.META, 0, _BATCH, _encode(batch))]
 
 
 def _stored(store: RowStore, key: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T | None:

@@ -34,6 +34,7 @@ from dynamo_py.replica.tombstones.due_entries import (
 )
 from dynamo_py.replica.trees.tree_journal import is_in_last_batch
 from dynamo_py.runtime.subscribers import Subscribers
+from dynamo_py.storage.disk_health import last_data_batch
 from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space
 from dynamo_py.storage.prefetch import Prefetcher
 
@@ -336,16 +337,27 @@ def _after(page: RowPage, scanned: KeyRange) -> bytes:
     return scanned.high if page.next_start is None else page.next_start + b"\0"
 
 
+def is_current(store: RowStore) -> bool:
+    """Return whether a store has no writes by earlier releases since this release last used it.
+
+    Call this before the first commit. The result is also False if batches or rows were lost.
+    """
+    try:
+        sequence, _ = _decode_state(store.get(Space.META, 0, _STATE) or b"")
+    except (Damaged, msgspec.MsgspecError):
+        return False
+    return sequence == last_data_batch(store) or is_in_last_batch(store)
+
+
 def _stored_unbuilt(store: RowStore) -> Unbuilt | None:
     """Return the part of the index that a store lacks when it is opened."""
     try:
         row = store.get(Space.META, 0, _STATE)
-        if row is None:
-            return None if store.is_empty(Space.RECORDS) else Unbuilt()
-        sequence, unbuilt = _decode_state(row)
-    except (Damaged, msgspec.MsgspecError):
+    except Damaged:
         return Unbuilt()
-    return unbuilt if sequence == store.sequence or is_in_last_batch(store) else Unbuilt()
+    if row is None:
+        return None if store.is_empty(Space.RECORDS) else Unbuilt()
+    return _decode_state(row)[1] if is_current(store) else Unbuilt()
 
 
 def _ignore(error: object) -> None:

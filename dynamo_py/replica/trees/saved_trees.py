@@ -7,11 +7,13 @@ with its checksum, and no `DISCARDED` edit after that. Any other tree is built b
 The journal is kept short by saving the tree with the oldest image again, and then removing the rows
 that no image needs. An image also holds the partition's bucket sizes, which come from the same scan
 as the tree.
+
+After a failed commit, the trees that it has touched are loaded again (`SavedTrees.roll_back`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
@@ -69,6 +71,10 @@ class SavedSizes(Protocol):
         """Resume from a result of `of_partition`, and the bytes that keys have gained since."""
         ...
 
+    def keep_only(self, partitions: Collection[int]) -> None:
+        """Discard the sizes in all other partitions."""
+        ...
+
 
 class _StoredImage(NamedTuple):
     row: int
@@ -102,7 +108,8 @@ class SavedTrees:
         try:
             if (head := store.get(Space.META, TREES, HEAD)) is None:
                 return
-            self._load(head)
+            for partition, saved in self._read_journal(head).items():
+                self._load_or_discard(partition, *saved)
         except _UNUSABLE as error:
             log.info("the saved hash trees are built again", reason=str(error))
             self._journal.clear()
@@ -117,7 +124,8 @@ class SavedTrees:
 
     # --- loading --------------------------------------------------------------------------------
 
-    def _load(self, head: bytes) -> None:
+    def _read_journal(self, head: bytes) -> dict[int, tuple[int, int, list[TreeEdit]]]:
+        """Return the first row, the checksum and the later edits of each image, oldest first."""
         found: dict[int, tuple[int, int, list[TreeEdit]]] = {}
         for row, edits in self._journal.read(head):
             for edit in edits:
@@ -128,11 +136,15 @@ class SavedTrees:
                         found[partition] = row, digest, []
                 elif partition in found:
                     found[partition][2].append(edit)
-        for partition, saved in found.items():
-            try:
-                self._load_tree(partition, *saved)
-            except _UNUSABLE:  # The image may be readable later, but it will lack edits then.
-                self._journal.add([(partition, DISCARDED, b"", 0, 0)])
+        return found
+
+    def _load_or_discard(
+        self, partition: int, row: int, checksum: int, edits: list[TreeEdit]
+    ) -> None:
+        try:
+            self._load_tree(partition, row, checksum, edits)
+        except _UNUSABLE:  # The image may be readable later, but it will lack edits then.
+            self._journal.add([(partition, DISCARDED, b"", 0, 0)])
 
     def _load_tree(self, partition: int, row: int, checksum: int, edits: list[TreeEdit]) -> None:
         encoded = self._stored(Space.META, TREES, _image_key(partition))
@@ -160,6 +172,41 @@ class SavedTrees:
         if (value := self._store.get(space, partition, key)) is None:
             raise Damaged("a row is missing")
         return value
+
+    # --- recovering -----------------------------------------------------------------------------
+
+    def roll_back(self) -> None:
+        """Undo the edits of all pending batches, which a failed commit has just dropped.
+
+        Trees that are not saved are rebuilt. This submits nothing, because that could fail too.
+        """
+        trees, images = self._trees, dict(self._images)
+        touched = self._journal.uncommitted_partitions()
+        self.discard_all()
+        try:
+            found = self._read_journal(self._stored(Space.META, TREES, HEAD)) if images else {}
+        except _UNUSABLE:
+            self._journal.clear()
+            found = {}
+        self._bucket_sizes.keep_only(images.keys() - touched)
+        for partition, (row, checksum, edits) in found.items():
+            if partition not in images or images[partition].checksum != checksum:
+                # The edit that discards this image may be among the lost edits.
+                self._journal.add([(partition, DISCARDED, b"", 0, 0)])
+            elif partition in touched:
+                trees.mark_dirty(partition)  # If it cannot be loaded, the tree is rebuilt.
+                self._load_or_discard(partition, row, checksum, edits)
+            else:
+                self._images[partition] = images[partition]._replace(row=row)
+                trees.by_partition[partition].is_saved = True
+        self.rebuild_doubtful(())
+
+    def rebuild_doubtful(self, partitions: Collection[int]) -> None:
+        """Rebuild the trees of ``partitions``, and all trees that are not saved."""
+        for partition in self._trees.partitions:
+            if partition in partitions or partition not in self._images:
+                self._trees.mark_dirty(partition)
+        self._bucket_sizes.keep_only(self._images)
 
     # --- discarding -----------------------------------------------------------------------------
 
@@ -268,4 +315,4 @@ def _checksum(encoded: bytes) -> int:
 
 
 def _ignore(error: object) -> None:
-    """Ignore a commit's result. After a failure, all trees are discarded."""
+    """Ignore a commit's result. After a failure, `SavedTrees.roll_back` runs."""

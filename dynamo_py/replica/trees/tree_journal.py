@@ -24,6 +24,7 @@ import msgspec
 from dynamo_py.errors import Damaged, StorageError
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.trees.replica_tree import TreeEdit
+from dynamo_py.storage.disk_health import last_data_batch
 from dynamo_py.storage.engine import KeyRange, RowChange, Space
 from dynamo_py.storage.pending import BatchCounts
 
@@ -80,6 +81,8 @@ class TreeJournal:
         """The checksum and the size of each row."""
         self._unwritten: deque[tuple[int, list[TreeEdit]]] = deque()
         """Edits, each list with the number of batches that had been queued when it was added."""
+        self._last_written: list[TreeEdit] = []
+        """The edits of the latest batch, and possibly a few earlier edits."""
         self.size_bytes = 0
 
     @property
@@ -97,6 +100,11 @@ class TreeJournal:
         """Whether edits are waiting, although no batch is pending that would store them."""
         return bool(self._unwritten) and self._batches.queued == self._batches.dropped
 
+    def uncommitted_partitions(self) -> set[int]:
+        """Return the partitions whose latest edits may not be committed."""
+        lists = (self._last_written, *(edits for _, edits in self._unwritten))
+        return {edit[0] for edits in lists for edit in edits}
+
     def add(self, edits: list[TreeEdit]) -> None:
         """Commit ``edits`` with the latest submission or, if it is too late, the next batch."""
         self._unwritten.append((self._batches.queued, edits))
@@ -106,6 +114,7 @@ class TreeJournal:
         head, unwritten, rows = self._head, self._unwritten, []
         while unwritten and unwritten[0][0] <= self._batches.dropped + 1:
             head.edits += unwritten.popleft()[1]
+        self._last_written = head.edits
         if len(head.edits) > HEAD_EDITS_MAX:
             value = _encode(head.edits)
             rows.append(RowChange(Space.META, TREES, _key(head.end), value))
@@ -137,7 +146,7 @@ class TreeJournal:
         Raises `Damaged` if edits may be missing. After any error, you must call `clear`.
         """
         head = self._head = _decode_head(stored_head)
-        if head.sequence != self._store.sequence:
+        if head.sequence != last_data_batch(self._store):
             raise Damaged("an earlier release has written to the store, or batches are lost")
         values: list[bytes] = []
         start: bytes | None = b""
@@ -160,7 +169,7 @@ def is_in_last_batch(store: RowStore) -> bool:
     """Return whether the store's last batch has written the journal, as no earlier release does."""
     try:
         head = store.get(Space.META, TREES, HEAD)
-        return head is not None and _decode_head(head).sequence == store.sequence
+        return head is not None and _decode_head(head).sequence == last_data_batch(store)
     except (Damaged, StorageError, msgspec.MsgspecError):
         return False
 

@@ -203,7 +203,7 @@ class Trees:
                     tree.change_all(ADDED, [(key, record)])
 
     def mark_all_dirty(self) -> None:
-        """Rebuild all trees, because a failed commit has lost records that they include."""
+        """Rebuild all trees, because they may include records that were lost."""
         self.on_all_dirty()
         for partition in list(self.by_partition):
             self.mark_dirty(partition)

@@ -10,6 +10,7 @@ import trio.testing
 
 from dynamo_py.maintenance.ownership_transfer.regrouping import PAGE_ROWS, RETRY_S, Regrouping
 from dynamo_py.maintenance.throttle import Throttle
+from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.levels import LEVEL_WITH_SORTED
 from single_steps import merge_one
@@ -23,7 +24,11 @@ class Searching:
     def __init__(self, home) -> None:
         self.home = home
         copies = SimpleNamespace(
-            replica=home.replica, inspections=SimpleNamespace(), on_sorted=Subscribers()
+            replica=home.replica,
+            inspections=SimpleNamespace(),
+            on_sorted=Subscribers(),
+            store=home.committer,
+            group_marker=GroupMarker(home.committer),
         )
         self.regrouping = Regrouping(cast(Any, copies), Throttle(), lambda: home.view)
         self.is_regrouping = lambda: copies.inspections.is_regrouping

@@ -28,7 +28,7 @@ class Process:
     def __init__(self, engine: MemoryEngine) -> None:
         self.engine, self.is_failing = engine, False
         self.store = build_committer(
-            engine, self._offload, on_failure=lambda error: self.trees.mark_all_dirty()
+            engine, self._offload, on_failure=lambda error: self.saved.roll_back()
         )
         self.trees = Trees(self.store, on_damage=lambda partition: None, wall_ms=int)
         self.sizes = BucketMeter(self.store)
@@ -53,6 +53,17 @@ class Process:
             self.trees.note_run(partition, [key], [value or before], 1 if value else -1)
         else:
             self.trees.note_changes(changes)
+
+    async def fail_commit(self) -> None:
+        """Lose all pending batches, and wait until the disk accepts writes again."""
+        self.is_failing = True
+        self.put(0, b"b\0lost", b"v")
+        with pytest.raises(DiskFull):
+            await self.store.drain()
+        self.trees._check()
+        for partition in filter(self.trees.is_built, PARTITIONS):
+            assert sum(self.sizes.of_partition(partition).values()) == self.trees.size(partition)[1]
+        await trio.sleep(5)
 
     async def settle(self) -> None:
         for partition in PARTITIONS:
@@ -94,7 +105,7 @@ async def process(nursery):
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_a_crash_after_any_batch_leaves_correct_trees(process, nursery, seed):
+async def test_a_crash_after_any_batch_leaves_correct_trees(process, nursery, seed, autojump_clock):
     generator = random.Random(seed)
     for _ in range(300):
         partition, draw = generator.choice(PARTITIONS), generator.random()
@@ -116,6 +127,8 @@ async def test_a_crash_after_any_batch_leaves_correct_trees(process, nursery, se
             process = Process(process.engine)
             nursery.start_soon(process.store.run)
             await process.settle()
+        elif draw < 0.88:
+            await process.fail_commit()
         else:
             await trio.lowlevel.checkpoint()
         process.saved._check()
@@ -161,13 +174,21 @@ async def test_a_tree_that_must_be_rebuilt_does_not_return_after_a_restart(proce
 
 
 async def test_a_failed_commit_leaves_no_edit_behind(process, autojump_clock):
-    process.is_failing = True
-    process.put(0, b"b\0lost", b"v")
-    with pytest.raises(DiskFull):
-        await process.store.drain()
-    await trio.sleep(5)
+    for _ in range(2):
+        await process.fail_commit()
+        assert process.trees.unbuilt() == []
+        assert restored(process.engine) == PARTITIONS
     await process.settle()
     assert restored(process.engine) == PARTITIONS
+
+
+async def test_a_failed_commit_brings_no_discarded_tree_back(process, autojump_clock):
+    process.trees.mark_dirty(1)
+    await process.fail_commit()
+    assert process.trees.unbuilt() == [1]
+    process.put(1, b"b\0new", b"v")
+    await process.store.drain()
+    assert restored(process.engine) == [0]
 
 
 @pytest.mark.parametrize("is_all", [False, True])
