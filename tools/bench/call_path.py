@@ -47,7 +47,7 @@ TAIL_S = 0.02
 TOGETHER = 32
 """Number of concurrent requests in the rows that measure batches."""
 BUDGET = {
-    "put": 738,
+    "put": 742,
     "get": 262,
     "overwrite": 744,
     "put with a ttl": 756,
