@@ -11,6 +11,7 @@ partitions, and assumes that the others are alike.
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
@@ -55,8 +56,8 @@ class BucketMeter:
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
-        self.is_in_sync: Callable[[int], bool] = lambda partition: True
-        """Returns whether a partition's replica is in sync. The node sets this after joining."""
+        self.in_sync: Callable[[], Collection[int]] = lambda: range(sys.maxsize)
+        """Returns the partitions whose replicas are in sync. The node sets this after joining."""
         self._partitions: dict[int, _Partition] = {}
         self._growth: dict[bytes, int] = {}
         """The net change of each bucket in the current period."""
@@ -68,7 +69,7 @@ class BucketMeter:
 
     def note_changes(self, changes: Iterable[RecordChange]) -> None:
         """Update the sizes, after the store has accepted ``changes``."""
-        growth, partitions = self._growth, self._partitions
+        growth, partitions, in_sync = self._growth, self._partitions, self.in_sync()
         for change in changes:
             key, before, after = change.key, change.before, change.after
             added = len(key) + len(after) if after else 0
@@ -77,7 +78,7 @@ class BucketMeter:
             if not added:
                 continue
             bucket = key.partition(SEPARATOR)[0]
-            if self.is_in_sync(change.partition):
+            if change.partition in in_sync:
                 try:  # Every put passes here, so the usual case avoids the call of `_add`.
                     growth[bucket] += added
                 except KeyError:
@@ -94,7 +95,7 @@ class BucketMeter:
         counted = self._partitions.get(run.partition)
         for bucket, part in buckets_in(run.keys):
             size_bytes = run.size_bytes(part)
-            if self.is_in_sync(run.partition):
+            if run.partition in self.in_sync():
                 _add(self._growth, bucket, sign * size_bytes)
             if counted is not None:
                 if counted.cursor is not None:
