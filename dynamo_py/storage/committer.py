@@ -204,7 +204,7 @@ class Committer(VisibleRows):
         self._check_accepted(changes)
         if isinstance(self.engine, LoggedEngine):
             self._pending.add_run(changes, _ignore)
-            self._pending.add((), on_commit, durable=False)  # This batch gets the receipt.
+            self._pending.add_receipt(on_commit)
         else:
             self._pending.add_run(changes, on_commit)
         if not self._is_in_flight:
@@ -233,7 +233,7 @@ class Committer(VisibleRows):
             raise
         self.prefetch.note_read(is_page=True)
         self._pending.add_erasure(Erasure(space, partition, left.until(last)), PROBE_REMOVAL)
-        self._pending.add((), on_commit, durable=False)  # This batch gets the receipt.
+        self._pending.add_receipt(on_commit)
         if not self._is_in_flight:
             self._schedule()
         return last

@@ -83,6 +83,8 @@ class BatchCounts:
 
     queued: int = 0
     dropped: int = 0
+    submitted: int = 0
+    """The position, counted like `queued`, of the batch that has the latest submission's rows."""
 
 
 class PendingChanges:
@@ -108,6 +110,7 @@ class PendingChanges:
             batch = PendingBatch()
             batches.append(batch)
             self.counts.queued += 1
+        self.counts.submitted = self.counts.queued
         size_bytes = len(changes) * CHANGE_OVERHEAD_BYTES
         kept = batch.changes
         for change in changes:
@@ -136,6 +139,13 @@ class PendingChanges:
         self.counts.queued += 1
         self.add([marker], None, durable=True)
         batch.erasure = erasure
+
+    def add_receipt(self, on_commit: OnCommit) -> None:
+        """Add the batch that gets the receipt of the latest run or erasure."""
+        run = self.counts.submitted
+        self.add((), on_commit, durable=False)
+        # A crash can keep the run and lose its receipt, so derived rows must stay with the run.
+        self.counts.submitted = run
 
     @property
     def is_awaited(self) -> bool:

@@ -13,6 +13,8 @@ import trio
 from builders import build_committer
 from dynamo_py.errors import DiskFull
 from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.trees.replica_tree import DISCARDED
+from dynamo_py.replica.trees.tree_journal import HEAD, TREES, TreeJournal
 from dynamo_py.storage.engine import ALL_KEYS, STORE_NAMES, Erasure, KeyRange, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
@@ -313,3 +315,33 @@ async def test_commits_continue_while_runs_are_flushed(engine, nursery):
     store.submit(MARK, None)
     await store.drain()
     await store.aclose()
+
+
+@pytest.mark.parametrize("is_erasure", [False, True])
+async def test_a_crash_before_the_receipt_keeps_the_tree_edit_of_the_run(
+    engine, nursery, monkeypatch, is_erasure
+):
+    engine.apply(changes(KEYS, b"v"))
+    monkeypatch.setattr(engine, "apply_with_receipt", Mock(side_effect=DiskFull("full")))
+    store, commits = build_committer(engine, trio.to_thread.run_sync), Commits()
+    journal = TreeJournal(store)
+    store.number_batches(journal.rows_for_batch)
+    nursery.start_soon(store.run)
+    if is_erasure:
+        store.submit_erasure(Space.RECORDS, 1, b"", 1000, commits.add())
+    else:
+        store.submit_run(changes(KEYS, None), commits.add())
+    journal.add([(1, DISCARDED, b"the edit", 0, 0)])
+    with pytest.raises(DiskFull):
+        await commits.wait()
+    await store.aclose()
+    assert rows(engine) == {}
+    assert b"the edit" in engine.get(Space.META, TREES, HEAD)
+
+
+def test_no_checkpoint_can_drop_the_start_of_an_unwritten_run(engine, monkeypatch):
+    is_locked = []
+    monkeypatch.setattr(engine, "sync", lambda: is_locked.append(engine._checkpoint_lock.locked()))
+    engine.apply_run(changes(KEYS, b"v"), MARK)
+    engine.apply_erasure(erasure_of(KEYS), MARK)
+    assert is_locked == [True, True]

@@ -80,7 +80,7 @@ class TreeJournal:
         self._rows: deque[tuple[int, int]] = deque()
         """The checksum and the size of each row."""
         self._unwritten: deque[tuple[int, list[TreeEdit]]] = deque()
-        """Edits, each list with the number of batches that had been queued when it was added."""
+        """Edits, each list with the position of the batch that has to store it."""
         self._last_written: list[TreeEdit] = []
         """The edits of the latest batch, and possibly a few earlier edits."""
         self.size_bytes = 0
@@ -107,7 +107,7 @@ class TreeJournal:
 
     def add(self, edits: list[TreeEdit]) -> None:
         """Commit ``edits`` with the latest submission or, if it is too late, the next batch."""
-        self._unwritten.append((self._batches.queued, edits))
+        self._unwritten.append((self._batches.submitted, edits))
 
     def rows_for_batch(self, sequence: int) -> list[RowChange]:
         """Return the rows to commit with the oldest pending batch, whose number is ``sequence``."""

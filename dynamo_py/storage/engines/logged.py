@@ -299,8 +299,8 @@ class LoggedEngine:
         if logged:  # An older version in the log would override the row in the tables.
             others = [*others, *(change for change in run if change.key in logged)]
             run = [change for change in run if change.key not in logged]
-        self._begin_run(others)
         with self._checkpoint_lock:
+            self._begin_run(others)
             if run:
                 with self.scrub.following(run):
                     self._tables.apply(run)
@@ -332,8 +332,8 @@ class LoggedEngine:
         assert isinstance(self.scrub, TableScrub)
         part = erasure.space, erasure.partition
         logged = [RowChange(*part, key, None) for key in self._logged_in(erasure)]
-        self._begin_run([*others, *logged])
         with self._checkpoint_lock:
+            self._begin_run([*others, *logged])
             self.scrub.restart(StorePart(*part))
             self._tables.erase(erasure)
 
@@ -354,7 +354,10 @@ class LoggedEngine:
         return keys
 
     def _begin_run(self, logged: Sequence[RowChange]) -> None:
-        """Log a run's batch. Every write that bypasses the log must call this first."""
+        """Log a run's batch. Every write that bypasses the log must call this first.
+
+        Hold the checkpoint lock until the run is written, because a checkpoint drops `RUN_START`.
+        """
         self.apply([RUN_START, *logged])
         self.lacks_receipt = True
         self.sync()  # The run must not survive a crash that loses an earlier batch.
