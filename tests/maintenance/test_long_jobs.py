@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from dyn_cli.cluster.commands import _document, _job_lines
+from dyn_cli.cluster.commands import _document
+from dyn_cli.cluster.jobs import job_lines
 from dynamo_py.backup.sending import restore_keys
 from dynamo_py.maintenance.rate_control import RATE_MIN
 from dynamo_py.testing import Simulation
@@ -32,7 +33,7 @@ def test_the_status_predicts_the_end_of_an_index_build():
         return await watch(sim, 20)
 
     seen = Simulation(1, 1, replicas=1, partitions=128, background_budget_ms=0).run(main)
-    building = [each for each in seen if "index build on n1" in "".join(_job_lines(each))]
+    building = [each for each in seen if "index build on n1" in "".join(job_lines(each))]
     (node,) = _document(building[8])["nodes"]
     (job,) = (each for each in node["jobs"] if each["kind"] == "index build")
     assert job["per_hour"] == pytest.approx(RATE_MIN * 3600, rel=0.1)
