@@ -338,6 +338,8 @@ class ConditionFailed(WrongState, Generic[V_co]):
         now_ms: int = 0,
         age_ms: int = 0,
         waiters_ahead: int = 0,
+        part: int | None = None,
+        is_held: bool = False,
         outcome: Outcome | None = None,
     ) -> None:
         """``record`` is the key's current record in base64, or empty if the key has none.
@@ -346,12 +348,17 @@ class ConditionFailed(WrongState, Generic[V_co]):
         is 0 if the node did not report the key's state. If the key is a lock, ``age_ms`` is a lower
         bound on the age of its value, and ``waiters_ahead`` is the number of clients that have
         waited longer for it.
+
+        For a commit, ``part`` is the index of the conflicting key, and ``is_held`` says whether
+        another transaction holds that key.
         """
         super().__init__(message, outcome=outcome)
         self.record = record
         self.now_ms = now_ms
         self.age_ms = age_ms
         self.waiters_ahead = waiters_ahead
+        self.part = part
+        self.is_held = bool(is_held)
 
     def facts(self) -> dict[str, object]:
         return {
@@ -359,6 +366,8 @@ class ConditionFailed(WrongState, Generic[V_co]):
             "now_ms": self.now_ms,
             "age_ms": self.age_ms,
             "waiters_ahead": self.waiters_ahead,
+            **({} if self.part is None else {"part": self.part}),
+            **({"is_held": 1} if self.is_held else {}),
         }
 
 

@@ -62,6 +62,7 @@ from dynamo_py.wire.peer.membership import (
     Progress,
 )
 from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
+from dynamo_py.wire.peer.transactions import GetCommitStatus
 
 
 def replica_requests(
@@ -147,6 +148,7 @@ class PeerService:
         stats: Callable[[], NodeFacts],
         activity: Callable[[], Activity],
         on_forwarded: Callable[[Link, Frame, Message], None],
+        commit_status: Report,
         in_sync_replicas: InSyncReplicas,
         is_serving: Callable[[], bool],
         on_unexpected: OnUnexpected,
@@ -173,6 +175,7 @@ class PeerService:
             reports={
                 GetNodeFacts: lambda asked: stats(),
                 **_background_reports(background, membership, in_sync_replicas),
+                GetCommitStatus: commit_status,
                 GetVitals: vitals.answer,
                 RecordBackup: vitals.record_backup,
                 GetActivity: lambda asked: activity(),

@@ -27,6 +27,7 @@ from dynamo_py.causality import (
     encode_record,
     has_fields,
 )
+from dynamo_py.causality.intents import is_unfinished
 from dynamo_py.config import (
     HINT_BYTES_MAX,
 )
@@ -406,6 +407,8 @@ class Replica:
             if held is None or digest_of(key, held) != digest or key in changes:
                 continue
             record = decode_record(held)
+            if is_unfinished(record):
+                continue
             after = None if is_dropped else trimmed(record)
             if after is record or (is_dropped and not is_gone_at(record, now_ms)):
                 continue

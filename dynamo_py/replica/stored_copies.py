@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from dynamo_py.causality import HybridClock, Minter, decode_record
+from dynamo_py.causality.intents import pending_write_in
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
 from dynamo_py.replica.change_log.log import ChangeLog
@@ -259,7 +260,9 @@ class StoredCopies:
                 return True
         if change.space is Space.HINTS:
             return False
-        return is_gone_at(decode_record(change.value), self._wall_ms())
+        record = decode_record(change.value)
+        pending = pending_write_in(record)
+        return is_gone_at(record, self._wall_ms()) and (pending is None or pending.value is None)
 
     def _check(self) -> None:
         self.change_log._check()

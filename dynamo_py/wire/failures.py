@@ -31,6 +31,8 @@ _FACTS: dict[type[DynamoError], dict[str, tuple[Any, Any]]] = {
         "now_ms": (int, 0),
         "age_ms": (int, 0),
         "waiters_ahead": (int, 0),
+        "part": (int | None, None),
+        "is_held": (int, 0),
     },
     errors.WriteExpired: {"now_ms": (int, 0)},
     errors.NodeRemoved: {"standing": (str, "")},

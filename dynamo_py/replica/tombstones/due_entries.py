@@ -8,11 +8,12 @@ An *entry* is a row without a value. Each partition of the ring has its own part
     e + time + key         has only values that expire, the last of them at that time
     o + key                is overgrown, and is trimmed without waiting
     t + key                has a value, and is trimmed once its key is idle
+    u + key                belongs to an unfinished transaction, and must not be collected
 
 A time is in milliseconds since 1970, as eight big-endian bytes. An expiry time is rounded up by
 setting its lowest bits. That adds at most 1/32 of the value's lifetime, and at most 16 s. A session
 that is extended on every request therefore keeps its entry for several requests. Entries of the
-last two kinds have no time, because every overwrite would have to move them.
+last three kinds have no time, because every overwrite would have to move them.
 
 `entries_of` depends only on the record, and not on a clock or a setting. The entries to delete can
 therefore be computed from the record that a write replaces.
@@ -25,6 +26,7 @@ from typing import Final
 from dynamo_py.causality import Record
 from dynamo_py.causality.attempts import has_lane
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.intents import TAG, is_unfinished
 from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.replica.tombstones.collection_candidates import (
     FEW_LANES,
@@ -36,7 +38,7 @@ from dynamo_py.replica.tombstones.collection_candidates import (
 )
 from dynamo_py.storage.engine import KeyRange
 
-DELETED, EXPIRING, OVERGROWN, TRIMMABLE = KINDS = b"d", b"e", b"o", b"t"
+DELETED, EXPIRING, OVERGROWN, TRIMMABLE, UNFINISHED = KINDS = b"d", b"e", b"o", b"t", b"u"
 PURGED_KINDS: Final = (DELETED, EXPIRING)
 """The kinds of entries that have a time, and whose records are removed completely."""
 FIRST_PARTITION: Final = -1000
@@ -63,6 +65,7 @@ def entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
             and actors <= 1 + UNNEEDED_MAX
             and len(retired) <= FEW_LANES
             and not original_timestamp_of(only.write_id)
+            and not (retired and retired[-1].startswith(TAG))
         ):
             return (*purged, TRIMMABLE + key)  # Several coordinators or clients have written it.
     return all_entries_of(key, record)
@@ -70,6 +73,8 @@ def entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
 
 def all_entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
     """Return the entries of any record."""
+    if record.retired and is_unfinished(record):
+        return (UNFINISHED + key,)
     gone_ms = gone_from_ms(record)
     if gone_ms is None:
         purged: tuple[bytes, ...] = ()

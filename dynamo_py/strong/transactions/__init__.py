@@ -1,0 +1,11 @@
+"""Transactions over the keys of strong buckets (docs/design/transactions.md).
+
+A transaction is one conditional put on one key, the *anchor*, made while its other keys are held.
+
+    plan        validates a commit, and turns it into steps (pure)
+    register    the effect of each step on one key's record (pure)
+    steps       runs steps through Paxos
+    commits     takes a commit through its steps
+    unfinished  this node's keys that have an intent or a mark, and the requests that wait for them
+    sweeper     finishes the transactions whose node has stopped
+"""

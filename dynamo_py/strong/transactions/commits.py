@@ -1,0 +1,161 @@
+"""Takes a client's commit through its steps.
+
+    hold      Each key except the anchor checks its condition, and stores an intent.
+    decide    One conditional put on the anchor commits the transaction, or makes it void.
+    release   Each intent is applied or dropped. The client then gets its reply.
+    forget    The sweeper removes the anchor's mark.
+
+A retried commit runs all steps again, possibly while an earlier attempt runs on another node.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from copy import copy
+
+from dynamo_py.causality.intents import CommitMark
+from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.retries import HomeMoved
+from dynamo_py.errors import ConditionFailed, DynamoError, WriteExpired, settled, with_final_outcome
+from dynamo_py.replica.replica import Replica
+from dynamo_py.strong.floor import RetryFloor
+from dynamo_py.strong.transactions.plan import (
+    CommitPlan,
+    abort_step,
+    conflict,
+    foreseen_conflict,
+    plan_commit,
+    releases_of,
+)
+from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.wire.client.transactions import Commit
+from dynamo_py.wire.client.values import repeated
+from dynamo_py.wire.levels import LEVEL_WITH_TRANSACTIONS
+from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.peer.transactions import CommitStatus, GetCommitStatus
+
+HOLD_SHARE = 0.6
+"""The share of a commit's time that its holds may take. The rest is for the later steps."""
+HOLD_S_MAX = 4.0
+"""Maximum time for the holds, because one unreachable key keeps the other keys held."""
+READER_AHEAD_MS_MAX = 60_000
+"""Maximum lead of a read-only commit's write id over this node's clock."""
+
+
+class CommitCoordinator:
+    """Coordinates the commits that reach one node."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        steps: StepRunner,
+        replica: Replica,
+        floor: RetryFloor,
+        *,
+        on_released: Callable[[bytes, CommitMark], None],
+    ) -> None:
+        """``on_released`` gets the anchor and the mark of each commit that is fully applied."""
+        self._coordinator = coordinator
+        self._monotonic = coordinator.monotonic
+        self._steps = steps
+        self._replica = replica
+        self._floor = floor
+        self._on_released = on_released
+        self._running: Counter[bytes] = Counter()
+        """The number of running attempts, by write id."""
+
+    def status(self, asked: GetCommitStatus) -> CommitStatus:
+        """Tell a sweeper whether a commit is merely slow."""
+        return CommitStatus(asked.write_id in self._running)
+
+    async def commit(self, commit: Commit, *, deadline: float, is_forwarded: bool) -> Message:
+        """Run one attempt of a commit. An error's outcome accounts for the earlier attempts."""
+        try:
+            return await self._attempt(commit, deadline, is_forwarded)
+        except DynamoError as error:
+            is_write, is_retry = bool(commit.written_keys), commit.attempt > 0
+            raise with_final_outcome(
+                error, is_write=is_write, has_earlier_attempt=is_retry
+            ) from None
+
+    async def _attempt(self, commit: Commit, deadline: float, is_forwarded: bool) -> Message:
+        view, home = self._coordinator.view, self._coordinator.home
+        view.check_level(LEVEL_WITH_TRANSACTIONS, "transactions")
+        plan = plan_commit(commit, view)
+        partition = view.partition_of(plan.decision.key)
+        if not home.is_here:
+            with suppress(HomeMoved):
+                return await home.forward(commit, partition, deadline, is_forwarded)
+        if not plan.decision.writes:
+            self._check_id_of_reader(commit)
+        if not commit.attempt and view.is_primary(partition, view.me):
+            # The holds of a commit that is bound to fail would only delay other clients.
+            record = self._replica.record_or_none(partition, plan.decision.key)
+            if foreseen := foreseen_conflict(commit, record):
+                raise copy(foreseen)
+        self._running[commit.write_id] += 1
+        try:
+            await self._run(commit, plan, deadline)
+        finally:
+            self._running[commit.write_id] -= 1
+            if not self._running[commit.write_id]:
+                del self._running[commit.write_id]
+        return Done()
+
+    def _check_id_of_reader(self, commit: Commit) -> None:
+        """Reject an id that would let a mere reader push the anchor's floor into the future."""
+        now_ms = max(self._coordinator.wall_ms(), self._floor.value // TICKS_PER_MS + 1)
+        if strong_sequence_of(commit.write_id) // TICKS_PER_MS > now_ms + READER_AHEAD_MS_MAX:
+            raise WriteExpired("the write id lies in the future: send it again", now_ms=now_ms)
+
+    async def _run(self, commit: Commit, plan: CommitPlan, deadline: float) -> None:
+        began_s, anchor = self._monotonic(), plan.decision.key
+        holding_s = min(HOLD_SHARE * (deadline - began_s), HOLD_S_MAX)
+        failures = await self._steps.run_all(plan.holds, began_s + holding_s)
+        # If the outcome of a hold is unknown, the sweeper of that key drops the intent.
+        held = [each for each in plan.holds if each.key not in failures]
+        if failures and not (held or commit.attempt):
+            raise _cause(commit, failures)
+        last = abort_step(anchor, commit.write_id) if failures else plan.decision
+        last = repeated(last, commit.attempt, commit.age_ms / 1000 + self._monotonic() - began_s)
+        try:
+            refusal = await self._steps.decide(last, deadline)
+        except DynamoError as error:
+            raise with_final_outcome(error, is_write=not failures) from None
+        if refusal is None:
+            await self._apply(plan, deadline)
+            return
+        # The client should learn of the abort even if a key has become unreachable.
+        halfway_s = (self._monotonic() + deadline) / 2
+        await self._steps.run_all(releases_of(held, is_committed=False), halfway_s)
+        if refusal.outcome == "unknown":  # An earlier attempt may have committed long ago.
+            raise copy(refusal)
+        raise settled(_cause(commit, failures or {anchor: refusal}))
+
+    async def _apply(self, plan: CommitPlan, deadline: float) -> None:
+        decision = plan.decision
+        failures = await self._steps.run_all(releases_of(plan.holds, is_committed=True), deadline)
+        for key in decision.related:
+            if key in failures:  # The client retries, because a scan could still miss this value.
+                raise copy(with_final_outcome(failures[key], has_earlier_attempt=True))
+        if decision.related:
+            self._on_released(decision.key, CommitMark(decision.write_id, decision.related))
+
+    def _check(self) -> None:
+        assert all(count > 0 for count in self._running.values())
+
+
+def _cause(commit: Commit, failures: dict[bytes, DynamoError]) -> DynamoError:
+    """Return the error of an attempt that has not committed. A changed key takes precedence."""
+    conflicts = [
+        (error.is_held, commit.keys.index(key))
+        for key, error in failures.items()
+        if isinstance(error, ConditionFailed)
+    ]
+    if conflicts:
+        is_held, part = min(conflicts)
+        return conflict(commit, part, is_held=is_held)
+    return copy(with_final_outcome(next(iter(failures.values())), is_write=False))

@@ -1,0 +1,152 @@
+"""Computes the effect of a transaction's steps on the record of one strong key. Does no I/O.
+
+    step      key       effect
+    hold      other     Store an intent, if the condition holds and the key is free.
+    decide    anchor    Store the value and a mark, if the condition holds and the key is free.
+                        Otherwise, make the write id void.
+    abort     anchor    Make the write id void.
+    apply     other     Store the pending write, and remove the intent.
+    drop      other     Remove the intent.
+    forget    anchor    Remove the mark.
+
+Only the first ``decide`` or ``abort`` of a write id has an effect, and later ones repeat its
+result. No step waits, so there is no deadlock. Every step may be delayed and repeated freely.
+
+Readers of a key can see its write id, and could reuse that id in a commit of their own. A step
+therefore touches only an entry that also has the same related keys and the same ``writes``.
+"""
+
+from __future__ import annotations
+
+from dynamo_py.causality import NOTHING_SEEN, Context, HybridClock
+from dynamo_py.causality.intents import (
+    CommitMark,
+    Intent,
+    PendingWrite,
+    encode_entries,
+    entries_in,
+    pending_write_in,
+)
+from dynamo_py.coordinator.retries import KeyHeld
+from dynamo_py.errors import ConditionFailed, DynamoError
+from dynamo_py.replica.writes import Write, with_current_expiry
+from dynamo_py.strong.proposer import Proposer
+from dynamo_py.strong.register import Applied, Limits, StrongRegister, context_of, is_conditional
+from dynamo_py.wire.peer.transactions import CommitStep
+
+MARKED_BYTES_MAX = 128 * 1024
+"""Size of the keys in an anchor's marks at which it counts as held, until some are forgotten."""
+
+_DONE = Applied(NOTHING_SEEN, 0)
+
+
+class TransactionRegister(StrongRegister):
+    """A strong key that has a transaction's entries, or gets a transaction's steps."""
+
+    def __init__(
+        self, held: bytes | None, proposer: Proposer, clock: HybridClock, limits: Limits
+    ) -> None:
+        super().__init__(held, proposer, clock, limits)
+        self._intent: Intent | None = None
+        self._pending = pending_write_in(self._record)
+        self._marks: dict[bytes, CommitMark] = {}
+        for entry in entries_in(self._record):
+            if isinstance(entry, Intent):
+                self._intent = entry
+            else:
+                self._marks[entry.write_id] = entry
+
+    def get(self) -> bytes | DynamoError:
+        """Like `StrongRegister.get`, but a held key has to be read again after its release."""
+        return super().get() if self._intent is None else KeyHeld(outcome="not_applied")
+
+    def put(self, write: Write, *, is_admitted: bool) -> Applied | DynamoError:
+        """Like `StrongRegister.put`, but ``write`` may be a step."""
+        step = write.step
+        if step is None:
+            if self._intent is None:
+                return super().put(write, is_admitted=is_admitted)
+            return self._earlier_result(write) or KeyHeld(outcome="not_applied")
+        match step.kind:
+            case "hold":
+                return self._hold(write, step)
+            case "decide" | "abort":
+                return self._decide(write, step, may_commit=is_admitted and step.kind == "decide")
+            case "apply" | "drop":
+                self._release(step)
+            case "forget":
+                self._forget(step)
+        return _DONE
+
+    def _hold(self, write: Write, step: CommitStep) -> Applied | DynamoError:
+        if self._is_held_for(step):
+            return _DONE
+        # A delayed hold must not bring back an intent that has been applied.
+        if self._earlier_result(write) is not None or self._is_below_floor(write):
+            return self._expired()
+        seen = context_of(write)
+        if conflict := self._conflict(write, seen):
+            return conflict
+        self._intent = Intent(write.write_id, step.related[0], step.writes, step.node)
+        if step.writes:
+            expires_ms = with_current_expiry(write, self._record, seen).expires_ms
+            self._pending = PendingWrite(write.value, expires_ms, write.value_fields)
+        self._renumber()
+        return _DONE
+
+    def _decide(self, write: Write, step: CommitStep, *, may_commit: bool) -> Applied | DynamoError:
+        if write.write_id in self._marks:  # Unlike a receipt, a mark is never evicted.
+            return _DONE
+        if (earlier := self._earlier_result(write)) is not None:
+            return earlier
+        if self._is_below_floor(write):
+            return self._refuse_below_floor(write)
+        if not may_commit:
+            return self._make_void(write, self._expired())
+        seen = context_of(write)
+        if conflict := self._conflict(write, seen):
+            return self._make_void(write, conflict)
+        if step.writes:
+            self._apply(write, seen)
+        else:  # The holds will be released, so another attempt must not rely on them.
+            self._make_void(write, self._expired())
+        if step.related:
+            self._marks[write.write_id] = CommitMark(write.write_id, step.related)
+        return _DONE
+
+    def _release(self, step: CommitStep) -> None:
+        if not self._is_held_for(step):
+            return
+        pending, self._intent, self._pending = self._pending, None, None
+        if step.kind == "apply" and pending is not None:
+            value, expires_ms = pending.value, pending.expires_ms
+            write = Write(None, value, step.write_id, False, expires_ms, fields=pending.fields)
+            self._apply(write, NOTHING_SEEN)
+        else:
+            self._renumber()
+
+    def _forget(self, step: CommitStep) -> None:
+        if self._marks.get(step.write_id) == CommitMark(step.write_id, step.related):
+            del self._marks[step.write_id]
+            self._renumber()
+
+    def _is_held_for(self, step: CommitStep) -> bool:
+        intent, wanted = self._intent, (step.write_id, step.related[0], step.writes)
+        return intent is not None and (intent.write_id, intent.anchor, intent.writes) == wanted
+
+    def _conflict(self, write: Write, seen: Context) -> ConditionFailed | None:
+        # A held key comes first, because its transaction may already have committed another value.
+        marked_bytes = sum(len(key) for mark in self._marks.values() for key in mark.others)
+        if self._intent is not None or marked_bytes >= MARKED_BYTES_MAX:
+            return ConditionFailed("another transaction holds the key", is_held=True)
+        if is_conditional(write) and not self._matches(seen):
+            return ConditionFailed("the key has been written since it was read")
+        return None
+
+    def _encoded_entries(self) -> tuple[bytes, ...]:
+        intents = () if self._intent is None else (self._intent,)
+        return encode_entries((*intents, *self._marks.values()), self._pending)
+
+    def _check(self) -> None:
+        super()._check()
+        assert (self._pending is not None) == (self._intent is not None and self._intent.writes)

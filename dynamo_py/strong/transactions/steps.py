@@ -1,0 +1,54 @@
+"""Runs the steps of transactions, each as one Paxos write at its key's coordinator."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.errors import DynamoError, WriteExpired, is_settled, without_frames
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.client.transactions import KEYS_MAX
+from dynamo_py.wire.peer.transactions import CommitStep
+
+
+class StepRunner:
+    """Runs steps for this node's commits, and for its sweeper."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+
+    async def run(self, step: CommitStep, deadline: float) -> None:
+        """Run one step, or raise its error."""
+        await self._coordinator.carry_out(step, deadline=deadline, is_local=True)
+
+    async def run_all(
+        self, steps: Sequence[CommitStep], deadline: float
+    ) -> dict[bytes, DynamoError]:
+        """Run ``steps`` concurrently, and return the errors by key."""
+        errors = {}
+
+        async def run(step: CommitStep) -> None:
+            try:
+                await self.run(step, deadline)
+            except DynamoError as error:
+                errors[step.key] = without_frames(error)
+
+        if len(steps) == 1:
+            await run(steps[0])
+        elif steps:
+            await for_each(steps, run, at_once=KEYS_MAX)
+        return errors
+
+    async def decide(self, step: CommitStep, deadline: float) -> DynamoError | None:
+        """Run ``decide`` or ``abort``. Return None if the transaction has committed.
+
+        A returned error means that the anchor has no mark and can never get one, so any remaining
+        intent may be dropped. An error that leaves the decision open is raised.
+        """
+        try:
+            await self.run(step, deadline)
+        except DynamoError as error:
+            if is_settled(error) or isinstance(error, WriteExpired):
+                return without_frames(error)
+            raise
+        return None

@@ -1,0 +1,175 @@
+"""Finishes the transactions whose node has stopped, and removes the marks of all transactions.
+
+Each primary in the home region sweeps the entries that its records have kept for `PATIENCE_S`:
+
+    intent    Unless the commit is still running, abort it on the anchor. Then apply or drop the
+              intent, according to the anchor's answer.
+    mark      Apply the other keys' intents, and then forget the mark.
+
+A sweep is safe at any time. The timeouts only keep it from aborting healthy commits.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from dynamo_py.causality.intents import CommitMark, Intent
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.errors import DynamoError
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.tombstones.due_entries import UNFINISHED, end_of
+from dynamo_py.replica.tombstones.due_index import DueIndex
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.storage.engine import KeyRange
+from dynamo_py.strong.transactions.plan import abort_step, forget_step, release_step
+from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.strong.transactions.unfinished import UnfinishedKeys
+from dynamo_py.wire.peer.transactions import CommitStatus, CommitStep, GetCommitStatus
+
+SWEEP_S = 0.1
+"""Interval between two sweeps, while any record has an entry."""
+PATIENCE_S = 0.5
+"""Age at which an entry is swept, and the pause after a failed attempt."""
+STATUS_S = 1.5
+"""Timeout for asking a node whether it is still running a commit."""
+FINISH_S = 5.0
+"""Timeout for finishing one transaction."""
+FINISHING_MAX = 256
+"""Maximum number of entries that are being finished concurrently."""
+SEARCH_S = 5.0
+"""Interval at which the due index is searched for entries that `UnfinishedKeys` lacks."""
+SEARCH_ROWS, SEARCH_BYTES = 200, 1024 * 1024
+"""Limits on the records that the search reads in one step."""
+
+_LISTED = KeyRange(UNFINISHED, end_of(UNFINISHED))
+_KeyEntry = tuple[bytes, Intent | CommitMark]
+
+
+class TransactionSweeper:
+    """The background loop that removes intents and marks from one node's keys."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        steps: StepRunner,
+        peers: Peers,
+        replica: Replica,
+        due: DueIndex,
+        unfinished: UnfinishedKeys,
+    ) -> None:
+        self._coordinator = coordinator
+        self._monotonic = coordinator.monotonic
+        self._steps = steps
+        self._peers = peers
+        self._replica = replica
+        self._due = due
+        self._unfinished = unfinished
+        self._work = Signal()
+        unfinished.on_first.subscribe(self._work.set)
+        self._forgets: list[CommitStep] = []
+        self._due_s: dict[_KeyEntry, float] = {}
+        self._finishing: set[_KeyEntry] = set()
+
+    def forget(self, anchor: bytes, mark: CommitMark) -> None:
+        """Remove a mark with the next sweep. All of its keys must have been released."""
+        self._forgets.append(forget_step(anchor, mark))
+        self._work.set()
+
+    async def run(self) -> None:
+        """Sweep until cancelled."""
+        async with background() as nursery:
+            nursery.start_soon(self._search)
+            while True:
+                if not (self._unfinished.by_key or self._forgets):
+                    await self._work.wait()
+                await trio.sleep(SWEEP_S)
+                if self._forgets:
+                    forgets, self._forgets = self._forgets, []
+                    nursery.start_soon(self._steps.run_all, forgets, self._monotonic() + FINISH_S)
+                for overdue in self._overdue()[: FINISHING_MAX - len(self._finishing)]:
+                    self._finishing.add(overdue)
+                    nursery.start_soon(self._finish, *overdue)
+
+    def _overdue(self) -> list[_KeyEntry]:
+        """Update the ages of the entries, and return those to finish, longest waiting first."""
+        view, now_s, earlier = self._coordinator.view, self._monotonic(), self._due_s
+        own = view.placement.partitions_of(view.me) if self._coordinator.home.is_here else ()
+        self._due_s = due_s = {
+            (key, entry): earlier.get((key, entry), now_s + PATIENCE_S - SWEEP_S)
+            for key, (partition, entries) in self._unfinished.by_key.items()
+            if partition in own
+            for entry in entries
+        }
+        overdue = [each for each in due_s if due_s[each] <= now_s and each not in self._finishing]
+        return sorted(overdue, key=due_s.__getitem__)
+
+    async def _finish(self, key: bytes, entry: Intent | CommitMark) -> None:
+        try:
+            with suppress(DynamoError):  # A later sweep tries again.
+                if isinstance(entry, CommitMark):
+                    await self._finish_mark(key, entry)
+                elif not await self._is_running(entry):
+                    await self._finish_intent(key, entry)
+            with suppress(DynamoError):  # A failed commit may have undone the entry.
+                partition = self._coordinator.view.partition_of(key)
+                record = self._replica.record_or_none(partition, key)
+                self._unfinished.on_record(partition, key, None, record)
+        finally:
+            self._finishing.remove((key, entry))
+            self._due_s[key, entry] = self._monotonic() + PATIENCE_S
+
+    async def _is_running(self, intent: Intent) -> bool:
+        view, reply = self._coordinator.view, AwaitedReply()
+        if not view.is_up(intent.node):
+            return False
+        asked = GetCommitStatus(intent.write_id)
+        self._peers.ask(view, intent.node, asked, wait_s=STATUS_S, on_reply=reply)
+        try:
+            return await reply.wait() == CommitStatus(is_running=True)
+        except DynamoError:
+            return False
+
+    async def _finish_intent(self, key: bytes, intent: Intent) -> None:
+        deadline, anchor, write_id = self._monotonic() + FINISH_S, intent.anchor, intent.write_id
+        # Merely reading the anchor would let a delayed decision commit after the drop.
+        refusal = await self._steps.decide(abort_step(anchor, write_id), deadline)
+        release = release_step(
+            key, anchor, write_id, writes=intent.writes, is_committed=refusal is None
+        )
+        await self._steps.run(release, deadline)
+
+    async def _finish_mark(self, anchor: bytes, mark: CommitMark) -> None:
+        deadline = self._monotonic() + FINISH_S
+        releases = [
+            release_step(key, anchor, mark.write_id, writes=True, is_committed=True)
+            for key in mark.others
+        ]
+        if not await self._steps.run_all(releases, deadline):
+            await self._steps.run(forget_step(anchor, mark), deadline)
+
+    async def _search(self) -> None:
+        """Find the entries from before a restart or a failed commit, until cancelled."""
+        while True:
+            await trio.sleep(SEARCH_S)
+            for partition in list(self._due.queues):
+                start = b"" if self._due.starts_in(partition, [_LISTED]) else None
+                with suppress(DynamoError):
+                    while start is not None:
+                        await trio.lowlevel.checkpoint()
+                        read = partial(self._search_page, partition, start)
+                        start = await self._due.prefetch.run(read)
+
+    def _search_page(self, partition: int, start: bytes) -> bytes | None:
+        found, end = self._due.read_records(partition, _LISTED, start, SEARCH_ROWS, SEARCH_BYTES)
+        for each in found:
+            self._unfinished.on_record(partition, each.key, None, each.encoded)
+        return end
+
+    def _check(self) -> None:
+        assert len(self._finishing) <= FINISHING_MAX
