@@ -21,6 +21,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored, repeated
 from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.transactions import CommitStep
 
 FORWARD_S = 1.0
 """How long to wait for one primary to handle a forwarded write before trying the next primary.
@@ -28,6 +29,9 @@ FORWARD_S = 1.0
 A primary never gets more than half of the remaining time. A coordinator of strong keys that is
 known to be slow may get longer.
 """
+STEP_S = 2.5
+"""Replaces `FORWARD_S` for a step of a transaction, which may use all of its remaining time. A step
+has only a part of its commit's time, and halving that again would abort commits over slow links."""
 SLOW_FACTOR = 2.0
 """The timeout for a slow coordinator of strong keys, as a multiple of its last reply's latency."""
 WATCH_S = 0.1
@@ -99,6 +103,8 @@ class Forwarding:
     async def _ask_primary(
         self, view: ClusterView, node: bytes, message: Get | Put, left_s: float
     ) -> Message:
+        if type(message) is CommitStep:
+            return await self._ask_while_up(node, message, min(STEP_S, left_s))
         if message.is_decided and node in self._slow_s:
             # No other primary can take over from a coordinator that is merely slow.
             wait_s = min(SLOW_FACTOR * self._slow_s[node], left_s)
