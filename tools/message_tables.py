@@ -124,6 +124,7 @@ def _need(need: Need) -> str:
         return "Any user may send this request."
     where = f"the {need.field.replace('_', ' ')}" if need.field else "everything"
     more = f", or `write` if `{need.write_if}` is set" if need.write_if else ""
+    more += f", and `read` on all {need.reads}" if need.reads else ""
     return f"Requires the `{need.right}` right on {where}{more}."
 
 
@@ -165,6 +166,8 @@ def type_name(kind: inspect.Type) -> str:
             return f"{type_name(other)} or nil"
         case inspect.ListType() | inspect.VarTupleType():
             return f"list of {type_name(kind.item_type)}"
+        case inspect.LiteralType():
+            return type_name(inspect.StrType())
         case inspect.TupleType():
             return f"[{', '.join(map(type_name, kind.item_types))}]"
         case inspect.DictType() if not isinstance(

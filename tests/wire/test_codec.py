@@ -71,6 +71,8 @@ def value_of(kind: inspect.Type, random: Random) -> object:
             return tuple(value_of(kind.item_type, random) for _ in range(random.randrange(4)))
         case inspect.TupleType():
             return tuple(value_of(each, random) for each in kind.item_types)
+        case inspect.LiteralType():
+            return random.choice(kind.values)
         case inspect.DictType():
             return {
                 value_of(kind.key_type, random): value_of(kind.value_type, random)

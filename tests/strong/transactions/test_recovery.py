@@ -1,0 +1,160 @@
+"""A commit that is interrupted or delayed at any step ends wholly applied or not at all."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import combinations
+
+import pytest
+import trio
+
+from dynamo_py import DynamoError
+from dynamo_py.causality.intents import stored_entries
+from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.testing import Simulation
+from simulated_regions import eventually, in_regions
+
+pytestmark = pytest.mark.slow
+
+KEYS = "abcd"
+
+
+async def add_one(store, **options):
+    bucket = store.bucket("strong/b", codec="json")
+
+    async def add(tx):
+        for key, value in (await tx.read_many(bucket, KEYS, default=0)).items():
+            tx.write(bucket, key, value + 1)
+
+    await store.transaction(add, **options)
+
+
+async def values(store, **options):
+    bucket = store.bucket("strong/b", codec="json")
+    return {(await bucket.get(key, **options)).one(0) for key in KEYS}
+
+
+def is_finished(sim):
+    keys = [b"strong/b\0" + key.encode() for key in KEYS]
+    return not any(
+        stored_entries(node.proposals.newest(node.view.partition_of(key), key))
+        for node in sim.nodes.values()
+        for key in keys
+    )
+
+
+class StoppedCommit:
+    """Stops the first node that reaches a kind of step, until `resumed` is set."""
+
+    def __init__(self, monkeypatch, kind):
+        self.resumed, self._runner, run = trio.Event(), None, StepRunner.run
+
+        async def stopping(runner, step, deadline):
+            if step.kind == kind and self._runner in (None, runner):
+                self._runner = runner
+                await self.resumed.wait()
+            await run(runner, step, deadline)
+
+        monkeypatch.setattr(StepRunner, "run", stopping)
+
+    async def abandon(self, sim):
+        """Start the commit, close its client, and return the number of its node."""
+        async with sim.client("gone") as store, trio.open_nursery() as nursery:
+            nursery.start_soon(add_one, store)
+            await eventually(lambda: self._runner, poll_s=0.01)
+            nursery.cancel_scope.cancel()
+        coordinator = self._runner._coordinator
+        return next(k for k, node in sim.nodes.items() if node.coordinators.main is coordinator)
+
+
+STOPS = pytest.mark.parametrize(("kind", "expected"), [("decide", 0), ("apply", 1), ("forget", 1)])
+
+
+@STOPS
+@pytest.mark.parametrize("fault", ["crash", "pause"])
+def test_other_nodes_finish_the_commit_of_a_stopped_node(monkeypatch, fault, kind, expected):
+    async def main(sim):
+        stopped = StoppedCommit(monkeypatch, kind)
+        number = await stopped.abandon(sim)
+        getattr(sim, fault)(number)
+        assert await values(sim.store, timeout=10) == {expected}
+        (sim.restart if fault == "crash" else sim.resume)(number)
+        stopped.resumed.set()
+        await sim.wait_converged()
+        await eventually(lambda: is_finished(sim))
+        assert await values(sim.store) == {expected}
+
+    Simulation(nodes=3, partitions=8).run(main)
+
+
+@STOPS
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_restarted_cluster_finishes_a_commit_without_a_request(
+    monkeypatch, nodes, kind, expected
+):
+    async def main(sim):
+        await StoppedCommit(monkeypatch, kind).abandon(sim)
+        await trio.sleep(0.1)
+        await sim.store.bucket("other").put("k", b"commits the chosen records", w="all")
+        assert not is_finished(sim)
+        for step in (sim.crash, sim.restart):
+            for number in range(1, nodes + 1):
+                step(number)
+        await sim.wait_converged()
+        await eventually(lambda: is_finished(sim), 20)
+        assert await values(sim.store) == {expected}
+
+    Simulation(nodes=nodes, partitions=8, forget_after_s=1).run(main)
+
+
+def test_the_sweeper_waits_for_a_commit_that_is_only_slow(monkeypatch):
+    async def main(sim):
+        stopped = StoppedCommit(monkeypatch, "decide")
+        await stopped.abandon(sim)
+        await trio.sleep(1.2)
+        stopped.resumed.set()
+        assert await values(sim.store) == {1}
+
+    Simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize(("delay_s", "timeout_s"), [(0.15, 5), (0.3, 15)])
+def test_commits_succeed_over_slow_links(delay_s, timeout_s):
+    async def main(sim):
+        for link in combinations(sim.nodes, 2):
+            sim.slow(link, delay_s=delay_s)
+        for _ in range(3):
+            await add_one(sim.store, timeout=timeout_s)
+        assert await values(sim.store) == {3}
+
+    Simulation(nodes=5, partitions=16).run(main)
+
+
+@in_regions()
+async def test_commits_succeed_from_another_region(sim, eu, us):
+    for store in (us, eu, us):
+        await add_one(store)
+    assert await values(us) == {3}
+    await eventually(lambda: is_finished(sim))
+
+
+def test_a_get_after_an_unknown_outcome_is_final(monkeypatch):
+    async def main(sim):
+        stopped = StoppedCommit(monkeypatch, "hold")
+        with trio.move_on_after(0.3), suppress(DynamoError):
+            await add_one(sim.store)
+        assert not (await sim.store.bucket("strong/b").get(KEYS[-1])).exists
+        stopped.resumed.set()
+        await trio.sleep(2)
+        assert await values(sim.store) == {0}
+
+    Simulation(nodes=3, partitions=8).run(main)
+
+
+def test_keys_that_were_only_held_are_collected():
+    async def main(sim):
+        await sim.store.transaction(lambda tx: tx.read_many(sim.store.bucket("strong/b"), KEYS))
+        assert not all(node.copies.is_empty() for node in sim.nodes.values())
+        await eventually(lambda: all(node.copies.is_empty() for node in sim.nodes.values()), 300, 1)
+
+    Simulation(nodes=3, partitions=8, forget_after_s=1).run(main)
