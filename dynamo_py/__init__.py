@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from dynamo_py.client.parts.part import BucketPart
     from dynamo_py.client.properties import BucketProperties
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
+    from dynamo_py.client.transactions import Transaction
     from dynamo_py.client.updates.update import DELETE, Deletion
     from dynamo_py.client.values.codecs import ValueCodec
     from dynamo_py.config import NodeConfig
@@ -65,6 +66,7 @@ _MODULES = {
     "ValueCodec": "client.values.codecs",
     "Bucket": "client.bucket",
     "Store": "client.bucket",
+    "Transaction": "client.transactions",
     "Change": "client.changes.changes",
     "BucketPart": "client.parts.part",
     "connect": "client.connecting",
@@ -132,6 +134,7 @@ __all__ = [
     "Stored",
     "SyncFailed",
     "TooManySiblings",
+    "Transaction",
     "UnreadableValue",
     "Updated",
     "ValueCodec",

@@ -33,6 +33,7 @@ SECTIONS = {
     "Keys and values": (
         "Store",
         "Bucket",
+        "Transaction",
         "DELETE",
         "Deletion",
         "ValueCodec",

@@ -30,6 +30,7 @@ from dynamo_py.client.parts.part import BucketPart
 from dynamo_py.client.properties import BucketProperties
 from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
 from dynamo_py.client.scans.scanned import Scanned
+from dynamo_py.client.transactions import Transaction
 from dynamo_py.client.updates.update import DELETE, Deletion
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.errors import (
@@ -104,6 +105,7 @@ __all__ = [
     "Stored",
     "SyncFailed",
     "TooManySiblings",
+    "Transaction",
     "UnreadableValue",
     "Updated",
     "ValueCodec",

@@ -12,9 +12,9 @@ from typing import Any, Generic, Literal, overload
 
 from dynamo_py.client.admin import PLAN_S
 from dynamo_py.client.admin import Admin as AsyncAdmin
-from dynamo_py.client.backends.on_threads import Runner, original
+from dynamo_py.client.backends.on_threads import Runner, as_async, original
 from dynamo_py.client.bucket import Bucket as AsyncBucket
-from dynamo_py.client.bucket import Key, Values
+from dynamo_py.client.bucket import Key, R, Values
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.changes.changes import Change
 from dynamo_py.client.changes.changes import Changes as AsyncChanges
@@ -27,8 +27,10 @@ from dynamo_py.client.foreign_names import (
     BUCKET_SUGGESTIONS,
     SCANNING,
     STORE_SUGGESTIONS,
+    TRANSACTION_SUGGESTIONS,
     WRITING,
     answers,
+    refuses_block,
     suggests_keywords,
 )
 from dynamo_py.client.locks import Lease as AsyncLease
@@ -42,6 +44,8 @@ from dynamo_py.client.scans.conditions import ANY
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.scanned import Scanned as AsyncScanned
 from dynamo_py.client.scans.whole_buckets import BucketSizes
+from dynamo_py.client.transactions import D, K
+from dynamo_py.client.transactions import Transaction as AsyncTransaction
 from dynamo_py.client.users import User
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.errors import DynamoError
@@ -826,6 +830,62 @@ class LowLevelClient:
         return self._runner.run(self._calls.pause(seconds_max))
 
 
+@answers(TRANSACTION_SUGGESTIONS)
+class Transaction:
+    """The reads and writes of one transaction. `Store.transaction` passes it to your function.
+
+    Its methods raise `InvalidRequest` for a bucket that is not a strong bucket of the same store,
+    and beyond 64 keys or 1 MiB of new values. They raise `WrongState` after the function has ended.
+    """
+
+    def __init__(self, calls: AsyncTransaction, runner: Runner) -> None:
+        self._calls = calls
+        self._runner = runner
+
+    @overload
+    def read(self, bucket: Bucket[Untyped], key: Key, default: Any = None) -> Any: ...
+    @overload
+    def read(self, bucket: Bucket[V], key: Key) -> V | None: ...
+    @overload
+    def read(self, bucket: Bucket[V], key: Key, default: D) -> V | D: ...
+    def read(self, bucket: Bucket, key: Key, default: Any = None) -> Any:
+        """Return the value of ``key``, or ``default`` if it has none.
+
+        The result includes this transaction's own writes. Each call returns a new object, and
+        changing that object has no effect until you `write` it.
+
+        Raises `UnreadableValue` if the key holds a counter, a set or a map.
+        """
+        call: Callable[..., Any] = self._calls.read
+        return self._runner.run(call(original(bucket), key, default))
+
+    @overload
+    def read_many(
+        self, bucket: Bucket[Untyped], keys: Iterable[K], default: Any = None
+    ) -> dict[K, Any]: ...
+    @overload
+    def read_many(self, bucket: Bucket[V], keys: Iterable[K]) -> dict[K, V | None]: ...
+    @overload
+    def read_many(self, bucket: Bucket[V], keys: Iterable[K], default: D) -> dict[K, V | D]: ...
+    def read_many(self, bucket: Bucket, keys: Iterable[K], default: Any = None) -> dict[K, Any]:
+        """Like `read`, but read several keys concurrently. Returns a dict in their order."""
+        call: Callable[..., Any] = self._calls.read_many
+        return self._runner.run(call(original(bucket), keys, default))
+
+    def write(self, bucket: Bucket[V], key: Key, value: V, *, ttl: TtlLike = None) -> None:
+        """Replace the value of ``key`` when the transaction commits. This sends no request.
+
+        The value expires after ``ttl`` seconds. Without ``ttl``, the bucket's TTL applies. If you
+        have read the key, the write acts like `Bucket.update`: it otherwise keeps the expiry time,
+        and it keeps stored fields that the model does not know.
+        """
+        return self._calls.write(original(bucket), key, value, ttl=ttl)
+
+    def delete(self, bucket: Bucket, key: Key) -> None:
+        """Delete ``key`` when the transaction commits. This sends no request."""
+        return self._calls.delete(original(bucket), key)
+
+
 @answers(STORE_SUGGESTIONS)
 class Store:
     """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys.
@@ -901,6 +961,26 @@ class Store:
         """
         call: Callable[..., Any] = self._calls.bucket
         return Bucket(call(name, model=model, codec=codec, resolver=resolver), self._runner)
+
+    @refuses_block
+    def transaction(self, function: Callable[[Transaction], R], *, timeout: float = TIMEOUT_S) -> R:
+        """Call ``function(tx)``, commit its writes atomically, and return its result.
+
+        ``tx`` is a `Transaction`, which reads and writes keys of strong buckets. If another client
+        changes a key that the function has read, the call backs off and runs the function again.
+        The function should therefore have no other side effects.
+
+        If the function raises an exception, nothing is written. You get its result or exception
+        only if all values that it has read were current at the same moment.
+
+        ``timeout`` covers all runs of the function, but does not interrupt your code. Raises
+        `DeadlineExceeded` if conflicts or a slow function leave too little time to commit. If an
+        error's ``outcome`` is ``"unknown"``, read any written key through this store: if the write
+        is not there, the transaction will never be applied.
+        """
+        return self._runner.run(
+            self._calls.transaction(as_async(function, Transaction, self._runner), timeout=timeout)
+        )
 
     def lock(
         self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10, renew: bool = False

@@ -24,9 +24,10 @@ import math
 import queue
 import threading
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from functools import partial
+from inspect import iscoroutine
 from typing import Any, TypeVar
 
 from dynamo_py.client.arguments import ClientSecurity
@@ -45,7 +46,7 @@ from dynamo_py.client.routing.requests import (
     Step,
     Task,
 )
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.runtime.process_id import process_id
@@ -53,6 +54,8 @@ from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.messages import Message
 
 T = TypeVar("T")
+A = TypeVar("A")
+W = TypeVar("W")
 
 CONNECTING_S = 30.0
 """Timeout for reaching the first node. A node accepts or rejects a connection within `CONNECT_S`
@@ -344,3 +347,19 @@ class Runner:
 def original(value: Any) -> Any:
     """Return the async object behind a `dynamo_py.sync` wrapper, or any other value unchanged."""
     return getattr(value, "_calls", value)
+
+
+def as_async(
+    function: Callable[[W], T], wrapper: Callable[[A, Runner], W], runner: Runner
+) -> Callable[[A], Awaitable[T]]:
+    """Adapt a user's blocking callback for an async method. Its argument gets a ``wrapper``."""
+
+    async def call(argument: A) -> T:
+        current_call.get().release_links()  # The function's own calls need them.
+        result = function(wrapper(argument, runner))
+        if iscoroutine(result):
+            result.close()
+            raise InvalidRequest("function: dynamo_py.sync needs a plain function, not `async def`")
+        return result
+
+    return call if callable(function) else function  # The async method rejects anything else.

@@ -15,6 +15,8 @@ RESERVE_S_MAX = 0.25
 """Upper bound of `reserve_s`, because one slow attempt is a poor predictor of the next."""
 WRITE_MARGIN = 1.25
 """Safety factor: a write is expected to take at most this many times as long as recent writes."""
+READS_PER_COMMIT = 3
+"""A transaction's commit has three Paxos rounds in a row, whereas a read has one."""
 
 
 def pause_s_max(conflicts: int, attempt_s: float, left_s: float) -> float:
@@ -46,3 +48,13 @@ def write_reserve_s(last_writes_s: tuple[float, float], timeout_s: float) -> flo
     if needed_s > ATTEMPT_S_MIN:  # One attempt gets only a share of the remaining time.
         needed_s /= ATTEMPT_SHARE
     return min(needed_s, timeout_s / 2)
+
+
+def commit_reserve_s(last_commits_s: tuple[float, float], read_s: float, timeout_s: float) -> float:
+    """Like `write_reserve_s`, for a transaction whose fastest read took ``read_s``.
+
+    A slow function can use up the timeout before any commit has been measured, so the estimate also
+    rests on the read, and is at least `RESERVE_S_MAX`.
+    """
+    commit_s = max(min(last_commits_s), READS_PER_COMMIT * read_s, RESERVE_S_MAX / WRITE_MARGIN)
+    return write_reserve_s((commit_s, commit_s), timeout_s)

@@ -104,7 +104,7 @@ class SendWrite(Protocol):
 
 
 class Target(Struct, frozen=True):
-    """The key to update, and the functions with which its `Bucket` reads and writes it."""
+    """A key, and the functions with which its `Bucket` reads and writes it."""
 
     key: str | bytes
     routing_key: bytes
@@ -116,6 +116,8 @@ class Target(Struct, frozen=True):
     encoded: Callable[[Any, Sequence[bytes]], bytes]
     """Encodes a value, given the encoded values that it replaces."""
     write: SendWrite
+    has_new_codec: Callable[[Codec, Countdown], Awaitable[bool]]
+    """Asks the cluster whether the bucket's codec differs from the given codec."""
 
 
 class Update:
@@ -291,7 +293,7 @@ class Update:
         # that writes may have missed an `expire`, or its clock may be ahead.
         is_confirmed = self._ticket.queue.conflicts and found.context.data == self._context_read
         self._context_read = found.context.data
-        before = _unchanged(found, read, checks_expiry=found.exists and not is_confirmed)
+        before = unchanged_draft(found, read, checks_expiry=found.exists and not is_confirmed)
         return self._draft(value, before, self._replaced(read))
 
     def _change_draft(self, draft: Draft) -> Draft | None:
@@ -386,7 +388,7 @@ class Update:
                     " call more time, or use a counter, a set or a map",
                     count=done.siblings_count,
                 )
-            merged = self._draft(value, _unchanged(found, read), self._replaced(read))
+            merged = self._draft(value, unchanged_draft(found, read), self._replaced(read))
             done = await self._put(merged, is_change=False)
             if done.siblings_count > 1:
                 await self._requests.pause(pause_s)
@@ -443,7 +445,7 @@ def _may_be_changed(key: str | bytes) -> NodeUnavailable:
     )
 
 
-def _unchanged(found: Fetched, read: wire.Fetched, *, checks_expiry: bool = False) -> Draft:
+def unchanged_draft(found: Fetched, read: wire.Fetched, *, checks_expiry: bool = False) -> Draft:
     """Return a draft without data that has the context and the expiry time of a read.
 
     The TTL is the longest remaining TTL of the visible values, or 0 if any of them never expires.
