@@ -129,6 +129,7 @@ nav:
           - CRDTs: docs/design/data-types.md
           - Expiry: docs/design/expiry.md
           - Strong buckets: docs/design/strong-buckets.md
+          - Transactions: docs/design/transactions.md
           - Locks: docs/design/locks.md
           - Groups and indexes: docs/design/groups-and-indexes.md
           - Bucket properties: docs/design/bucket-properties.md

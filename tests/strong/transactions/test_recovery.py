@@ -113,6 +113,7 @@ def test_the_sweeper_waits_for_a_commit_that_is_only_slow(monkeypatch):
         await stopped.abandon(sim)
         await trio.sleep(1.2)
         stopped.resumed.set()
+        await eventually(lambda: is_finished(sim))
         assert await values(sim.store) == {1}
 
     Simulation(nodes=3, partitions=8).run(main)
