@@ -169,6 +169,8 @@ class LogRequests:
         ]
 
     def _snapshot(self, cut: bytes, partition: int, prefix: bytes) -> PartitionSnapshot | None:
+        if partition >= self._view().ring.partitions:
+            return None
         primaries = len(self._view().route(partition).primaries)
         return self._snapshots.readable(cut, partition, prefix, primaries)
 
