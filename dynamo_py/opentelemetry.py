@@ -8,6 +8,8 @@ Call `instrument` before you connect. Programs and nodes that you start with
     replica       ``replica get``       on each other node that the coordinator queries, and on
                                         each replica that a client reads directly
 
+A transaction's ``coordinate commit`` has a child for each step, such as ``hold strong/accounts``.
+
 The trace context travels with the request; over HTTP, it is in the ``traceparent`` header. Nodes
 continue traces, but never start one. Spans contain bucket names, but never keys or values. A trace
 that is not sampled is not sent, so it costs the nodes nothing.
@@ -16,8 +18,8 @@ that is not sampled is not sent, so it costs the nodes nothing.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import copy_context
 from functools import partial
 from itertools import groupby
@@ -26,7 +28,7 @@ from typing import Any, TypeVar, cast
 from msgspec.structs import replace
 
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, WriteExpired
 from dynamo_py.http.protocol.exchange import (
     Handler,
     HttpError,
@@ -40,11 +42,13 @@ from dynamo_py.http.serving.routes import HttpRoute
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability import tracing
 from dynamo_py.server.clients.refusals import is_conflict
+from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Scan
 from dynamo_py.wire.codec import NUMBERS, decode_body, encode_body
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import Message, Traced
 from dynamo_py.wire.peer.replicas import ReplicaGets, ReplicaPuts
+from dynamo_py.wire.peer.transactions import CommitStep
 
 try:
     from opentelemetry import propagate, trace
@@ -65,7 +69,7 @@ WAITING_MAX = 10_000
 """Maximum number of trace contexts kept for requests that have not started yet. A bound is needed
 because some requests time out and never start."""
 _TRACED = NUMBERS[Traced]
-_COORDINATED = (Get, Put, Scan)
+_COORDINATED = (Get, Put, Scan, Commit)
 _CONTINUED = (*_COORDINATED, GetCopy, ReplicaGets, ReplicaPuts)
 """The requests that carry a trace context. Nodes record spans only for these requests."""
 
@@ -118,6 +122,12 @@ class _Recorder(tracing.Recorder):
     def coordinator(self, coordinator: T) -> T:
         return cast(T, _Coordinator(coordinator, self._tracer))
 
+    def commits(self, commits: T, coordinator: object) -> T:
+        return cast(T, _Commits(commits, cast(_Coordinator, coordinator)))
+
+    def steps(self, coordinator: T) -> T:
+        return cast(T, _Steps(coordinator, self._tracer))
+
     def replicas(self, replicas: T) -> T:
         return cast(T, _Replicas(replicas, self._tracer))
 
@@ -142,37 +152,61 @@ class _Proxy:
 
 class _Requests(_Proxy):
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        operation, bucket = _operation_and_bucket(message)
-        attributes = {"db.system.name": SYSTEM, "db.operation.name": operation}
-        if bucket:
-            attributes["db.collection.name"] = bucket
-        with self._tracer.start_as_current_span(
-            f"{operation} {bucket}".strip(), kind=SpanKind.CLIENT, attributes=attributes
-        ) as span:
-            try:
-                return cast(Message, await self._wrapped.ask(message, timeout_s=timeout_s))
-            except DynamoError as error:
-                _mark_error(span, message, error)
-                raise
+        with _request_span(self._tracer, message, SpanKind.CLIENT):
+            return cast(Message, await self._wrapped.ask(message, timeout_s=timeout_s))
 
     async def get_each(self, gets: ManyGets) -> None:
         await get_separately(self, gets)  # Each get has its own span.
 
 
-def _mark_error(span: Span, message: Message, error: DynamoError) -> None:
-    if is_conflict(message, error):
-        # An OK status is final, so the exception that leaves the span does not make it an error.
+def _request_span(tracer: Tracer, message: Message, kind: SpanKind) -> AbstractContextManager[None]:
+    """Return a span that is named after the operation and the bucket of ``message``."""
+    operation, bucket = _operation_and_bucket(message)
+    attributes = {"db.system.name": SYSTEM, "db.operation.name": operation}
+    if bucket:
+        attributes["db.collection.name"] = bucket
+    name = f"{operation} {bucket}".strip()
+    return _until_answered(tracer.start_span(name, kind=kind, attributes=attributes), message)
+
+
+@contextmanager
+def _until_answered(span: Span, message: Message) -> Iterator[None]:
+    """Make ``span`` the current span, and end it with the outcome of ``message``."""
+    has_text = not isinstance(message, Commit | CommitStep)  # Their errors name keys.
+    with trace.use_span(
+        span, end_on_exit=True, record_exception=has_text, set_status_on_exception=has_text
+    ):
+        try:
+            yield
+        except Exception as error:
+            _mark_error(span, message, error)
+            raise
+
+
+def _mark_error(span: Span, message: Message, error: Exception) -> None:
+    # An OK status is final, so the exception that leaves the span does not make it an error.
+    if isinstance(error, DynamoError) and is_conflict(message, error):
+        span.set_attribute("dynamo.conflict", True)
         span.set_status(Status(StatusCode.OK))
+    elif isinstance(error, WriteExpired) and _operation(message) == "abort":
+        span.set_status(Status(StatusCode.OK))  # This is the reply to a successful abort.
     else:
         span.set_attribute("error.type", type(error).__name__)
+        span.set_status(Status(StatusCode.ERROR))
+
+
+def _operation(message: Message) -> str:
+    return message.kind if isinstance(message, CommitStep) else type(message).__name__.lower()
 
 
 def _operation_and_bucket(message: Message) -> tuple[str, str]:
     """Return the operation's name and the bucket's name, which is empty if there is no bucket."""
-    operation = type(message).__name__.lower()
-    if isinstance(message, Put) and message.value is None:
+    operation = _operation(message)
+    if type(message) is Put and message.value is None:
         operation = "delete"
     key = message.prefix if isinstance(message, Scan) else getattr(message, "key", b"")
+    if isinstance(message, Commit):
+        key = message.first_key
     bucket = key.partition(b"\0")[0] if isinstance(key, bytes) else b""
     return operation, bucket.decode(errors="replace")
 
@@ -252,7 +286,7 @@ class _Coordinator(_Proxy):
 
     def __init__(self, observed: Any, tracer: Tracer) -> None:
         super().__init__(observed, tracer)
-        self._waiting: OrderedDict[bytes | int, tuple[Message, Context]] = OrderedDict()
+        self._waiting: OrderedDict[Hashable, tuple[Message, Context]] = OrderedDict()
 
     def can_batch(self, message: Message) -> bool:
         if not isinstance(message, _COORDINATED) or not _is_sampled():
@@ -273,29 +307,51 @@ class _Coordinator(_Proxy):
             return cast(Copy, self._wrapped.own_copy(asked, **options))
 
     async def carry_out(self, message: Message, **options: Any) -> Message:
+        return await self.continue_trace(message, self._wrapped.carry_out(message, **options))
+
+    async def continue_trace(self, message: Message, reply: Awaitable[Message]) -> Message:
+        """Await ``reply``, in a span if ``message`` has arrived with a trace context."""
         _, context = self._waiting.pop(_identity(message), (None, None))
         if context is None:
-            return cast(Message, await self._wrapped.carry_out(message, **options))
-        operation = type(message).__name__.lower()
-        with self._tracer.start_as_current_span(
+            return await reply
+        operation = _operation(message)
+        span = self._tracer.start_span(
             f"coordinate {operation}",
             context,
             kind=SpanKind.SERVER,
             attributes={"db.system.name": SYSTEM, "db.operation.name": operation},
-        ) as span:
-            try:
-                return cast(Message, await self._wrapped.carry_out(message, **options))
-            except DynamoError as error:
-                _mark_error(span, message, error)
-                raise
+        )
+        with _until_answered(span, message):
+            return await reply
 
 
-def _identity(message: Message) -> bytes | int:
+def _identity(message: Message) -> Hashable:
     """Return a key that identifies a waiting request.
 
-    A put is identified by its write id, because the message may be copied before it starts.
+    A write is identified by its write id, because the message may be copied before it starts. The
+    steps of a transaction all have the write id of their commit.
     """
-    return message.write_id if isinstance(message, Put) else id(message)
+    if isinstance(message, CommitStep):
+        return message.write_id, message.key, message.kind
+    return message.write_id if isinstance(message, Put | Commit) else id(message)
+
+
+class _Commits(_Proxy):
+    def __init__(self, observed: Any, coordinator: _Coordinator) -> None:
+        super().__init__(observed)
+        self._coordinator = coordinator
+
+    async def commit(self, commit: Commit, **options: Any) -> Message:
+        reply = self._wrapped.commit(commit, **options)
+        return await self._coordinator.continue_trace(commit, reply)
+
+
+class _Steps(_Proxy):
+    async def carry_out(self, step: CommitStep, **options: Any) -> Message:
+        if not _is_sampled():
+            return cast(Message, await self._wrapped.carry_out(step, **options))
+        with _request_span(self._tracer, step, SpanKind.INTERNAL):
+            return cast(Message, await self._wrapped.carry_out(step, **options))
 
 
 class _Replicas(_Proxy):

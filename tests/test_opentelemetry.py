@@ -19,6 +19,7 @@ from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.observability import tracing
 from dynamo_py.opentelemetry import instrument, uninstrument
+from dynamo_py.testing import Simulation
 
 
 @pytest.fixture
@@ -148,3 +149,32 @@ async def test_a_node_that_records_nothing_answers_requests_with_a_trace(tmp_pat
         async with dynamo_py.connect(node.addresses["client"]) as store:
             await store.bucket("b").put("k", b"v")
             assert (await store.bucket("b").get("k")).one() == b"v"
+
+
+def test_a_trace_has_each_step_of_a_commit_and_a_conflict_names_no_key(recorded):
+    async def main(sim):
+        bucket, keys = sim.store.bucket("strong/a"), [f"secret{n}" for n in range(8)]
+
+        async def write_all(tx):
+            if await tx.read(bucket, keys[1]) is None:
+                await bucket.put(keys[1], b"first")
+            for key in keys:
+                tx.write(bucket, key, b"v")
+
+        for key in keys:
+            await bucket.get(key)
+        await sim.store.transaction(write_all)
+        await trio.sleep(1)
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+    spans, commit = recorded.get_finished_spans(), ("commit strong/a", "coordinate commit")
+    steps = {way[2].split()[0] for way in ways(spans) if way[:2] == commit and way[2:]}
+    assert steps == {"hold", "abort", "drop", "decide", "apply"}
+    assert (*commit, "hold strong/a", "coordinate hold") in ways(spans)
+    names = [span.name for span in spans]
+    assert names.count("apply strong/a") == 7
+    assert names.count("coordinate apply") > 2, "steps on one node share their write id"
+    commits = [span for span in spans if span.name == commit[0]]
+    assert ["dynamo.conflict" in span.attributes for span in commits] == [True, False]
+    assert [span.name for span in spans if not span.status.is_ok] == []
+    assert "secret" not in str([span.to_json() for span in spans])

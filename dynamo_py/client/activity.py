@@ -11,7 +11,7 @@ from dynamo_py.wire.client.activity import HeldLock, KeyClient, KeyFigure, NodeA
 ROWS_MAX = 20
 """Maximum number of keys or slow requests in a returned list."""
 
-Kind = Literal["gets", "puts"]
+Kind = Literal["gets", "puts", "commits"]
 
 
 class ClientRates(NamedTuple):
@@ -22,6 +22,7 @@ class ClientRates(NamedTuple):
     bucket: str
     gets_per_second: float
     puts_per_second: float
+    commits_per_second: float
     scans_per_second: float
     rows_per_second: float
     tombstones_per_second: float
@@ -30,7 +31,7 @@ class ClientRates(NamedTuple):
 
 
 def per_second(nodes: Iterable[NodeActivity], kind: Kind) -> float | None:
-    """Return the total rate of gets or puts on these nodes, or None if no node has measured yet."""
+    """Return the total rate of one kind of request, or None if no node has measured yet."""
     rates = [
         sum(count for _, count in getattr(node, kind)) * 1000 / node.window_ms
         for node in nodes
@@ -55,7 +56,7 @@ def percentile(latencies: Iterable[tuple[int, int]], percent: int) -> int | None
 
 
 def latency_us(nodes: Iterable[NodeActivity], kind: Kind, percent: int) -> int | None:
-    """Return a latency percentile, in microseconds, of the gets or puts on all of these nodes."""
+    """Return a latency percentile, in microseconds, of one kind of request on these nodes."""
     return percentile([pair for node in nodes for pair in getattr(node, kind)], percent)
 
 
@@ -75,6 +76,27 @@ def busiest(nodes: Sequence[NodeActivity]) -> list[tuple[bytes, float]]:
 def busiest_groups(nodes: Sequence[NodeActivity]) -> list[tuple[bytes, float]]:
     """Return the most requested key groups of sorted buckets, each with its requests per second."""
     return _per_second(nodes, [node.hot_groups for node in nodes])
+
+
+def conflicts_per_second(nodes: Iterable[NodeActivity]) -> float | None:
+    """Return the total rate of commits that conflict, or None if no node has measured yet."""
+    rates = [node.conflicts * 1000 / node.window_ms for node in nodes if node.window_ms]
+    return sum(rates) if rates else None
+
+
+def conflict_keys(nodes: Sequence[NodeActivity]) -> list[tuple[bytes, float]]:
+    """Return the keys on which the most commits conflict, each with its conflicts per second."""
+    return _per_second(nodes, [node.conflict_keys for node in nodes])
+
+
+def held_keys(nodes: Iterable[NodeActivity]) -> list[tuple[bytes, float]]:
+    """Return the keys that transactions have held for longest, each with that time in seconds."""
+    return [(key, age_ms / 1000) for key, age_ms in highest(node.held_keys for node in nodes)]
+
+
+def with_transactions(nodes: Iterable[NodeActivity]) -> list[NodeActivity]:
+    """Return the nodes that have recent commits, or have finished an abandoned transaction."""
+    return [node for node in nodes if node.commits or node.swept]
 
 
 def _per_second(
@@ -111,7 +133,8 @@ def busiest_clients(nodes: Iterable[NodeActivity]) -> list[ClientRates]:
     rates: dict[tuple[str, str, str], list[list[float]]] = {}
     for node in nodes:
         for each in node.clients if node.window_ms else ():
-            sums = each.gets, each.puts, each.scans, each.rows, each.tombstones, each.busy_ms / 1000
+            requests = each.gets, each.puts, each.commits, each.scans
+            sums = *requests, each.rows, each.tombstones, each.busy_ms / 1000
             of_node = [total * 1000 / node.window_ms for total in sums]
             rates.setdefault((each.user, each.host, each.bucket), []).append(of_node)
     found = [

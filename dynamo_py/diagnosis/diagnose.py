@@ -25,6 +25,7 @@ _RULES = (
 _BAD_STORES = {Code.DAMAGE, Code.DISK_FAILED, Code.HUNG_DISK, Code.DISK_FULL}
 _BAD_LINKS = {Code.BROKEN_LINK, Code.LOSSY_LINK, Code.SLOW_LINK, Code.REGION_BEHIND}
 _OUTAGES = {*_BAD_STORES, Code.NODE_DOWN, Code.BROKEN_LINK}
+_HOT_SPOTS = {Code.HOT_KEY, Code.CONTENDED_KEY, Code.HOT_GROUP}
 
 _CAUSES = {
     Code.STUCK_CHANGE: {*_OUTAGES, Code.DUPLICATE_NAME},
@@ -32,7 +33,7 @@ _CAUSES = {
     Code.REPLICAS_DIFFER: {*_OUTAGES, Code.STUCK_CHANGE},
     Code.NOT_SERVING: {*_OUTAGES, Code.NODE_DRAINED},
     Code.NOT_EXAMINED: _BAD_LINKS,
-    Code.NODE_BUSY: {Code.NOISY_CLIENT, Code.HOT_KEY, Code.HOT_GROUP, Code.TOMBSTONE_SCANS},
+    Code.NODE_BUSY: {*_HOT_SPOTS, Code.NOISY_CLIENT, Code.TOMBSTONE_SCANS},
 }
 """The causes that hide each symptom. If a symptom lists nodes, its causes must cover them all."""
 _ORDER = {code: place for place, code in enumerate(Code)}

@@ -40,6 +40,8 @@ class Code(StrEnum):
     SIBLINGS = auto()
     TOMBSTONE_SCANS = auto()
     STUCK_LOCK = auto()
+    HELD_KEY = auto()
+    CONTENDED_KEY = auto()
     HOT_KEY = auto()
     LARGE_GROUP = auto()
     HOT_GROUP = auto()

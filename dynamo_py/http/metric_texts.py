@@ -98,8 +98,8 @@ METRIC_TEXTS = {
     "reads_hedged_total": "Hedged reads, which asked an additional replica because one was slow.",
     "reads_not_hedged_total": "Reads that were not hedged because the hedging budget was used up.",
     "records": "Keys stored on this node.",
-    "request_duration_seconds": "Latency of client gets and puts.",
-    "requests_answered_total": "Gets and puts that were answered, including error replies.",
+    "request_duration_seconds": "Latency of client gets, puts and commits of transactions.",
+    "requests_answered_total": "Gets, puts and commits that were answered, including errors.",
     "requests_conflicted_total": "Writes whose condition did not hold. Not counted as failures.",
     "requests_failed_total": "Failed requests of any kind, excluding conflicts and redirects.",
     "requests_in_flight": "Client requests in flight.",
@@ -123,6 +123,12 @@ METRIC_TEXTS = {
     "tombstones_pending": (
         "Keys with a tombstone or an expired value that is waiting for collection."
     ),
+    "transaction_held_keys": "Keys on this node that unfinished transactions hold.",
+    "transaction_longest_hold_seconds": "Age of the oldest hold of a transaction on a key, or 0.",
+    "transactions_committed_total": "Commits of transactions that succeeded.",
+    "transactions_conflicted_total": "Commits of transactions that found a key changed or held.",
+    "transactions_rolled_back_total": "Abandoned transactions whose writes this node discarded.",
+    "transactions_rolled_forward_total": "Abandoned transactions whose writes this node applied.",
     "trimmed_total": "Keys that still have a value, but had obsolete metadata removed.",
     "unexpected_errors_total": "Requests that triggered a bug. The log has the tracebacks.",
     **{old: f"An earlier name of dynamo_{new}." for old, new in LEGACY_NAMES.items()},

@@ -35,6 +35,17 @@ class Recorder:
         """Trace gets and puts (`dynamo_py.coordinator.coordinator.Coordinator`)."""
         return coordinator
 
+    def commits(self, commits: T, coordinator: object) -> T:
+        """Trace commits (`dynamo_py.strong.transactions.commits.CommitCoordinator`).
+
+        ``coordinator`` is the same node's result of `coordinator`, which sees requests arrive.
+        """
+        return commits
+
+    def steps(self, coordinator: T) -> T:
+        """Trace the steps that a commit passes to its node's coordinator."""
+        return coordinator
+
     def replicas(self, replicas: T) -> T:
         """Trace the requests that a replica receives from coordinators.
 

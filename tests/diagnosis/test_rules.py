@@ -119,6 +119,22 @@ def requests(user, **fields):
         ({"buckets": [BucketUsage("b", 10**6 * MIB, 4 * MIB, 9000)]}, ""),
         ({"locks": [HeldLock(LOCK_PREFIX + b"j", "h", 10**6, 1, 9)]}, "warning stuck_lock: lock j"),
         ({"locks": [HeldLock(LOCK_PREFIX + b"j", "h", 10**6, 0, 0)]}, ""),
+        ({"held_keys": [KeyFigure(b"s\0k", 600)]}, ""),
+        ({"held_keys": [KeyFigure(b"s\0k", 11_000)]}, "warning held_key: key s/k"),
+        ({"commits": [(9, 9000)], "conflict_keys": [KeyFigure(b"s\0k", 90)]}, ""),
+        (
+            {"commits": [(9, 20)], "conflict_keys": [KeyFigure(b"s\0k", 9)]},
+            "note contended_key: key s/k",
+        ),
+        (
+            {
+                "gets": [(9, 400)],
+                "hot": [KeyFigure(b"s\0k", 200)],
+                "commits": [(9, 200)],
+                "conflict_keys": [KeyFigure(b"s\0k", 90)],
+            },
+            "warning contended_key: key s/k",
+        ),
     ],
 )
 def test_activity(fields, expected):

@@ -16,6 +16,11 @@ async def families(tmp_path):
         bucket = node.store.bucket("b")
         await bucket.put("k", b"v")
         await bucket.get("k")
+
+        async def write(tx):
+            tx.write(node.store.bucket("strong/b"), "k", b"v")
+
+        await node.store.transaction(write)
         response = exposition(node.node.metrics(), node.node.histograms())
         return list(text_string_to_metric_families(response.body.decode()))
 

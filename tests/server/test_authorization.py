@@ -359,6 +359,8 @@ def test_the_keys_of_requests_are_those_that_the_user_may_read():
     sources: dict[str, list[object]] = {
         "clients": [ClientLoad("bob", "web1", name, *[1] * 8) for name in ("carts", "carts2", "")],
         "hot_clients": clients,
+        "conflict_keys": [*keys],
+        "held_keys": [*keys],
         "sibling_writers": clients,
         "locks": [HeldLock(key, "web1:7", 1, 0, 0) for key, _ in keys],
         "buckets": [BucketUsage(name, 1, 1, 1) for name in ("carts", "carts2")],

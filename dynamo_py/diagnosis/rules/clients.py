@@ -1,4 +1,4 @@
-"""Requests that cause trouble: hot keys, scans over tombstones, and noisy clients.
+"""Requests that cause trouble: hot or contended keys, scans over tombstones, and noisy clients.
 
 A heavy load is no fault. These rules look for load that is concentrated on one key or group, that
 is wasted, or that one client causes at the expense of others.
@@ -27,6 +27,10 @@ HOT_SHARE = 0.3
 NOTED_KEY_PER_S, HOT_KEY_PER_S = 50, 200
 HOT_GROUP_SHARE, HOT_GROUP_PER_S = 0.5, 1000
 """A group is hot if it gets both this share of the requests and this rate."""
+NOTED_CONFLICTS_PER_S, NOTED_CONFLICT_SHARE = 5, 0.1
+CONFLICTS_PER_S, CONFLICT_SHARE = 20, 0.3
+"""A key is contended if it causes conflicts at this rate, and in this share of the commits on the
+nodes that report them."""
 TOMBSTONES_MIN = 1000
 TOMBSTONE_SHARE = 0.9
 """Scans are wasteful if they have skipped `TOMBSTONES_MIN` rows, and this share of all rows."""
@@ -41,7 +45,12 @@ K = TypeVar("K", bound=Hashable)
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about the clients' requests."""
     nodes = [each for each in found.activity if each.window_ms >= WINDOW_MS_MIN]
-    specific = [*_hot_keys(nodes), *_tombstone_scans(nodes)]
+    contended = {each.culprit: each for each in _contended_keys(nodes)}
+    yield from contended.values()
+    # The retries of transactions make a contended key hot, and a cache would not help.
+    retried = {culprit for culprit, each in contended.items() if each.severity > Severity.NOTE}
+    hot = [(each, sender) for each, sender in _hot_keys(nodes) if each.culprit not in retried]
+    specific = [*hot, *_tombstone_scans(nodes)]
     yield from (finding for finding, _ in specific)
     explained = {sender for finding, sender in specific if finding.severity > Severity.NOTE}
     yield from (each for each in _noisy_client(nodes) if each.culprit not in explained)
@@ -60,6 +69,22 @@ def _rates(
 
 def _requests_per_s(nodes: Iterable[NodeActivity]) -> float:
     return sum(_rates(nodes, lambda node: [*node.gets, *node.puts]).values())
+
+
+def _contended_keys(nodes: list[NodeActivity]) -> Iterator[Finding]:
+    for key, rate in list(_rates(nodes, lambda node: node.conflict_keys).items())[:NAMED_MAX]:
+        reporters = (node for node in nodes if key in dict(node.conflict_keys))
+        total = sum(_rates(reporters, lambda node: node.commits).values())
+        if rate >= max(NOTED_CONFLICTS_PER_S, NOTED_CONFLICT_SHARE * total):
+            yield Finding(
+                Code.CONTENDED_KEY,
+                warning_if(rate >= max(CONFLICTS_PER_S, CONFLICT_SHARE * total)),
+                f"key {shown_key(key)}",
+                f"{rate:,.0f} commits a second conflict on it, which is"
+                f" {share(round(rate), round(total))} of the commits on their nodes",
+                f"run fewer concurrent transactions on {shown_key(key)}, or spread it over several"
+                " keys; `dyn-cli top` shows the effect",
+            )
 
 
 def _hot_keys(nodes: list[NodeActivity]) -> Iterator[tuple[Finding, str]]:
@@ -129,10 +154,11 @@ def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:
 
     main = max((each for node in nodes for each in own(node)), key=lambda each: each.busy_ms)
     in_flight = busy_ms[name] / 1000
-    is_scanner = main.scans + main.rows > main.gets + main.puts
+    is_scanner = main.scans + main.rows > main.gets + main.puts + main.commits
     is_heavy = in_flight >= (NOISY_SCANS if is_scanner else NOISY_REQUESTS)
     if is_heavy and busy_ms[name] >= NOISY_SHARE * sum(busy_ms.values()):
-        kind = "scans" if is_scanner else "puts" if main.puts > main.gets else "gets"
+        counts = {"gets": main.gets, "puts": main.puts, "commits": main.commits}
+        kind = "scans" if is_scanner else max(counts, key=counts.__getitem__)
         where = f" in bucket {main.bucket}" if main.bucket else ""
         part = share(round(busy_ms[name]), round(sum(busy_ms.values())))
         yield Finding(

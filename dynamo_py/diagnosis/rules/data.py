@@ -34,6 +34,8 @@ DOUBLING_S_MAX = 86_400
 NOTED_LOCK_MS = 5000
 STUCK_LOCK_MS = 60_000
 """A lock is stuck if one client has held it for this long, and another client is waiting."""
+NOTED_HOLD_MS, STUCK_HOLD_MS = 2000, 10_000
+"""Ages of a transaction's hold. Even a frozen node's transactions end before the second one."""
 
 
 def findings(found: Situation) -> Iterator[Finding]:
@@ -43,6 +45,7 @@ def findings(found: Situation) -> Iterator[Finding]:
     if not found.transfers.left:  # A node cannot tell new data from data that it receives.
         yield from _growing_buckets(found)
     yield from _stuck_locks(found)
+    yield from _held_keys(found)
 
 
 def _highest(lists: Iterable[list[KeyFigure]]) -> list[tuple[bytes, int]]:
@@ -121,4 +124,17 @@ def _stuck_locks(found: Situation) -> Iterator[Finding]:
                 f" {span(lock.longest_wait_ms / 1000)}",
                 f"check whether the holder of lock {name} hangs ({lock.holder}); after `kill PID`"
                 " on its host, the lease expires",
+            )
+
+
+def _held_keys(found: Situation) -> Iterator[Finding]:
+    for key, age_ms in _highest(each.held_keys for each in found.activity):
+        if age_ms >= NOTED_HOLD_MS:
+            yield Finding(
+                Code.HELD_KEY,
+                warning_if(age_ms >= STUCK_HOLD_MS),
+                f"key {shown_key(key)}",
+                f"a transaction has held it for {span(age_ms / 1000)}, so its gets and puts wait",
+                "repair the nodes that `dyn-cli cluster status` shows as down or full;"
+                f" {shown_key(key)} is released once its transaction's keys accept writes",
             )

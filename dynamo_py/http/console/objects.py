@@ -276,6 +276,8 @@ def verdict(found: Explanation) -> str:
         parts.append(f"{_and(silent)} did not answer")
     if hinted:
         parts.append(f"a write waits for {_and(hinted)}")
+    if found.is_held:
+        parts.append("an unfinished transaction holds the key")
     return "; ".join(parts)
 
 

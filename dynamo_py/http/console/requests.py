@@ -8,12 +8,16 @@ from urllib.parse import quote
 
 from dynamo_py.client.activity import (
     busiest,
+    conflict_keys,
+    conflicts_per_second,
+    held_keys,
     highest,
     latency_us,
     latest_slow,
     past,
     per_second,
     took_us,
+    with_transactions,
 )
 from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
@@ -48,6 +52,18 @@ def _document(found: Activity) -> dict[str, Any]:
         "hot": _keys(busiest(nodes)),
         "large": _keys(highest(node.large for node in nodes)),
         "siblings": _keys(highest(node.siblings for node in nodes)),
+        "transactions": [
+            {
+                "name": node.node,
+                "rate": per_second([node], "commits"),
+                "us": [latency_us([node], "commits", each) for each in PERCENTILES],
+                "conflicts": conflicts_per_second([node]),
+                "swept": node.swept,
+            }
+            for node in with_transactions(nodes)
+        ],
+        "conflict_keys": _keys(conflict_keys(nodes)),
+        "held_keys": _keys(held_keys(nodes)),
         "slow": [
             {
                 "node": node,

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 
 import trio
 
 from dynamo_py.causality import Record, decode_record
+from dynamo_py.causality.intents import Intent, entries_in
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
@@ -37,7 +37,7 @@ async def explain(
     fallbacks = list(view.placement.fallbacks(partition))
     holdings: dict[bytes, Holding] = {}
     undecided: list[str] = []
-    lock_records: list[Record] = []
+    strong_records: list[Record] = []
 
     async def ask_one(node: bytes) -> None:
         request = ReplicaGets([ReplicaGet(partition, key, ANY_PLACEMENT)])
@@ -49,8 +49,8 @@ async def explain(
             answer = error
         holdings[node] = _holding(view, partition, node, answer, now_ms)
         if is_strong(key) and isinstance(answer, ReplicaRecord):
-            if key.startswith(LOCK_PREFIX) and answer.record is not None:
-                lock_records.append(decode_record(answer.record))
+            if answer.record is not None:
+                strong_records.append(decode_record(answer.record))
             with suppress(DynamoError):
                 if await _has_proposal(peers, view, node, partition, key):
                     undecided.append(view.name_of(node))
@@ -59,6 +59,7 @@ async def explain(
         for node in view.local_nodes:
             nursery.start_soon(ask_one, node)
     order = dict.fromkeys([*primaries, *fallbacks, *view.local_nodes])
+    newest = max(strong_records, key=lambda record: record.vector.number, default=Record())
     return Explanation(
         position_of(key),
         partition,
@@ -68,13 +69,13 @@ async def explain(
         slow,
         next((view.name_of(n) for n in primaries if is_strong(key) and view.is_up(n)), ""),
         sorted(undecided),
-        _holder_in(lock_records, now_ms),
+        _holder_in(newest, now_ms) if key.startswith(LOCK_PREFIX) else "",
+        any(isinstance(each, Intent) for each in entries_in(newest)),
     )
 
 
-def _holder_in(records: Iterable[Record], now_ms: int) -> str:
+def _holder_in(newest: Record, now_ms: int) -> str:
     """Return the holder named in the newest replica of a lock, or "" if the lock is free."""
-    newest = max(records, key=lambda record: record.vector.number, default=Record())
     claims = (decode_claim(each.value) for each in newest.siblings if each.is_value_at(now_ms))
     return next((printable(claim.holder) for claim in claims if claim is not None), "")
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from dynamo_py.coordinator.page_work import PageWork
 from dynamo_py.coordinator.slow_requests import SlowRequests
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.observability.rankings import drop_lower_half
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.server.clients.client_loads import (
@@ -40,7 +40,10 @@ from dynamo_py.wire.client.activity import (
 )
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.transactions import KEYS_MAX as COMMIT_KEYS_MAX
+from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Fetched, Get, Put, Scan
+from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
 
 WATCHED_S = 30.0
@@ -75,6 +78,10 @@ class _Window:
         self.groups: Counter[bytes] = Counter()
         """The number of requests for each group of a sorted bucket."""
         self.clients = ClientLoads()
+        self.commits: Counter[int] = Counter()
+        """A latency histogram for the commits of transactions."""
+        self.conflicts = 0
+        self.conflict_keys: Counter[bytes] = Counter()
 
     def record(self, message: Get | Put, latency_s: float) -> None:
         """Count a finished request."""
@@ -83,6 +90,22 @@ class _Window:
         _count(self.keys, message.key)
         if is_sorted(message.key):
             _count(self.groups, group_of(message.key))
+
+    def record_commit(
+        self, client: Client, commit: Commit, outcome: Message | DynamoError, latency_s: float
+    ) -> None:
+        """Count a finished commit, once for each of its buckets in the client's load."""
+        self.commits[int(STEPS_PER_OCTAVE * math.log2(max(1.0, latency_s * 1e6)))] += 1
+        parts = commit.parts[:COMMIT_KEYS_MAX]  # A rejected commit may have any number.
+        buckets = dict.fromkeys(part.key.partition(SEPARATOR)[0] for part in parts)
+        for bucket in buckets:
+            load = self.clients.of(client, bucket + SEPARATOR)
+            load.commits += 1
+            load.busy_ms += latency_s * 1000 / len(buckets)
+        if isinstance(outcome, ConditionFailed):
+            self.conflicts += 1
+            if outcome.part is not None:
+                _count(self.conflict_keys, parts[outcome.part].key)
 
 
 class ActivityMeter:
@@ -117,6 +140,7 @@ class ActivityMeter:
         """Whether requests are also attributed to clients, because a report was requested."""
         self.sibling_writers = SiblingWriters(conflicts)
         self._pages = self._rows = self._tombstones = 0
+        self._committed = self._conflicted = 0
         self._watched_until_s = 0.0
         self._window = self._previous = _Window(0.0)
         self._value_sizes: dict[bytes, int] = {}
@@ -148,11 +172,13 @@ class ActivityMeter:
         self._groups.update(self._largest_groups(SHOWN_MAX), rates, requests / seconds)
 
     def metrics(self) -> dict[str, float]:
-        """Return the metrics about scans and about large and busy groups, by name."""
+        """Return the metrics about scans, transactions, and large and busy groups, by name."""
         return {
             "scan_pages_total": self._pages,
             "scan_rows_total": self._rows,
             "scan_tombstones_total": self._tombstones,
+            "transactions_committed_total": self._committed,
+            "transactions_conflicted_total": self._conflicted,
             "largest_group_keys": sum(keys for _, keys in self._largest_groups(1)),
             **self._groups.metrics(),
         }
@@ -194,6 +220,15 @@ class ActivityMeter:
             load = self._window.clients.of(client, key)
             load.puts += 1
             load.busy_ms += latency_s * 1000 / len(keys)
+
+    def record_commit(
+        self, client: Client, commit: Commit, outcome: Message | DynamoError, latency_s: float
+    ) -> None:
+        """Count a finished attempt of ``client`` to commit a transaction."""
+        self._committed += not isinstance(outcome, DynamoError)
+        self._conflicted += isinstance(outcome, ConditionFailed)
+        if self.tracks_clients:
+            self._window.record_commit(client, commit, outcome, latency_s)
 
     def record_page(
         self, client: Client | None, asked: Paged, work: PageWork, latency_s: float
@@ -256,6 +291,9 @@ class ActivityMeter:
             busiest_clients(loads, SHOWN_MAX),
             main_clients(loads, [each.key for each in hot]),
             self.sibling_writers.report([each.key for each in siblings], SHOWN_MAX),
+            commits=_latencies(window.commits for window in windows),
+            conflicts=sum(window.conflicts for window in windows),
+            conflict_keys=_highest(sum((window.conflict_keys for window in windows), Counter())),
         )
         if now_s - self._window.started_s >= WINDOW_S:
             self._previous, self._window = self._window, _Window(now_s)
@@ -285,6 +323,7 @@ class ActivityMeter:
 
     def _check(self) -> None:
         assert len(self._window.keys) <= KEYS_MAX
+        assert len(self._window.conflict_keys) <= KEYS_MAX
         assert len(self._value_sizes) <= SHOWN_MAX
 
 

@@ -36,6 +36,7 @@ class LoadCounters(msgspec.Struct, gc=False):
     busy_ms: float = 0.0
     queued_ms: float = 0.0
     background: int = 0
+    commits: int = 0
 
 
 class ClientLoads:
@@ -75,7 +76,7 @@ def busiest_clients(windows: Iterable[ClientLoads], count: int) -> list[ClientLo
         sums = (round(sum(column)) for column in zip(*loads, strict=True))
         found.append(ClientLoad(user, host, bucket.decode(errors="replace"), *sums))
     found.sort(key=lambda each: -each.busy_ms)
-    most_keys = set(nlargest(count, found, key=lambda each: each.gets + each.puts + each.rows))
+    most_keys = set(nlargest(count, found, key=lambda n: n.gets + n.puts + n.rows + n.commits))
     return found[:count] + [each for each in found[count:] if each in most_keys]
 
 

@@ -28,6 +28,7 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.strong.transactions.plan import abort_step, forget_step, release_step
+from dynamo_py.strong.transactions.statistics import SweepStatistics
 from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.strong.transactions.unfinished import UnfinishedKeys
 from dynamo_py.wire.peer.transactions import CommitStatus, CommitStep, GetCommitStatus
@@ -75,6 +76,7 @@ class TransactionSweeper:
         self._forgets: list[CommitStep] = []
         self._due_s: dict[_KeyEntry, float] = {}
         self._finishing: set[_KeyEntry] = set()
+        self.statistics = SweepStatistics(self._monotonic)
 
     def forget(self, anchor: bytes, mark: CommitMark) -> None:
         """Remove a mark with the next sweep. All of its keys must have been released."""
@@ -106,6 +108,7 @@ class TransactionSweeper:
             if partition in own
             for entry in entries
         }
+        self.statistics.record_sweep(due_s)
         overdue = [each for each in due_s if due_s[each] <= now_s and each not in self._finishing]
         return sorted(overdue, key=due_s.__getitem__)
 
@@ -143,6 +146,7 @@ class TransactionSweeper:
             key, anchor, write_id, writes=intent.writes, is_committed=refusal is None
         )
         await self._steps.run(release, deadline)
+        self.statistics.record_finished(write_id, is_committed=refusal is None)
 
     async def _finish_mark(self, anchor: bytes, mark: CommitMark) -> None:
         deadline = self._monotonic() + FINISH_S

@@ -80,6 +80,8 @@ class ClientLoad(NamedTuple):
     """The total time for which pages have waited for their turn."""
     background: Counter
     """The number of ``scans`` that ran as throttled background work, for example for a backup."""
+    commits: Counter = 0
+    """The number of attempts to commit a transaction that uses this bucket."""
 
 
 class KeyClient(NamedTuple):
@@ -175,6 +177,19 @@ class NodeActivity(NamedTuple):
     age."""
     buckets: list[BucketUsage] = []
     """The largest and the fastest-growing buckets on this node, largest first."""
+    commits: list[tuple[Counter, Counter]] = []
+    """A histogram of the latencies of `Commit` requests, including conflicts and errors, in the
+    same format as ``gets``. Only the node that a client contacts counts a commit."""
+    conflicts: Counter = 0
+    """The number of ``commits`` that found a key changed, or held by another transaction."""
+    conflict_keys: list[KeyFigure] = []
+    """The keys that caused the most ``conflicts``, each with the number of them."""
+    held_keys: list[KeyFigure] = []
+    """The keys on this node that transactions have held for longest, each with the milliseconds
+    since this node noticed the hold. If several nodes report a key, use the highest figure."""
+    swept: Counter = 0
+    """The number of abandoned transactions that this node has finished since it started. Several
+    nodes can count the same transaction."""
 
 
 @message(103, since=1)
@@ -230,6 +245,8 @@ def _with_readable_keys(node: NodeActivity, rights: Rights) -> NodeActivity:
         hot_clients=readable(node.hot_clients),
         sibling_writers=readable(node.sibling_writers),
         locks=readable(node.locks),
+        conflict_keys=readable(node.conflict_keys),
+        held_keys=readable(node.held_keys),
         buckets=[each for each in node.buckets if may_read(each.bucket)],
     )
 

@@ -212,7 +212,7 @@ class Holding(Message, frozen=True):
     """The names of the nodes for which this node holds a hint of the key."""
 
 
-@message(21, fields_before=(6, 6, 8))
+@message(21, fields_before=(6, 6, 8, 9))
 class Explanation(Message, frozen=True):
     """The reply to `Explain`."""
 
@@ -236,6 +236,8 @@ class Explanation(Message, frozen=True):
     do not know whether a majority accepted it."""
     holder: str = ""
     """If the key is a lock that is currently held, the host name and process id of the holder."""
+    is_held: bool = False
+    """Whether an unfinished transaction holds the key, so that its gets and puts wait."""
 
 
 @request(20, changes_state=False, needs=read_of("key"))

@@ -25,6 +25,7 @@ from dyn_cli.framework.output import (
 from dyn_cli.framework.terminal import poll_until, screen
 
 if TYPE_CHECKING:
+    from dynamo_py.client.activity import Kind
     from dynamo_py.client.bucket import Store
     from dynamo_py.wire.client.activity import Activity, KeyClient, NodeActivity, SlowRequest
 
@@ -48,7 +49,7 @@ def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
     """Show request rates, and the busiest clients and keys.
 
     It also lists large values, keys with siblings, busy or large groups in sorted buckets, held
-    locks, and the largest buckets.
+    locks, the largest buckets, and transactions with the keys that they hold or conflict on.
 
     On a terminal, the display refreshes at every --interval until you press Ctrl-C. Without a
     terminal, or with --json, the command measures for one interval and prints once. It shows only
@@ -59,6 +60,8 @@ def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
       half       median latency
       p99        99th percentile latency
       in flight  requests that are waiting for a response
+      commits/s  attempts to commit a transaction, including conflicts
+      swept      abandoned transactions that the node has finished
       scans/s    pages of scans, counts and finds
       rows/s     keys that these pages read, including tombstones
       longest    the stage of a slow request that took the most time
@@ -136,6 +139,7 @@ def _document(found: Activity) -> dict[str, object]:
             _group(key) | {"keys": n} for key, n in highest(n.large_groups for n in nodes)
         ],
         **_sources_document(nodes),
+        "transactions": _transactions_document(nodes),
         "silent": found.silent,
     }
 
@@ -164,6 +168,31 @@ def _sources_document(nodes: Sequence[NodeActivity]) -> dict[str, object]:
     }
 
 
+def _transactions_document(nodes: Sequence[NodeActivity]) -> dict[str, object]:
+    from dynamo_py.client.activity import (
+        conflict_keys,
+        conflicts_per_second,
+        held_keys,
+        with_transactions,
+    )
+
+    return {
+        "nodes": [
+            {
+                "name": node.node,
+                "commits": _rate_and_latencies([node], "commits"),
+                "conflicts_per_second": _rounded(conflicts_per_second([node])),
+                "swept": node.swept,
+            }
+            for node in with_transactions(nodes)
+        ],
+        "conflict_keys": [
+            _key_document(key) | {"per_second": round(n, 2)} for key, n in conflict_keys(nodes)
+        ],
+        "held_keys": [_key_document(key) | {"age_s": age_s} for key, age_s in held_keys(nodes)],
+    }
+
+
 def _clients_document(lists: Iterable[Sequence[KeyClient]]) -> list[dict[str, object]]:
     from dynamo_py.client.activity import client_by_key
 
@@ -175,16 +204,26 @@ def _clients_document(lists: Iterable[Sequence[KeyClient]]) -> list[dict[str, ob
 
 def _stats(name: str, nodes: Sequence[NodeActivity]) -> dict[str, Any]:
     """Return the combined request stats of ``nodes``."""
+    return {
+        "name": name,
+        "in_flight": sum(node.in_flight for node in nodes),
+        "gets": _rate_and_latencies(nodes, "gets"),
+        "puts": _rate_and_latencies(nodes, "puts"),
+    }
+
+
+def _rate_and_latencies(nodes: Sequence[NodeActivity], kind: Kind) -> dict[str, float | None]:
     from dynamo_py.client.activity import latency_us, per_second
 
-    document: dict[str, Any] = {"name": name, "in_flight": sum(node.in_flight for node in nodes)}
-    for kind in ("gets", "puts"):
-        rate = per_second(nodes, kind)
-        document[kind] = {"per_second": None if rate is None else round(rate, 2)}
-        for percent in (50, 99):
-            latency = latency_us(nodes, kind, percent)
-            document[kind][f"p{percent}_ms"] = None if latency is None else latency / 1000
+    document = {"per_second": _rounded(per_second(nodes, kind))}
+    for percent in (50, 99):
+        latency = latency_us(nodes, kind, percent)
+        document[f"p{percent}_ms"] = None if latency is None else latency / 1000
     return document
+
+
+def _rounded(rate: float | None) -> float | None:
+    return None if rate is None else round(rate, 2)
 
 
 def _key_document(routing: bytes) -> dict[str, object]:
@@ -217,6 +256,7 @@ def _text(found: Activity) -> Iterator[str | TextTable]:
     hot = [(key, _rate(n)) for key, n in busiest(nodes)]
     siblings, writers = highest(n.siblings for n in nodes), [n.sibling_writers for n in nodes]
     for title, table in (
+        *_transactions(nodes),
         ("busiest clients", _clients(nodes)),
         ("busiest keys", _keys_with_clients("requests/s", hot, [n.hot_clients for n in nodes])),
         ("largest values", _keys("size", large)),
@@ -234,6 +274,30 @@ def _text(found: Activity) -> Iterator[str | TextTable]:
     ):
         if table.rows:
             yield from ("", title, table)
+
+
+def _transactions(nodes: Sequence[NodeActivity]) -> Iterator[tuple[str, TextTable]]:
+    from dynamo_py.client.activity import (
+        conflict_keys,
+        conflicts_per_second,
+        held_keys,
+        with_transactions,
+    )
+
+    def row(name: str, some: Sequence[NodeActivity], swept: object) -> tuple[object, ...]:
+        rate, *latencies = _rate_and_latencies(some, "commits").values()
+        conflicts = _rate(conflicts_per_second(some))
+        return name, _rate(rate), *map(_latency, latencies), conflicts, swept
+
+    rows = [row(node.node, [node], node.swept) for node in with_transactions(nodes)]
+    if len(rows) > 1:
+        rows.append(row("all", nodes, "-"))  # Several nodes can sweep the same transaction.
+    columns = ("node", "commits/s", "half", "p99", "conflicts/s", "swept")
+    yield "transactions", TextTable(columns, rows)
+    conflicts = ((key, _rate(rate)) for key, rate in conflict_keys(nodes))
+    yield "keys that cause conflicts", _keys("conflicts/s", conflicts)
+    held = ((key, span(s) if s >= 1 else _latency(s * 1000)) for key, s in held_keys(nodes))
+    yield "keys held by transactions", _keys("held for", held)
 
 
 def _keys(unit: str, found: Iterable[tuple[bytes, object]], what: str = "key") -> TextTable:
@@ -262,7 +326,7 @@ def _clients(nodes: Sequence[NodeActivity]) -> TextTable:
         (_client(user, host), typed(bucket.encode()) if bucket else "(all)", *map(_rate, rates))
         for user, host, bucket, *rates in busiest_clients(nodes)
     ]
-    figures = ("gets/s", "puts/s", "scans/s", "rows/s", "tombstones/s", "in flight")
+    figures = ("gets/s", "puts/s", "commits/s", "scans/s", "rows/s", "tombstones/s", "in flight")
     return TextTable(("client", "bucket", *figures), rows[:ROWS_MAX])
 
 

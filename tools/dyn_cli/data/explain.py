@@ -28,6 +28,7 @@ async def explain(store: Store, timeout_s: float, key: bytes, bucket: str) -> An
       decides    in a strong bucket, the primary that coordinates all writes
       undecided  nodes with a write that a majority may not have accepted
       holder     for a lock (--bucket strong/locks), the holder's host and pid
+      held       shown while an unfinished transaction holds the key
       holds      record, tombstone (the key was deleted), hint or nothing
       votes      whether the replica is in sync and counts towards read quorums
       dots       the ids of the writes in the replica; replicas with the same
@@ -80,6 +81,8 @@ def _text(
     if found.coordinator:
         yield f"decides    {found.coordinator}"
         yield f"undecided  {', '.join(found.undecided) or 'nothing'}"
+    if found.is_held:
+        yield "held       by an unfinished transaction, so gets and puts wait"
     if found.holder:
         yield f"holder     {found.holder}"
     yield ""

@@ -27,6 +27,7 @@ const view = (found) => [
   overview(found),
   found.past.length > 1 && chart(found.past, found.past_step_s),
   perNode(found),
+  (found.transactions.length > 0 || found.held_keys.length > 0) && transactions(found),
   found.errors.length > 0 &&
     table("Errors since the nodes started", [["Error"], ["Count", "n"], ["Last seen", "n minor"], ["Last message"]],
       found.errors.map((error) => ({ cells: [
@@ -73,6 +74,16 @@ const perNode = (found) =>
     [...found.nodes.map((node) => ({ cells: [
       name(node.name), rate(node.gets.rate), latency(node.gets.us[2]), rate(node.puts.rate), latency(node.puts.us[2]), number(node.in_flight),
     ] })), ...found.silent.map((silent) => ({ cells: [name(silent), "no response", "", "", "", ""] }))]);
+
+const transactions = (found) => [
+  found.transactions.length > 0 &&
+    table("Transactions by node", [["Node"], ["Commits/s", "n"], ["p99", "n"], ["Conflicts/s", "n"], ["Abandoned and finished", "n minor"]],
+      found.transactions.map((node) => ({ cells: [
+        name(node.name), rate(node.rate), latency(node.us[2]), rate(node.conflicts), number(node.swept)] }))),
+  h("div", { class: "columns" },
+    keys("Keys that cause conflicts", "Conflicts per second", found.conflict_keys, rate, "No recent commit has conflicted."),
+    keys("Keys held by transactions", "Held for", found.held_keys, (s) => (s < 1 ? latency(s * 1e6) : span(s)), "No key is held.")),
+];
 
 const keys = (title, unit, found, shown, none) =>
   found.length

@@ -28,10 +28,15 @@ BUSY = NodeActivity(
     slow=[SLOW],
     hot_groups=[KeyFigure(b"sorted/orders\0ann", 6)],
     large_groups=[KeyFigure(b"sorted/orders\0bob", 1_000_192)],
-    clients=[ClientLoad("ann", "web1", "jobs", 8, 0, 40, 2000, 1800, 5000, 0, 0)],
+    clients=[ClientLoad("ann", "web1", "jobs", 8, 0, 40, 2000, 1800, 5000, 0, 0, 60)],
     hot_clients=[KeyClient(b"carts\0alice", "ann", "web1", 8)],
     locks=[HeldLock(b"strong/locks\0job", "web1:7", 9000, 2, 4000)],
     buckets=[BucketUsage("jobs", 900, -120, 60_000)],
+    commits=[(5000, 60)],
+    conflicts=24,
+    conflict_keys=[KeyFigure(b"strong/a\0k", 22)],
+    held_keys=[KeyFigure(b"strong/a\0h", 7000)],
+    swept=2,
 )
 IDLE = NodeActivity("n2", 0, [], [], 0, [], [], [], [], [])
 
@@ -49,7 +54,8 @@ def test_it_prints_once_what_was_measured_since_the_first_question(capsys):
     assert lines[5].split() == ["n3", "no", "answer"]
     assert "4.0         carts   alice  ann@web1" in lines
     rows = [" ".join(line.split()) for line in lines]
-    assert "ann@web1 jobs 4.0 0 20 1000 900 2.5" in rows
+    assert "ann@web1 jobs 4.0 0 30 20 1000 900 2.5" in rows
+    assert {"n1 30 5.0 ms 5.0 ms 12 2", "11 strong/a k", "7 s strong/a h"} <= set(rows)
     assert "job web1:7 9 s 2 4 s" in rows
     assert "900 B -120 B jobs" in rows
     assert "3.0         sorted/orders  ann" in lines
@@ -106,6 +112,7 @@ def test_json_has_every_figure_and_null_for_what_is_not_known(capsys):
                 "bucket": "jobs",
                 "gets_per_second": 4,
                 "puts_per_second": 0,
+                "commits_per_second": 30,
                 "scans_per_second": 20,
                 "rows_per_second": 1000,
                 "tombstones_per_second": 900,
@@ -118,5 +125,17 @@ def test_json_has_every_figure_and_null_for_what_is_not_known(capsys):
             {"name": "job", "holder": "web1:7", "age_s": 9, "waiters": 2, "longest_wait_s": 4}
         ],
         "buckets": [{"bucket": "jobs", "bytes": 900, "growth_bytes_per_second": -2}],
+        "transactions": {
+            "nodes": [
+                {
+                    "name": "n1",
+                    "commits": {"per_second": 30, "p50_ms": 5, "p99_ms": 5},
+                    "conflicts_per_second": 12,
+                    "swept": 2,
+                }
+            ],
+            "conflict_keys": [{"bucket": "strong/a", "key": "k", "per_second": 11}],
+            "held_keys": [{"bucket": "strong/a", "key": "h", "age_s": 7}],
+        },
         "silent": ["n3"],
     }

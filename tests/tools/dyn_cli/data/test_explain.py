@@ -21,6 +21,7 @@ FOUND = Explanation(
         Holding("n3", "fallback", "up", "hint", False, ["a.1:2"], 1, False, ["n2"]),
     ],
     ["1.0 ms  get: n2 answered"],
+    is_held=True,
 )
 
 
@@ -54,6 +55,7 @@ def test_text_shows_each_node_and_the_slow_request(capsys):
     assert run(["explain", "k", "--bucket", "b"]) == 0
     shown = capsys.readouterr().out
     assert "k in bucket b" in shown
+    assert "held       by an unfinished transaction" in shown
     assert "0x8000000000000000, partition 32" in shown
     lines = [line.split() for line in shown.splitlines()]
     assert ["n2", "primary", "up", "tombstone", "yes", "1", "a.1:3"] in lines
