@@ -161,3 +161,48 @@ def test_moved_partitions_do_not_count_as_growth():
         assert await growth() == written > 0
 
     simulate(main, nodes=1)
+
+
+def test_commits_count_as_load_and_their_conflicts_name_the_key():
+    async def main(sim: Simulation) -> None:
+        await reports(sim)
+        async with sim.client("web") as store:
+            bucket = store.bucket("strong/a")
+
+            async def write_all(tx):
+                if await tx.read(bucket, "c") is None:
+                    await bucket.put("c", b"first")
+                for key in "abcdef":
+                    tx.write(bucket, key, b"v")
+
+            await store.transaction(write_all)
+        nodes = await reports(sim)
+        assert [total(nodes, "web", "strong/a", each) for each in ("commits", "puts")] == [2, 1]
+        assert sum(count for node in nodes for _, count in node.puts) == 1
+        assert [each for node in nodes for each in node.conflict_keys] == [(b"strong/a\0c", 1)]
+        await trio.sleep(1)
+        expected = {
+            "transactions_committed_total": 1,
+            "transactions_conflicted_total": 1,
+            "transactions_rolled_back_total": 0,
+            "requests_conflicted_total": 1,
+            "requests_failed_total": 0,
+        }
+        assert {name: metric(sim, name) for name in expected} == expected
+
+    simulate(main)
+
+
+def test_commits_alone_make_a_node_throttle_its_background_work():
+    async def main(sim: Simulation) -> None:
+        async def write(tx):
+            tx.write(sim.store.bucket("strong/a"), "k", b"v")
+
+        throttle = sim.nodes[1].background.throttle
+        for _ in range(40):
+            await sim.store.transaction(write)
+            await trio.sleep(0.03)
+            await throttle.permit()
+        assert throttle.rate < float("inf")
+
+    simulate(main, nodes=1)

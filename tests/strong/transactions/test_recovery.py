@@ -10,6 +10,7 @@ import trio
 
 from dynamo_py import DynamoError
 from dynamo_py.causality.intents import stored_entries
+from dynamo_py.client.activity import held_keys
 from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.testing import Simulation
 from simulated_regions import eventually, in_regions
@@ -23,7 +24,7 @@ async def add_one(store, **options):
     bucket = store.bucket("strong/b", codec="json")
 
     async def add(tx):
-        for key, value in (await tx.read_many(bucket, KEYS, default=0)).items():
+        for key, value in (await tx.read_many(bucket, list(KEYS), default=0)).items():
             tx.write(bucket, key, value + 1)
 
     await store.transaction(add, **options)
@@ -105,6 +106,29 @@ def test_a_restarted_cluster_finishes_a_commit_without_a_request(
         assert await values(sim.store) == {expected}
 
     Simulation(nodes=nodes, partitions=8, forget_after_s=1).run(main)
+
+
+@pytest.mark.parametrize(("kind", "direction"), [("decide", "back"), ("apply", "forward")])
+def test_operators_see_held_keys_and_the_work_of_the_sweeper(monkeypatch, kind, direction):
+    async def main(sim):
+        admin, number = sim.store.admin, await StoppedCommit(monkeypatch, kind).abandon(sim)
+        await trio.sleep(0.25)
+        held = dict(held_keys((await admin.activity()).nodes))
+        assert sorted(held) == [b"strong/b\0" + key.encode() for key in KEYS[1:]]
+        assert all(0.1 < age_s < 0.5 for age_s in held.values())
+        found = await admin.explain("strong/b", "b")
+        assert found.is_held
+        assert "strong/b" not in repr(found), "the anchor's name needs another right"
+        assert not (await admin.explain("strong/b", "a")).is_held
+        sim.crash(number)
+        await eventually(lambda: is_finished(sim))
+        await trio.sleep(2)
+        metrics = [node.metrics() for node in sim.nodes.values()]
+        assert max(each[f"transactions_rolled_{direction}_total"] for each in metrics) == 1
+        assert not any(each["transaction_longest_hold_seconds"] for each in metrics)
+        assert max(node.swept for node in (await admin.activity()).nodes) == 1
+
+    Simulation(nodes=3, partitions=8).run(main)
 
 
 def test_the_sweeper_waits_for_a_commit_that_is_only_slow(monkeypatch):
