@@ -328,3 +328,17 @@ def test_a_bucket_list_that_arrives_in_parts_shows_each_bucket_once(page):
         page.get_by_role("button", name="Show more").click()
         expect(page.get_by_text("106 in total")).to_be_visible()
         expect(page.locator("ul.names li")).to_have_text(names)
+
+
+def test_the_requests_view_names_the_key_on_which_a_transaction_conflicts(page, console):
+    bucket = console.store.bucket(f"strong/{next(fresh)}")
+
+    def write(tx):
+        if tx.read(bucket, "contended") is None:
+            bucket.put("contended", b"first")
+        tx.write(bucket, "contended", b"second")
+
+    open_view(page, "#/requests")
+    console.store.transaction(write)
+    expect(page.locator("table", has_text="Conflicts per second")).to_contain_text("contended")
+    expect(page.locator("main")).to_contain_text("Transactions by node")
