@@ -27,11 +27,12 @@ from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.resource import Resource
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.http.serving.server import HttpServer
+from dynamo_py.http.transactions.routes import TransactionRoutes
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.security.machine_names import machine_names
 
 RESOURCES: tuple[type[Resource], ...] = (
-    *(Root, Health, OpenApi, ExpiryRoutes, ChangeRoutes),
+    *(Root, Health, OpenApi, ExpiryRoutes, ChangeRoutes, TransactionRoutes),
     *(Objects, Lists, Indexes, Properties, BucketTypes, DataTypeRoutes, CounterRoutes),
     *(StaticFiles, ClusterPage, RequestsPage, Browser, BucketPage, ObjectPage, Members),
 )

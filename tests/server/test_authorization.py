@@ -86,6 +86,7 @@ from dynamo_py.wire.client.regions import (
 )
 from dynamo_py.wire.client.scrub import Scrub
 from dynamo_py.wire.client.settings import GetConfig, SetConfig
+from dynamo_py.wire.client.transactions import Commit, CommitPart
 from dynamo_py.wire.client.users import (
     ADD,
     CHANGE,
@@ -120,6 +121,7 @@ REQUESTS: dict[str, list[Message]] = {
         GetCopy(KEY, 0, with_record=True),
         Scan(0, CARTS, b"", 10, Quorum(), 0),
         Explain(KEY),
+        Commit([CommitPart(KEY, b"")], bytes(16), 0, 0),
         Scrub(CARTS, [], []),
         ReadChanges(CARTS),
         AwaitChanges(CARTS, 0, 0),
@@ -129,6 +131,7 @@ REQUESTS: dict[str, list[Message]] = {
     ],
     "write on the keys": [
         ExpireCursors(CARTS),
+        Commit([CommitPart(KEY, b"", True, b"v")], bytes(16), 0, 0),
         Put(KEY, b"v", b"", bytes(16), 0, Quorum(), 0),
         OverwriteMany([NewValue(KEY, b"v", bytes(16))], 0, 0),
         RestoreMany([SavedKey(KEY, 0, bytes(16), [SavedValue(b"v", 0, {})])], 0),

@@ -6,8 +6,12 @@ Each sibling has its own fields. They are dropped when a Python client overwrite
 
 from __future__ import annotations
 
+import re
+
 CONTENT_TYPE = "ct"
 """The field that stores the ``Content-Type`` header unchanged."""
+CONTENT_TYPE_FORM = re.compile(r"[\w!#$&^.+-]+/[\w!#$&^.+-]+\s*(;.*)?")
+"""Matches a valid content type."""
 CONTENT_ENCODING = "ce"
 """The field that stores the ``Content-Encoding`` header unchanged."""
 LINKS = "ln"

@@ -12,7 +12,6 @@ from dynamo_py.causality import decode_context
 from dynamo_py.client.updates.backoff import pause_s_max
 from dynamo_py.client.updates.deletes import must_repeat
 from dynamo_py.client.updates.expiry import has_expired_value
-from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -32,6 +31,7 @@ from dynamo_py.http.riak.conditions import CONDITIONS, has_write_conditions, unm
 from dynamo_py.http.riak.dates import delay_s
 from dynamo_py.http.riak.found import RiakObject, found_in
 from dynamo_py.http.riak.names import key_of, path_of, requested_bucket, view_of
+from dynamo_py.http.riak.readable import check_readable
 from dynamo_py.http.riak.written import fields_of
 from dynamo_py.http.serving.descriptions import (
     CHANGED,
@@ -60,7 +60,6 @@ from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cluster import Explain, Explanation
 from dynamo_py.wire.client.values import Fetched, Get
-from dynamo_py.wire.costly_cbor import without_costly_tags
 from dynamo_py.wire.keys import prefixed_key
 from dynamo_py.wire.messages import Message
 
@@ -69,8 +68,6 @@ _PATHS = (
 )
 UNCHANGED = "x-riak-if-not-modified"
 HAS_A_VALUE = "the key has a value: send its ETag as If-Match, or If-Match: * to replace any"
-INLINE_DECODE_BYTES_MAX = 64 * 1024
-"""Maximum size of a value that is validated on the event loop. Larger values use a thread."""
 
 
 class Objects(Resource):
@@ -176,7 +173,7 @@ class Objects(Resource):
         check_choices(query)
         if codec := view_of(self.node).buckets.properties_of_key(key).codec:
             check_key(key, self.node, request)
-            await self._check_readable(request.body, target.bucket, codec)
+            await self.decode(request, partial(check_readable, request.body, target.bucket, codec))
         context = context_of(request)
         if_absent = request.headers.get("if-none-match", "").strip() == "*"
         put = partial(self.put, request, key, request.body, if_absent=if_absent, fields=fields)
@@ -269,21 +266,6 @@ class Objects(Resource):
                 pause_s = pause_s_max(conflicts, now_s - started_s, max(0.0, end_s - now_s))
                 await trio.sleep(environment.random.uniform(0, pause_s))
         raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
-
-    async def _check_readable(self, value: bytes, bucket: str, codec: str) -> None:
-        """Raise `HttpError` 400 if the bucket's codec cannot decode ``value``."""
-
-        def read() -> None:
-            codec_named(codec).decode(without_costly_tags(value) if codec == "cbor" else value)
-
-        try:
-            if len(value) <= INLINE_DECODE_BYTES_MAX:
-                read()
-            else:
-                await self.node.environment.offload(read)
-        except InvalidRequest:
-            text = f"bucket {bucket} holds {codec.upper()}, which this value is not"
-            raise HttpError(400, text) from None
 
     def _check_conditions(self, request: HttpRequest, found: RiakObject) -> None:
         """Raise `HttpError` if the request's conditions do not hold for ``found``.

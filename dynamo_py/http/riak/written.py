@@ -8,7 +8,6 @@ from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.indexes import terms_in
 
-_CONTENT_TYPE = re.compile(r"[\w!#$&^.+-]+/[\w!#$&^.+-]+\s*(;.*)?")
 # The space after "=" is matched possessively. Otherwise each empty parameter would double the time.
 _LINK = re.compile(r'\s*(<[^<>]*>(?:\s*;\s*[\w*-]+\s*=\s*+(?:"[^"]*"|[^\s",;]*))*)\s*(?:,|$)')
 _UP = re.compile(r';\s*rel="?up"?')
@@ -25,7 +24,7 @@ def fields_of(request: HttpRequest) -> dict[str, bytes]:
     content_type = headers.get("content-type")
     if content_type is None:
         raise HttpError(400, "Content-Type is missing: it is stored with the value")
-    if _CONTENT_TYPE.fullmatch(content_type) is None:
+    if fields.CONTENT_TYPE_FORM.fullmatch(content_type) is None:
         text = f"Content-Type: {content_type}: it must be of the form type/subtype"
         raise HttpError(415, text, {"Accept": "*/*"})
     found = {fields.CONTENT_TYPE: content_type}

@@ -83,6 +83,17 @@ SIBLINGS = answer(
 DONE = answer("Success. The response has no body.")
 NOT_FOUND = answer("The key has no value.", PLAIN)
 CHANGED = answer("A condition of the request does not hold.")
+CONFLICT = answer(
+    "A condition does not hold, so nothing was written. The body names the key.",
+    PLAIN,
+    X_Dynamo_Conflict="The index of that key in `keys`, counted from 0.",
+)
+NOT_COMMITTED = answer(
+    "The commit was not confirmed in time, and the body gives the reason.",
+    PLAIN,
+    X_Dynamo_Outcome="`not_applied` if nothing was written, or `unknown` if the whole transaction"
+    " may still commit.",
+)
 _NAMES: Described = {"type": "array", "items": _TEXT}
 
 ERRORS: Described = {

@@ -37,6 +37,10 @@ from dynamo_py.wire.messages import Done, Message, changes_state
 if TYPE_CHECKING:
     from dynamo_py.http.serving.server import HttpServer
 
+INLINE_DECODE_BYTES_MAX = 64 * 1024
+"""Maximum size of a body that is decoded on the event loop. Larger bodies use a thread."""
+
+T = TypeVar("T")
 M = TypeVar("M", bound=Message)
 F = TypeVar("F", bound=Callable[..., Any])
 Needs = Callable[[NodeApi, HttpRequest], None]
@@ -128,6 +132,12 @@ class Resource:
         answer = await reply.wait()
         request.has_changed_state |= changes_state(message)
         return expected(kind, answer, message)
+
+    async def decode(self, request: HttpRequest, work: Callable[[], T]) -> T:
+        """Run ``work``, which decodes the request's body, in a thread if the body is large."""
+        if len(request.body) <= INLINE_DECODE_BYTES_MAX:
+            return work()
+        return await self.node.environment.offload(work)
 
     async def get(self, request: HttpRequest, key: bytes) -> Fetched:
         """Read the routing key ``key``, using the quorum in the request's query."""

@@ -1,0 +1,1 @@
+"""Transactions as JSON documents, for ``POST /transactions`` and `dyn-cli transaction`."""
