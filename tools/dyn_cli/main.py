@@ -41,6 +41,7 @@ COMMANDS = LazyCommands(
         "get": "dyn_cli.data.keys:get",
         "put": "dyn_cli.data.keys:put",
         "delete": "dyn_cli.data.keys:delete",
+        "transaction": "dyn_cli.data.transaction:transaction",
         "expire": "dyn_cli.data.expiry:expire",
         "ttl": "dyn_cli.data.expiry:ttl",
         "count": "dyn_cli.data.keys:count_keys",
