@@ -1,34 +1,24 @@
 """Turns carts into orders, without overselling and without ordering anything twice.
 
-There are no transactions across keys, so a checkout is a sequence of single-key steps:
-
-1. Read the customer's latest order, and leave out of the cart everything that it has covered.
-2. Take each item from its stock counter, which has a minimum of 0.
-3. Create the order under the customer's next number. This write decides the checkout, and only one
-   checkout can create each number.
-4. Remove the ordered items from the cart.
-
-If step 2 or 3 fails, the checkout returns the units that it certainly took and certainly did not
-order. A crash, a cancellation or an unknown outcome can therefore leave the stock too low, but
-never too high. If step 4 fails, the next checkout completes it.
+One transaction takes the items from the stock and creates the order. The cart is in an ordinary
+bucket, so that it stays writable during a network split, and is emptied afterwards. If that fails,
+nothing is ordered twice, because each order records the additions that have been ordered so far.
 """
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from urllib.parse import quote
 
-from dynamo_py import ConditionFailed, DynamoError, Store
+from dynamo_py import ConditionFailed, DynamoError, Store, Transaction, UnreadableValue
 from dynamo_py.carts import Cart
 from shopping_cart.shop import Shop
 
 STOCK = "strong/stock"
 ORDERS = "strong/sorted/orders"
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -58,12 +48,12 @@ class Checkout:
     def __init__(self, store: Store, shop: Shop) -> None:
         self._store = store
         self._shop = shop
-        self._stock = store.bucket(STOCK)
+        self._stock = store.bucket(STOCK, codec="json")
         self._orders = store.bucket(ORDERS, model=Order)
 
     async def stock(self, item: str) -> int:
         """Return the number of units in stock, which is 0 for an unknown item."""
-        return await self._stock.counter(item).value()
+        return int((await self._stock.get(item)).one(0))
 
     async def restock(self, item: str, quantity: int) -> int:
         """Add units to the stock, and return the new number.
@@ -71,7 +61,8 @@ class Checkout:
         Do not retry after an error with the outcome ``"unknown"``, because the units could be
         added twice.
         """
-        return await self._stock.counter(item).add(quantity)
+        await self._convert_counter(item)
+        return int((await self._stock.update(item, lambda left: (left or 0) + quantity)).value)
 
     async def orders(self, customer: str, *, limit: int) -> list[Order]:
         """Return the customer's latest orders, newest first."""
@@ -84,50 +75,51 @@ class Checkout:
         Raises `SoldOut`, and orders nothing, if any item is short. After a `DynamoError`, the
         order may or may not exist, and it is safe to call again.
         """
-        # Safety does not depend on the lock. Without it, the second request of a double click
-        # would compete with the first for the last units, and report that they are sold out.
-        async with self._store.lock(f"checkout/{customer}", ttl=10, wait=15):
-            cart, number = await self._shop.show(customer), 1
-            # If this scan misses an order, `number` is already taken and `_commit` fails.
-            for latest in await self.orders(customer, limit=1):
-                cart, number = cart.merge(latest.emptied_cart()), latest.number + 1
-            order = Order(number, datetime.now(UTC), cart)
-            if cart.additions:
-                await self._commit(customer, order)
+        cart = await self._shop.show(customer)
+        place = partial(self._order, customer, cart)
+        try:
+            order = await self._store.transaction(place)
+        except UnreadableValue:
+            for item in cart.contents():
+                await self._convert_counter(item)
+            order = await self._store.transaction(place)
         with suppress(DynamoError):  # The order stands even if the cart still shows its items.
-            if cart != Cart():  # Do not create a cart for a customer who has none.
+            if order.cart != Cart():  # Do not create a cart for a customer who has none.
                 await self._shop.merge(customer, order.emptied_cart())
-        return order if cart.additions else None
+        return order if order.cart.additions else None
 
-    async def _commit(self, customer: str, order: Order) -> None:
-        """Take the order's items from the stock, and then store the order."""
-        taken: dict[str, int] = {}
-        try:
-            for item, quantity in order.cart.contents().items():
-                await self._take(item, quantity)
-                taken[item] = quantity
-        except (SoldOut, DynamoError):
-            await self._give_back(taken)  # noqa: ASYNC120 - cancelling counts as a crash.
-            raise
-        try:
-            await self._orders.put(f"{_prefix(customer)}{order.number:09}", order, if_absent=True)
-        except DynamoError as error:
-            if error.outcome == "not_applied":  # Otherwise, the order may exist and need its units.
-                await self._give_back(taken)  # noqa: ASYNC120 - cancelling counts as a crash.
-            raise
+    async def _order(self, customer: str, cart: Cart, tx: Transaction) -> Order:
+        """Take the cart's new items from the stock, and store their order unless it is empty."""
+        order = await self._next_order(customer, cart, tx)
+        if wanted := order.cart.contents():
+            stock = await tx.read_many(self._stock, wanted, default=0)
+            for item, quantity in wanted.items():
+                if stock[item] < quantity:
+                    raise SoldOut(item, stock[item])
+                tx.write(self._stock, item, stock[item] - quantity)
+            tx.write(self._orders, _key(customer, order.number), order)
+        return order
 
-    async def _take(self, item: str, quantity: int) -> None:
-        try:
-            await self._stock.counter(item).add(-quantity, minimum=0)
-        except ConditionFailed as error:
-            raise SoldOut(item, error.found.one(0)) from None
+    async def _next_order(self, customer: str, cart: Cart, tx: Transaction) -> Order:
+        """Return an order with the first free number, for the items that no earlier order has."""
+        number = 1
+        for latest in await self.orders(customer, limit=1):
+            cart, number = cart.merge(latest.emptied_cart()), latest.number + 1
+        # A scan is not part of the transaction. This read makes concurrent checkouts conflict.
+        while newer := await tx.read(self._orders, _key(customer, number)):
+            cart, number = cart.merge(newer.emptied_cart()), number + 1
+        return Order(number, datetime.now(UTC), cart)
 
-    async def _give_back(self, taken: dict[str, int]) -> None:
-        for item, quantity in taken.items():
-            try:
-                await self.restock(item, quantity)
-            except DynamoError as error:
-                log.warning("the stock of %s may be too low by %d: %s", item, quantity, error)
+    async def _convert_counter(self, item: str) -> None:
+        """Replace a stock counter of release 0.4, which a transaction cannot use, by its number."""
+        found = await self._stock.get(item)
+        if any(each.type == "counter" for each in found.siblings):
+            with suppress(ConditionFailed):  # Another device has converted it.
+                await self._stock.put(item, found.one(), context=found)
+
+
+def _key(customer: str, number: int) -> str:
+    return f"{_prefix(customer)}{number:09}"
 
 
 def _prefix(customer: str) -> str:

@@ -19,7 +19,7 @@ from shopping_cart.shop import Shop, listed
 
 PROGRAM = "shopping-cart"
 CHECKOUT_TIMEOUT_S = 30.0
-"""Default timeout of a checkout, which may have to wait for the lock of a crashed checkout."""
+"""Default timeout of a checkout, which reads the cart, commits, and then empties the cart."""
 
 
 def _checked_text(ctx: click.Context, param: click.Parameter, value: str) -> str:

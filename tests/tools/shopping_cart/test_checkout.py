@@ -13,7 +13,7 @@ import dynamo_py
 from dynamo_py import DeadlineExceeded, DynamoError
 from dynamo_py.carts import encode_cart
 from dynamo_py.testing import Simulation
-from shopping_cart.checkout import ORDERS, Checkout, SoldOut
+from shopping_cart.checkout import ORDERS, STOCK, Checkout, SoldOut
 from shopping_cart.shop import BUCKET, Shop
 
 CART = {"apples": 2, "bread": 1}
@@ -95,7 +95,7 @@ async def test_a_double_click_on_the_last_units_places_one_order(checkout, shop)
     assert await ordered(checkout) == [{"apples": 5, "bread": 1}]
 
 
-async def test_a_checkout_that_misses_the_latest_order_fails_and_returns_its_stock(
+async def test_a_checkout_that_misses_the_latest_order_orders_nothing_twice(
     checkout, store, shop, monkeypatch
 ):
     old = await shop.show("alice")
@@ -106,8 +106,7 @@ async def test_a_checkout_that_misses_the_latest_order_fails_and_returns_its_sto
         return []
 
     monkeypatch.setattr(checkout, "orders", no_orders)
-    with pytest.raises(dynamo_py.ConditionFailed):
-        await checkout.place_order("alice")
+    assert await checkout.place_order("alice") is None
     assert await stock_of(checkout) == [3, 4]
 
 
@@ -123,41 +122,53 @@ async def test_an_old_version_of_the_cart_orders_only_its_new_items(checkout, st
     assert await ordered(checkout) == [{"apples": 1}, {"bread": 2}, CART]
 
 
+async def test_the_stock_counters_of_release_0_4_keep_their_units(store, shop):
+    checkout = Checkout(store, shop)
+    for item, quantity in CART.items():
+        await store.bucket(STOCK).counter(item).add(5)
+        await shop.add("alice", item, quantity)
+    assert await checkout.restock("apples", 1) == 6
+    assert await stock_of(checkout) == [6, 5]
+    await checkout.place_order("alice")
+    assert await stock_of(checkout) == [4, 4]
+
+
+async def test_an_order_has_at_most_63_items(store, shop):
+    checkout = Checkout(store, shop)
+    for item in map(str, range(64)):
+        await checkout.restock(item, 1)
+        await shop.add("alice", item)
+    with pytest.raises(dynamo_py.InvalidRequest, match="64 keys"):
+        await checkout.place_order("alice")
+    await shop.remove("alice", "0")
+    assert await checkout.place_order("alice")
+
+
 class Crash(BaseException):
     """The end of the process, which the checkout cannot handle."""
 
 
 @pytest.mark.parametrize(
-    ("write", "fault", "is_applied", "stock"),
+    ("write", "fault", "is_applied"),
     [
-        ("bread", "not_applied", False, [3, 4]),
-        ("bread", "unknown", False, [3, 4]),
-        ("bread", "unknown", True, [3, 3]),
-        ("bread", "crash", True, [1, 3]),
-        ("order", "not_applied", False, [3, 4]),
-        ("order", "unknown", False, [1, 3]),
-        ("order", "unknown", True, [3, 4]),
-        ("order", "crash", True, [3, 4]),
-        ("cart", "not_applied", False, [3, 4]),
-        ("cart", "crash", False, [3, 4]),
+        ("order", "not_applied", False),
+        ("order", "unknown", False),
+        ("order", "unknown", True),
+        ("order", "crash", True),
+        ("cart", "not_applied", False),
+        ("cart", "crash", False),
     ],
 )
-async def test_a_retry_after_a_failed_write_orders_once_and_never_adds_stock(
-    checkout, shop, monkeypatch, write, fault, is_applied, stock
+async def test_a_retry_after_a_failed_write_orders_once_and_takes_the_stock_once(
+    checkout, store, shop, monkeypatch, write, fault, is_applied
 ):
-    target, name = {
-        "bread": (checkout, "_take"),
-        "order": (checkout._orders, "put"),
-        "cart": (shop, "merge"),
-    }[write]
+    target, name = (store, "transaction") if write == "order" else (shop, "merge")
     original = getattr(target, name)
 
     async def fail(*arguments, **options):
-        is_spared = arguments[0] == "apples"
-        if is_applied or is_spared:
+        if is_applied:
             await original(*arguments, **options)
-        if not is_spared:
-            raise Crash if fault == "crash" else DeadlineExceeded("late", outcome=fault)
+        raise Crash if fault == "crash" else DeadlineExceeded("late", outcome=fault)
 
     is_hidden = write == "cart" and fault != "crash"
     with monkeypatch.context() as patch:
@@ -166,20 +177,8 @@ async def test_a_retry_after_a_failed_write_orders_once_and_never_adds_stock(
             await checkout.place_order("alice")
     await checkout.place_order("alice")
     assert await ordered(checkout) == [CART]
-    assert await stock_of(checkout) == stock
+    assert await stock_of(checkout) == [3, 4]
     assert (await shop.show("alice")).contents() == {}
-
-
-async def test_stock_that_cannot_be_returned_is_logged(checkout, shop, monkeypatch, caplog):
-    async def fail(item, quantity):
-        raise DeadlineExceeded("late", outcome="unknown")
-
-    await shop.add("alice", "tea")
-    monkeypatch.setattr(checkout, "restock", fail)
-    with pytest.raises(SoldOut):
-        await checkout.place_order("alice")
-    assert "apples may be too low by 2" in caplog.text
-    assert "bread may be too low by 1" in caplog.text
 
 
 DELIVERED = 12
@@ -202,12 +201,8 @@ async def keep_shopping(sim, device, chance, placed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("has_lock", [True, False])
 @pytest.mark.parametrize("seed", range(3))
-def test_splits_and_crashes_never_oversell_or_order_twice(seed, has_lock, monkeypatch):
-    if not has_lock:
-        monkeypatch.setattr(dynamo_py.Store, "lock", lambda *_, **__: nullcontext())
-
+def test_splits_and_crashes_lose_no_stock_and_order_nothing_twice(seed):
     async def main(sim):
         chance, placed = random.Random(seed), []
         checkout = Checkout(sim.store, Shop(sim.store, device="office"))
@@ -232,6 +227,6 @@ def test_splits_and_crashes_never_oversell_or_order_twice(seed, has_lock, monkey
         assert len(set(additions)) == len(additions)
         sold = Counter(addition.item for addition in additions)
         for item in CART:
-            assert 0 <= await checkout.stock(item) <= DELIVERED - sold[item]
+            assert 0 <= await checkout.stock(item) == DELIVERED - sold[item]
 
     Simulation(seed=seed, nodes=4).run(main)
