@@ -31,7 +31,7 @@ from functools import partial
 from http.client import HTTPConnection
 from importlib import import_module
 from itertools import cycle
-from random import choice
+from random import choice, sample
 from typing import Any
 
 import trio
@@ -41,6 +41,7 @@ from dynamo_py import aio, sync
 
 RECORDS = 640
 KEYS = [f"p{record:09}" for record in range(RECORDS)]
+ACCOUNTS = [f"a{number:04}" for number in range(1000)]
 FILL_CONCURRENCY = 16
 VALUE = b"abcdefghij" * 10
 REPLICA_MS = 5_000
@@ -57,7 +58,8 @@ Operations = dict[str, Callable[[str], Any]]
 
 Each operation takes a key, and raises an exception if it fails. ``swap`` is a compare-and-set: it
 succeeds only if no other client has written the key since the previous swap. ``get_many`` ignores
-the key, and reads all `RECORDS` keys.
+the key, and reads all `RECORDS` keys. ``open_accounts`` writes all `ACCOUNTS`, and ``transfer``
+moves one unit between two random accounts, which needs release 0.5.
 """
 
 
@@ -211,6 +213,21 @@ def store_in_threads(addresses: Sequence[str]) -> Operations:
         "get": lambda key: check(bucket.get(key).one()),
         "get_many": lambda key: check_all(bucket.get_many(KEYS)),
         **_changes(store),
+        **_store_transfers(store),
+    }
+
+
+def _store_transfers(store: sync.Store) -> Operations:
+    accounts = store.bucket("strong/accounts")
+
+    def move(names: list[str], tx: sync.Transaction) -> None:
+        balances = tx.read_many(accounts, names)
+        for name, amount in zip(names, (-1, 1), strict=True):
+            tx.write(accounts, name, b"%d" % (int(balances[name]) + amount))
+
+    return {
+        "open_accounts": lambda key: accounts.overwrite_many(dict.fromkeys(ACCOUNTS, b"0")),
+        "transfer": lambda key: store.transaction(partial(move, sample(ACCOUNTS, 2))),
     }
 
 
@@ -283,7 +300,30 @@ def etcd_in_threads(addresses: Sequence[str]) -> Operations:
         "put": lambda key: client.put(key, VALUE),
         "swap": swap,
         "get": lambda key: check(client.get(key)[0]),
+        **_etcd_transfers(client),
     }
+
+
+def _etcd_transfers(client: Any) -> Operations:
+    """A transfer reads both accounts in one request, and then compares and writes in another."""
+    steps = client.transactions
+
+    def open_accounts(key: str) -> None:
+        for at in range(0, len(ACCOUNTS), 100):
+            client.transaction([], [steps.put(name, b"0") for name in ACCOUNTS[at : at + 100]], [])
+
+    def transfer(key: str) -> None:
+        names, is_done = sample(ACCOUNTS, 2), False
+        reads = [steps.get(name) for name in names]
+        _, found = client.transaction([], reads, [])
+        while not is_done:
+            checks, writes = [], []
+            for name, amount, [(balance, read)] in zip(names, (-1, 1), found, strict=True):
+                checks.append(steps.mod(name) == read.mod_revision)
+                writes.append(steps.put(name, b"%d" % (int(balance) + amount)))
+            is_done, found = client.transaction(checks, writes, reads)
+
+    return {"open_accounts": open_accounts, "transfer": transfer}
 
 
 async def etcd_in_asyncio(addresses: Sequence[str]) -> Operations:

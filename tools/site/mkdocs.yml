@@ -78,6 +78,7 @@ nav:
       - Embedded stores: docs/EMBEDDED.md
       - Typed buckets and models: docs/MODELS.md
       - Compare-and-set and locks: docs/STRONG.md
+      - Transactions: docs/TRANSACTIONS.md
       - Ordered scans: docs/SORTED.md
       - Change feed: docs/CHANGES.md
       - Secondary indexes: docs/INDEXES.md

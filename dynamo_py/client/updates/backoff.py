@@ -15,6 +15,8 @@ RESERVE_S_MAX = 0.25
 """Upper bound of `reserve_s`, because one slow attempt is a poor predictor of the next."""
 WRITE_MARGIN = 1.25
 """Safety factor: a write is expected to take at most this many times as long as recent writes."""
+TRANSACTION_PAUSE_S_MAX = 2.0
+"""Like `PAUSE_S_MAX`, for transactions, whose failed attempts cost more."""
 READS_PER_COMMIT = 3
 """A transaction's commit has three Paxos rounds in a row, whereas a read has one."""
 
@@ -28,6 +30,22 @@ def pause_s_max(conflicts: int, attempt_s: float, left_s: float) -> float:
     doubled_s = max(attempt_s, PAUSE_S_MIN / 2) * (1 << min(conflicts, 16))
     bound_s = max(PAUSE_S_MAX, attempt_s * ATTEMPTS_PER_PAUSE_MAX)
     return min(doubled_s, bound_s, left_s * TIMEOUT_SHARE_MAX)
+
+
+def transaction_pause_s_max(
+    conflicts: int, attempt_s: float, left_s: float, timeout_s: float
+) -> float:
+    """Like `pause_s_max`, for a transaction.
+
+    Backoff alone favours the client that has just won, so a few losers would time out. A
+    transaction therefore backs off steeply in the first half of its timeout, which leaves room for
+    the transactions in their second half to retry almost immediately.
+    """
+    if left_s < timeout_s / 2:
+        return pause_s_max(1, attempt_s, left_s)
+    quadrupled_s = max(attempt_s, PAUSE_S_MIN / 2) * (1 << 2 * min(conflicts, 8))
+    bound_s = max(TRANSACTION_PAUSE_S_MAX, attempt_s * ATTEMPTS_PER_PAUSE_MAX)
+    return min(quadrupled_s, bound_s, left_s / 2)
 
 
 def reserve_s(attempt_s: float) -> float:

@@ -21,6 +21,7 @@ from dynamo_py.sync import (
     Sibling,
     Store,
     Stored,
+    Transaction,
 )
 
 
@@ -104,3 +105,24 @@ async def asynchronous(store: aio.Store, bare: dynamo_py.Bucket, anything: objec
     await bare.update("visits", lambda count: count + 1)
     if isinstance(anything, Fetched):
         print(anything.exists)
+
+
+def transactions(store: Store, users: Bucket[User], plain: Bucket, ann: User) -> None:
+    def change(tx: Transaction) -> int:
+        assert_type(tx.read(users, "ann"), User | None)
+        assert_type(tx.read(users, "ann", default=ann), User)
+        assert_type(tx.read_many(users, ["ann"]), dict[str, User | None])
+        assert_type(tx.read_many(users, [b"ann"], ann), dict[bytes, User])
+        tx.write(users, "ann", ann, ttl=60)
+        tx.write(plain, "a", tx.read(plain, "a")["b"] + tx.read_many(plain, ["a"])["a"]["b"])
+        tx.delete(users, "bob")
+        return 1
+
+    assert_type(store.transaction(change), int)
+
+
+async def async_transactions(store: aio.Store, users: aio.Bucket[User], ann: User) -> None:
+    async def read(tx: dynamo_py.Transaction) -> User:
+        return await tx.read(users, "ann", ann)
+
+    assert_type(await store.transaction(read), User)

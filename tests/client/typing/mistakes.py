@@ -117,3 +117,10 @@ async def asynchronous(store: aio.Store, ann: User) -> None:
     print((await users.get("ann")).one(ann).total)  # mistake
     async for found in users.find("age", 30):
         print(found.one(ann).total)  # mistake
+
+
+async def transactions(store: aio.Store, tx: aio.Transaction, users: aio.Bucket[User]) -> None:
+    tx.write(users, "ann", Order(3))  # mistake
+    tx.delete("users", "ann")  # mistake
+    print((await tx.read(users, "ann")).age)  # mistake
+    await store.transaction(lambda tx: 1)  # mistake

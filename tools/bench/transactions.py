@@ -1,0 +1,183 @@
+"""`python -m bench.transactions`: measures transfers between two accounts, on three nodes.
+
+cpu          the nodes' CPU time for a transfer, relative to a strong put
+contention   32 clients that transfer between the same two accounts
+etcd         16 threads on 1,000 accounts, in turns with etcd; needs the packages that
+             `make bench-peers` installs
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from random import choice, sample
+from statistics import median
+
+import click
+import trio
+
+from bench.client_program import ACCOUNTS
+from bench.peers import loadgen
+from bench.peers.servers import System, etcd, version_of
+from bench.programs import running
+from bench.strong import per_second
+from dyn_cli.bench.servers import cpu_s, servers_of
+from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dyn_cli.framework.failures import Failed
+from dynamo_py import Bucket, DynamoError, Store, Transaction, connect
+from dynamo_py.runtime.loop.event_loop import run_alone
+from dynamo_py.strong.transactions.sweeper import SWEEP_S
+
+PARTS = ("cpu", "contention", "etcd")
+CONCURRENCY = 16
+CONTENDERS = 32
+WARM_UP_S = 0.3
+
+
+async def transfer(store: Store, accounts: Bucket, names: Sequence[str]) -> None:
+    """Move one unit from the first of two accounts to the second."""
+
+    async def move(tx: Transaction) -> None:
+        balances = await tx.read_many(accounts, names, 0)
+        for name, amount in zip(names, (-1, 1), strict=True):
+            tx.write(accounts, name, balances[name] + amount)
+
+    await store.transaction(move)
+
+
+async def node_cpu_us(
+    system: System, call: Callable[[], Awaitable[object]], tasks: int, seconds: float
+) -> float:
+    """Return the CPU time of all nodes per call, including the removal of the commits' marks."""
+    calls, before_s = 0, sum(cpu_s(server.pid) for server in system.servers)
+
+    async def counted() -> None:
+        nonlocal calls
+        await call()
+        calls += 1
+
+    await per_second(counted, tasks, seconds)
+    await trio.sleep(2 * SWEEP_S)
+    return (sum(cpu_s(server.pid) for server in system.servers) - before_s) / calls * 1e6
+
+
+async def compare_cpu(system: System, turns: int, seconds: float) -> None:
+    """Print the nodes' CPU time for a transfer with its reads, and for a strong put."""
+    async with connect(*system.targets, codec="json") as store:
+        accounts, plain = store.bucket("strong/cpu"), store.bucket("strong/put")
+        for bucket in (accounts, plain):
+            await bucket.overwrite_many(dict.fromkeys(ACCOUNTS, 0), timeout=60)
+        calls: list[Callable[[], Awaitable[object]]] = [
+            lambda: transfer(store, accounts, sample(ACCOUNTS, 2)),
+            lambda: plain.overwrite(choice(ACCOUNTS), 1),
+        ]
+        for tasks in (1, CONCURRENCY):
+            pairs = [
+                [await node_cpu_us(system, call, tasks, seconds) for call in calls]
+                for _ in range(turns)
+            ]
+            click.echo(
+                f"node CPU, transfer ÷ strong put, {tasks} in flight: {_ratio(pairs, ' µs')}"
+            )
+
+
+async def measure_contention(system: System, seconds: float) -> None:
+    """Print the rate, the slowest call and the failures of many stores on two accounts."""
+    took_s: list[float] = []
+    errors: list[DynamoError] = []
+    async with AsyncExitStack() as stack:
+        idle = [
+            await stack.enter_async_context(connect(*system.targets, codec="json"))
+            for _ in range(CONTENDERS)
+        ]
+
+        async def call() -> None:
+            store, began_s = idle.pop(), trio.current_time()
+            try:
+                await transfer(store, store.bucket("strong/two"), ("a", "b"))
+            except DynamoError as error:
+                errors.append(error)
+            took_s.append(trio.current_time() - began_s)
+            idle.append(store)
+
+        rate = await per_second(call, CONTENDERS, seconds) * (1 - len(errors) / len(took_s))
+    click.echo(
+        f"{CONTENDERS} clients on two accounts: {rate:,.0f} transfers/s, slowest {max(took_s):.2f}"
+        f" s, {len(errors)} of {len(took_s)} failed{f': {errors[0]!r}' if errors else ''}"
+    )
+
+
+async def compare_etcd(ours: System, turns: int, seconds: float, port: int | None) -> None:
+    """Print the rate of transfers from the sync clients of the store and of etcd."""
+    async with (
+        etcd(loadgen.built(Path("build/bench-peers")), port) as theirs,
+        running(ours.name, "threads", ours.targets) as our_program,
+        running(theirs.name, "threads", theirs.targets) as their_program,
+    ):
+        programs, pairs = [our_program, their_program], []
+        for program in programs:
+            _checked(await program.run("open_accounts", warm_up_s=0, seconds=0))
+        for turn in range(turns):
+            rates = {}
+            for program in reversed(programs) if turn % 2 else programs:
+                load = program.run("transfer", CONCURRENCY, warm_up_s=WARM_UP_S, seconds=seconds)
+                rates[program] = _checked(await load).operations / seconds
+            pairs.append([rates[program] for program in programs])
+    click.echo(
+        f"transfers among {len(ACCOUNTS):,} accounts from {CONCURRENCY} threads, dynamo-py ÷ etcd"
+        f" {version_of('etcd')}: {_ratio(pairs, '/s')}"
+    )
+
+
+def _checked(result: loadgen.LoadResult) -> loadgen.LoadResult:
+    if result.failed:
+        raise Failed(f"{result.failed} operations have failed: {result.failure}")
+    return result
+
+
+def _ratio(pairs: Sequence[Sequence[float]], unit: str) -> str:
+    """Format the median and the range of the turns' ratios, and the median of each side."""
+    ratios = [first / second for first, second in pairs]
+    sides = " and ".join(f"{median(side):,.0f}{unit}" for side in zip(*pairs, strict=True))
+    return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}; {sides})"
+
+
+async def measure(parts: Sequence[str], turns: int, seconds: float, port: int | None) -> None:
+    """Start a cluster, and measure ``parts``."""
+    async with temporary_cluster(first_port=port) as cluster:
+        system = System("store", tuple(cluster.addresses), servers_of(cluster))
+        if "cpu" in parts:
+            await compare_cpu(system, turns, seconds)
+        if "contention" in parts:
+            await measure_contention(system, 2 * turns * seconds)
+        if "etcd" in parts:
+            await compare_etcd(system, turns, seconds, port)
+
+
+@click.command()
+@click.option(
+    "--part",
+    "parts",
+    type=click.Choice(PARTS),
+    multiple=True,
+    default=PARTS,
+    help="Measure only these parts. Repeatable.",
+)
+@click.option("--turns", default=5, show_default=True, help="Measurements per comparison.")
+@click.option("--seconds", default=1.5, show_default=True, help="Duration of each measurement.")
+@click.option("--port", type=int, help="First port to try.")
+def main(parts: tuple[str, ...], turns: int, seconds: float, port: int | None) -> None:
+    """Measure the cost of transactions, and compare them with etcd's."""
+    if "etcd" in parts and not find_spec("pyetcd"):
+        raise click.ClickException("etcd's client is missing: make bench-peers installs it")
+    try:
+        run_alone(until_signal, partial(measure, parts, turns, seconds, port))
+    except Failed as error:
+        raise click.ClickException(error.message) from error
+
+
+if __name__ == "__main__":
+    main()
