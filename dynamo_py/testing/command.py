@@ -69,8 +69,8 @@ ONE_RUN = (
         default="standard",
         help="Client operations: standard (a mix), strong (only strong buckets and locks), listed"
         " (ordered scans and secondary index queries), bulk (backups, restores, bulk writes),"
-        " sessions (expire against deletes), conflicts (concurrent and expiring values), or holds"
-        " (strong values that expire).",
+        " sessions (expire against deletes), conflicts (concurrent and expiring values), holds"
+        " (strong values that expire), or transactions.",
     ),
     click.option(
         "--topology",

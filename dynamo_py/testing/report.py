@@ -20,8 +20,8 @@ class StandardRun:
     - ``operations_per_s`` is the combined load of all clients, per virtual second.
     - ``workloads`` is "standard" (a mix), "strong" (only strong buckets and locks), "listed"
       (ordered scans and secondary index queries), "bulk" (the requests of backups and imports),
-      "sessions" (`expire` against deletes), "conflicts" (concurrent and expiring values), or
-      "holds" (strong values that expire).
+      "sessions" (`expire` against deletes), "conflicts" (concurrent and expiring values),
+      "holds" (strong values that expire), or "transactions".
     - ``topology`` is "fixed" (one region with a constant N), "replicas" (N changes), "regions"
       (several regions, whose N and home change), or "mixed" (the seed chooses).
     """
@@ -32,7 +32,7 @@ class StandardRun:
     faults: str = "bounded"
     clients: int = 8
     operations_per_s: float = 20.0
-    workloads: Literal["standard", "strong", "listed", "bulk", "sessions", "conflicts", "holds"] = (
+    workloads: Literal["standard", "strong", "listed", "bulk", "sessions", "conflicts", "holds", "transactions"] = (
         "standard"
     )
     topology: Literal["mixed", "fixed", "replicas", "regions"] = "mixed"

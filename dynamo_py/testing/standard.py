@@ -31,6 +31,7 @@ from dynamo_py.testing.checkers.cluster import (
     check_no_hints_are_left,
     check_ownership,
     check_replicas_are_equal,
+    check_transactions_are_finished,
     check_zones,
 )
 from dynamo_py.testing.checkers.purging import check_purging
@@ -75,6 +76,7 @@ from dynamo_py.testing.workloads import (
     Workload,
     choose_workload,
     standard_mix,
+    transactions_mix,
 )
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload
 
@@ -143,6 +145,7 @@ def run_standard(run: StandardRun) -> Report:
     kinds = kinds_in(run.faults)
     # Once a CRDT value exists, the cluster rejects nodes of release 0.1.
     has_data_types = OLDER not in kinds or Streams(run.seed).named("data types").random() < HALF
+    has_data_types |= run.workloads == "transactions"  # Earlier releases reject all commits.
     uses_strong = run.workloads == "strong" or (run.workloads == "standard" and has_data_types)
     is_mix = run.faults in (BOUNDED, UNBOUNDED)
     may_play = run.faults == BOUNDED and run.topology in (MIXED, FIXED)
@@ -161,13 +164,21 @@ def run_standard(run: StandardRun) -> Report:
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
     sim = _simulation(run.seed, kinds, conditions, topology)
-    chosen = MIXES.get(run.workloads)
-    mix = chosen() if chosen else standard_mix(data_types=has_data_types)
+    mix = _workloads(run, has_data_types=has_data_types, is_mix=is_mix)
     with (
         small_bounds() if SMALL in kinds else small_bounds(SAVED_TREES),
         small_bounds(SMALL_CACHE if READS in kinds else {}),
     ):
         return sim.run(lambda _: _Execution(sim, run, kinds, mix, conditions, topology).run_all())
+
+
+def _workloads(run: StandardRun, *, has_data_types: bool, is_mix: bool) -> list[Weighted]:
+    if run.workloads in MIXES:
+        return MIXES[run.workloads]()
+    # A short or narrowed run looks for particular bugs, and transactions would dilute its load.
+    is_broad = is_mix and run.duration_s >= MIXED_S_MIN and run.topology != FIXED
+    added = transactions_mix() if has_data_types and is_broad else []
+    return [*standard_mix(data_types=has_data_types), *added]
 
 
 def _topology(
@@ -477,10 +488,12 @@ class _Execution:
             return wrong
         if not self.is_bounded:
             return []  # Lost records cannot be repaired.
+        replicas = replicas_of(self.sim)
         return [
             *check_no_hints_are_left(hints_of(self.sim)),
             *check_all_is_decided(proposals_of(self.sim)),
-            *check_replicas_are_equal(replicas_of(self.sim)),
+            *check_replicas_are_equal(replicas),
+            *check_transactions_are_finished(replicas),
             *(each for node in self.sim.nodes.values() for each in check_purging(node)),
         ]
 

@@ -10,6 +10,7 @@ from dynamo_py.testing.standard import run_standard
 RUNS = {
     "quorums, data types and the feed": {"faults": "split,crash,pause"},
     "strong buckets and locks": {"faults": "split,crash", "workloads": "strong"},
+    "transactions": {"faults": "split,crash", "workloads": "transactions", "operations_per_s": 8},
     "scans and indexes": {"faults": "small,split,crash", "workloads": "listed"},
     "backups and bulk writes": {"faults": "cut,crash", "workloads": "bulk"},
     "expiry and purging": {"faults": "split,crash,drift", "workloads": "sessions"},

@@ -100,6 +100,12 @@ def test_extended_sessions_break_no_promise(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("topology", ["replicas", "regions"])
+def test_transactions_break_no_promise(topology):
+    assert faults_of(StandardRun(2, duration_s=10.0, workloads="transactions", topology=topology))
+
+
+@pytest.mark.long
 def test_all_ways_of_reading_agree_on_keys_with_conflicts():
     assert faults_of(StandardRun(1, duration_s=15.0, workloads="conflicts", topology="regions"))
 

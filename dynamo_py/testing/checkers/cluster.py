@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from dynamo_py.causality.intents import stored_entries
+
 
 @dataclass(frozen=True, slots=True)
 class Replicas:
@@ -54,6 +56,17 @@ def check_all_is_decided(proposals: Mapping[str, int]) -> list[str]:
     ``proposals`` maps each node's name to its number of proposals.
     """
     return [f"{node} keeps {count} proposals" for node, count in sorted(proposals.items()) if count]
+
+
+def check_transactions_are_finished(replicas: Iterable[Replicas]) -> list[str]:
+    """Return a violation for each intent or mark that a primary still stores."""
+    return [
+        f"{node} keeps {entry} on {key!r}"
+        for of_partition in replicas
+        for node, rows in of_partition.held.items()
+        for key, record in rows.items()
+        for entry in stored_entries(record)
+    ]
 
 
 def check_zones(zones: Mapping[int, Sequence[str]]) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from typing import NamedTuple
 
+from dynamo_py.testing.workloads.bank import BankTransfers
 from dynamo_py.testing.workloads.blind import Blind
 from dynamo_py.testing.workloads.bulk import BackedUp, NewKeys, ReplacedKeys
 from dynamo_py.testing.workloads.carts import Carts
@@ -15,6 +16,7 @@ from dynamo_py.testing.workloads.conflicts import BlindConflicts
 from dynamo_py.testing.workloads.counters import MergedCounters
 from dynamo_py.testing.workloads.data_types import DataTypes
 from dynamo_py.testing.workloads.holds import Holds
+from dynamo_py.testing.workloads.list_append import ListAppends
 from dynamo_py.testing.workloads.listed import IndexedRegisters, SortedRegisters
 from dynamo_py.testing.workloads.locks import Locks
 from dynamo_py.testing.workloads.recreate import Recreate
@@ -36,6 +38,7 @@ __all__ = [
     "Workload",
     "choose_workload",
     "standard_mix",
+    "transactions_mix",
 ]
 
 
@@ -120,6 +123,11 @@ def holds_mix() -> list[Weighted]:
     return [Weighted(1, Holds())]
 
 
+def transactions_mix() -> list[Weighted]:
+    """Return a mix of transactions, and of plain requests on the same keys."""
+    return [Weighted(6, ListAppends()), Weighted(4, BankTransfers())]
+
+
 MIXES = {
     "strong": strong_mix,
     "listed": listed_mix,
@@ -127,6 +135,7 @@ MIXES = {
     "sessions": sessions_mix,
     "conflicts": conflicts_mix,
     "holds": holds_mix,
+    "transactions": transactions_mix,
 }
 """The alternatives to the standard mix, by their names on the command line."""
 

@@ -1,0 +1,143 @@
+"""A workload in which transactions, gets and puts read lists and append unique elements to them.
+
+The history must be strictly serializable (`dynamo_py.testing.checkers.serializability`).
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable
+from functools import partial
+from itertools import count
+
+import trio
+
+from dynamo_py.client.bucket import Bucket
+from dynamo_py.client.transactions import Transaction
+from dynamo_py.errors import DynamoError
+from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.testing.checkers import Checker
+from dynamo_py.testing.checkers.serializability import ListCall, check_serializable
+from dynamo_py.testing.history import Outcome
+from dynamo_py.testing.workloads.workload import Client, FinalReader, Workload
+from dynamo_py.wire.client.buckets import STRONG
+
+ACTIVE_KEYS = 4
+STEPS_PER_KEY = 8
+"""Number of steps after which a new key replaces the oldest, so that calls meet missing keys."""
+CALLS_MAX = 3
+"""Maximum number of concurrent calls in one step. Separate steps overlap too rarely."""
+CALL_S = 0.015
+"""Approximate duration of a transaction. Calls are delayed and cancelled within this time."""
+CANCELLED_SHARE = 0.05
+SETTLED_SHARE = 0.5
+"""The share of unknown outcomes that the client settles with a get. The nodes finish the rest."""
+
+
+class ListAppends(Workload):
+    """Appends to a few lists, with and without transactions."""
+
+    def __init__(self, name: str = f"{STRONG}lists") -> None:
+        super().__init__(name)
+        self._calls: list[ListCall] = []
+        self._final: dict[str, list[int]] | None = None
+        self._elements = count(1)
+        self._steps = 0
+
+    async def step(self, client: Client) -> None:
+        """Make a few overlapping calls."""
+        self._steps += 1
+        await in_parallel(partial(self._call, client), client.random.randint(1, CALLS_MAX))
+
+    async def _call(self, client: Client) -> None:
+        random, first = client.random, self._steps // STEPS_PER_KEY
+        keys = [f"list-{first + random.randrange(ACTIVE_KEYS)}" for _ in range(ACTIVE_KEYS)]
+        keys = keys[: random.randint(2, ACTIVE_KEYS)]
+        await trio.sleep(random.uniform(0, CALL_S))
+        match random.choices(("transaction", "read-only", "get", "put"), (5, 2, 2, 1))[0]:
+            case "transaction":
+                await self._transact(client, [(key, random.random() < 2 / 3) for key in keys])
+            case "read-only":
+                await self._transact(client, [(key, False) for key in keys])
+            case "get":
+                for key in keys:
+                    await self._get(client, key)
+            case "put":
+                await self._put(client, keys[0])
+
+    async def _transact(self, client: Client, plan: list[tuple[str, bool]]) -> None:
+        """Read each key of ``plan``, and append to the keys that are paired with True."""
+        bucket, random, attempts = self._bucket(client), client.random, list[ListCall]()
+
+        async def attempt(transaction: Transaction) -> None:
+            attempts.append(call := self._begin(client))
+            for key, appends in plan:
+                seen = await transaction.read(bucket, key, default=list[int]())
+                call.reads.append((key, seen))
+                if appends:
+                    transaction.write(bucket, key, self._appended(call, key, seen))
+
+        is_cancelled = random.random() < CANCELLED_SHARE
+        with trio.move_on_after(random.uniform(0, CALL_S) if is_cancelled else math.inf):
+            running = client.store.transaction(attempt, timeout=client.timeout_s)
+            await self.settle(running, partial(_end, client, attempts))
+        for call in attempts[-1:]:
+            if call.outcome is Outcome.UNKNOWN and call.appends and random.random() < SETTLED_SHARE:
+                key, element = random.choice(call.appends)
+                if (seen := await self._get(client, key)) is not None:
+                    outcome = Outcome.ACKNOWLEDGED if element in seen else Outcome.NOT_APPLIED
+                    _end(client, attempts, outcome)
+
+    async def _put(self, client: Client, key: str) -> None:
+        attempts: list[ListCall] = []
+
+        def attempt(seen: list[int] | None) -> list[int]:
+            attempts.append(call := self._begin(client))
+            call.reads.append((key, seen or []))
+            return self._appended(call, key, seen or [])
+
+        running = self._bucket(client).update(key, attempt, timeout=client.timeout_s)
+        await self.settle(running, partial(_end, client, attempts))
+
+    async def _get(self, client: Client, key: str) -> list[int] | None:
+        """Return a key's list, or None if the get fails."""
+        call = self._begin(client)
+        try:
+            seen = (await self._bucket(client).get(key, timeout=client.timeout_s)).one() or []
+        except DynamoError:
+            seen = None
+        else:
+            call.reads.append((key, seen))
+            _end(client, [call], Outcome.ACKNOWLEDGED)
+        self.statistics.count(call.outcome)
+        return seen
+
+    def _bucket(self, client: Client) -> Bucket[list[int]]:
+        return client.store.bucket(self.name, codec="json")
+
+    def _begin(self, client: Client) -> ListCall:
+        self._calls.append(ListCall(client.name, client.now(), math.inf, Outcome.NOT_APPLIED))
+        return self._calls[-1]
+
+    def _appended(self, call: ListCall, key: str, seen: list[int]) -> list[int]:
+        element = next(self._elements)
+        call.appends.append((key, element))
+        return [*seen, element]
+
+    async def read_final(self, read: FinalReader) -> None:
+        """Read each list that a call has used."""
+        keys = sorted({key for call in self._calls for key, _ in call.reads})
+        self._final = {key: json.loads((await read(self.name, key)).one(b"[]")) for key in keys}
+
+    def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
+        """Return the violations of strict serializability, which lost majorities do not keep."""
+        if not is_lossless or self._final is None:
+            return []
+        return [f"{self.name}: {line}" for line in check_serializable(self._calls, self._final)]
+
+
+def _end(client: Client, attempts: list[ListCall], outcome: Outcome) -> None:
+    """Record the outcome of the last attempt. Earlier attempts must never be applied."""
+    if attempts:
+        attempts[-1].ended_s, attempts[-1].outcome = client.now(), outcome
