@@ -32,9 +32,9 @@ class StandardRun:
     faults: str = "bounded"
     clients: int = 8
     operations_per_s: float = 20.0
-    workloads: Literal["standard", "strong", "listed", "bulk", "sessions", "conflicts", "holds", "transactions"] = (
-        "standard"
-    )
+    workloads: Literal[
+        "standard", "strong", "listed", "bulk", "sessions", "conflicts", "holds", "transactions"
+    ] = "standard"
     topology: Literal["mixed", "fixed", "replicas", "regions"] = "mixed"
 
 

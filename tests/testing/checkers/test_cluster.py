@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dynamo_py.causality import Record, encode_record
+from dynamo_py.causality.intents import CommitMark, Intent, encode_entries
 from dynamo_py.testing.checkers.cluster import (
     NodeOwnership,
     Replicas,
@@ -9,6 +11,7 @@ from dynamo_py.testing.checkers.cluster import (
     check_no_hints_are_left,
     check_ownership,
     check_replicas_are_equal,
+    check_transactions_are_finished,
     check_zones,
 )
 
@@ -66,4 +69,15 @@ def test_a_partition_whose_replicas_share_one_of_two_zones_is_found():
     assert check_zones({0: ["a", "a", "a"]}) == []
     assert check_zones({0: ["a", "b", "a"], 1: ["a", "a", "a"]}) == [
         "partition 1 has its replicas in a a a, of 2 zones"
+    ]
+
+
+def test_each_remaining_intent_and_mark_is_a_violation():
+    entries = Intent(b"first", b"anchor", False, b"n1"), CommitMark(b"second", (b"other",))
+    unfinished = encode_record(Record(retired=encode_entries(entries, None)))
+    held = {"n1": {b"k": encode_record(Record())}, "n2": {b"k": unfinished}}
+    found = check_transactions_are_finished([Replicas(0, held)])
+    assert sorted(each.split("(")[0] for each in found) == [
+        "n2 keeps CommitMark",
+        "n2 keeps Intent",
     ]
