@@ -8,12 +8,14 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 
 import trio
 
 from dynamo_py.client.bucket import Bucket
+from dynamo_py.client.results import Fetched
 from dynamo_py.client.transactions import Transaction
 from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -85,33 +87,29 @@ class ListAppends(Workload):
         for call in attempts[-1:]:
             if call.outcome is Outcome.UNKNOWN and call.appends and random.random() < SETTLED_SHARE:
                 key, element = random.choice(call.appends)
-                if (seen := await self._get(client, key)) is not None:
+                if (found := await self._get(client, key)) is not None:
+                    seen = found.one() or []
                     outcome = Outcome.ACKNOWLEDGED if element in seen else Outcome.NOT_APPLIED
                     _end(client, attempts, outcome)
 
     async def _put(self, client: Client, key: str) -> None:
-        attempts: list[ListCall] = []
-
-        def attempt(seen: list[int] | None) -> list[int]:
-            attempts.append(call := self._begin(client))
-            call.reads.append((key, seen or []))
-            return self._appended(call, key, seen or [])
-
-        running = self._bucket(client).update(key, attempt, timeout=client.timeout_s)
-        await self.settle(running, partial(_end, client, attempts))
-
-    async def _get(self, client: Client, key: str) -> list[int] | None:
-        """Return a key's list, or None if the get fails."""
-        call = self._begin(client)
-        try:
-            seen = (await self._bucket(client).get(key, timeout=client.timeout_s)).one() or []
-        except DynamoError:
-            seen = None
-        else:
+        # Not `update`, which shows a function the unsent results of the same store's other updates.
+        if (found := await self._get(client, key)) is not None:
+            call, seen = self._begin(client), found.one() or []
             call.reads.append((key, seen))
+            value = self._appended(call, key, seen)
+            put = self._bucket(client).put(key, value, context=found, timeout=client.timeout_s)
+            await self.settle(put, partial(_end, client, [call]))
+
+    async def _get(self, client: Client, key: str) -> Fetched[list[int]] | None:
+        """Return the result of a recorded get, or None if it fails."""
+        call, found = self._begin(client), None
+        with suppress(DynamoError):
+            found = await self._bucket(client).get(key, timeout=client.timeout_s)
+            call.reads.append((key, found.one() or []))
             _end(client, [call], Outcome.ACKNOWLEDGED)
         self.statistics.count(call.outcome)
-        return seen
+        return found
 
     def _bucket(self, client: Client) -> Bucket[list[int]]:
         return client.store.bucket(self.name, codec="json")
