@@ -125,7 +125,7 @@ class Answers(Recorder):
         )
 
 
-async def _fail_in_turn(
+async def fail_in_turn(
     cluster: DevCluster, numbers: Iterable[int], failures: list[NodeFailure]
 ) -> None:
     """Kill each node in turn, then freeze each node in turn, and repeat until cancelled."""
@@ -168,12 +168,12 @@ async def _load(
             await stack.enter_async_context(stepping(clients, workload.step, think_s=THINK_S))
         numbers = [node.number for node in cluster.nodes]
         async with background() as nursery:
-            nursery.start_soon(_fail_in_turn, cluster, numbers, failures)
+            nursery.start_soon(fail_in_turn, cluster, numbers, failures)
             await trio.sleep(seconds)
         await cluster.up()
         numbers.remove(LEAVING)
         async with background() as nursery:
-            nursery.start_soon(_fail_in_turn, cluster, numbers, failures)
+            nursery.start_soon(fail_in_turn, cluster, numbers, failures)
             started_s = trio.current_time()
             await _change_members(cluster, clients[0].store)
             await trio.sleep_until(started_s + seconds)

@@ -1,0 +1,1 @@
+"""Checks transactions on real nodes, while nodes and clients are killed and frozen."""
