@@ -38,7 +38,12 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
-from dynamo_py.wire.levels import LEVEL_WITH_PURGING, LEVEL_WITH_REGIONS, UNKNOWN_LEVEL
+from dynamo_py.wire.levels import (
+    LEVEL_WITH_PURGING,
+    LEVEL_WITH_REGIONS,
+    LEVEL_WITH_TRANSACTIONS,
+    UNKNOWN_LEVEL,
+)
 from dynamo_py.wire.peer.membership import GetTable, Gossip, Table
 
 FETCH_S = 5.0
@@ -602,7 +607,9 @@ class Membership:
         )
 
     def _level_of(self, addresses: Addresses) -> int:
-        """Return a member's level. With region entries, handshakes reject all older nodes."""
+        """Return a member's level. If it is unknown, assume the level that handshakes demand."""
+        if addresses.level == UNKNOWN_LEVEL and self.state.members.has_transactions:
+            return LEVEL_WITH_TRANSACTIONS
         is_implied = addresses.level == UNKNOWN_LEVEL and self.state.members.regions.entries
         return LEVEL_WITH_REGIONS if is_implied else addresses.level
 

@@ -52,7 +52,10 @@ class _Maps(NamedTuple):
     def merged(self, news: Table) -> _Maps:
         """Return the state merged with ``news``. Parts that do not change keep their identity."""
         members = self.members.merged(
-            news.members, spreads_over_zones=news.spreads_over_zones, regions=news.regions
+            news.members,
+            spreads_over_zones=news.spreads_over_zones,
+            regions=news.regions,
+            has_transactions=news.has_transactions,
         )
         tables, rings = {}, {**news.rings, FIRST: news.entries}
         for region in members.regions.present:
@@ -167,6 +170,7 @@ class ClusterState:
         *,
         regions: Iterable[RegionEntry] = (),
         region: str | None = None,
+        has_transactions: bool = False,
     ) -> None:
         """Write entries that this node has created to disk, then apply and announce them.
 
@@ -175,6 +179,8 @@ class ClusterState:
         """
         rings = {self.region if region is None else region: entries}
         news = self._message(rings, members, buckets, access, regions)
+        if has_transactions:
+            news = msgspec.structs.replace(news, has_transactions=True)
         self._deciding.append(news)
         try:
             await save(self._store, self._with_decisions())
@@ -232,7 +238,8 @@ class ClusterState:
         tables, members, buckets, access = maps
         rings = {region: table.entries for region, table in tables.items()}
         regions = members.regions.entries
-        return self._message(rings, members.entries, buckets.whole, access.whole, regions)
+        whole = self._message(rings, members.entries, buckets.whole, access.whole, regions)
+        return msgspec.structs.replace(whole, has_transactions=members.has_transactions)
 
     def _message(
         self,
@@ -292,8 +299,10 @@ def state_row(table: Table) -> RowChange:
     # read it while the cluster uses the old rule for zones and has no region entries. Release
     # 0.1 can read it if the cluster also has no users.
     row = msgspec.structs.astuple(stored)
-    if not (table.spreads_over_zones or table.regions):
-        row = row[:-3] if table.access else row[:-4]
+    if not table.has_transactions:
+        row = row[:-1]
+        if not (table.spreads_over_zones or table.regions):
+            row = row[:-3] if table.access else row[:-4]
     return RowChange(Space.META, 0, KEY, _FORMAT + _encode(row))
 
 

@@ -309,15 +309,24 @@ class ClusterView:
         """Return the names of the members whose protocol level is below ``level``."""
         return sorted(member.name for member in self.nodes.values() if member.level < level)
 
-    def check_level(self, level: int, what: str) -> None:
+    def check_level(
+        self, level: int, what: str, remembered: Mapping[bytes, int] | None = None
+    ) -> None:
         """Raise an error unless all members support the protocol level ``level``.
 
         ``what`` names the feature that needs this level, for the error message. Raises `WrongState`
         if a member runs an older release. Raises `NodeUnavailable` if a member has not reported its
-        release yet, because a node that has just joined will do so soon.
+        release yet, because a node that has just joined will do so soon. ``remembered`` has the
+        levels to assume for such members.
         """
-        if older := self.names_below(level):
-            kind = WrongState if self.level < level else NodeUnavailable
+        below = [
+            (seen.name, (remembered or {}).get(node, seen.level) if seen.level < 0 else seen.level)
+            for node, seen in self.nodes.items()
+            if seen.level < level
+        ]
+        if older := sorted(name for name, its_level in below if its_level < level):
+            is_known = self.level < level or any(0 <= its_level < level for _, its_level in below)
+            kind = WrongState if is_known else NodeUnavailable
             raise kind(
                 f"{what} need release {release_of(level)} on every node: upgrade"
                 f" {', '.join(older)}, or start it if it is down",

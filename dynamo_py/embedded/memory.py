@@ -32,6 +32,7 @@ class MemoryStorage:
         self.node_id = node_id
         self.cluster_id: bytes | None = None
         self.has_fields = False
+        self.has_transactions = False
 
     def join_cluster(self, cluster_id: bytes, node_id: bytes) -> None:
         """Remember the ids of the cluster and of the node."""
@@ -54,6 +55,10 @@ class MemoryStorage:
     def allow_fields(self) -> None:
         """Remember that the engine may hold records with named fields."""
         self.has_fields = True
+
+    def allow_transactions(self) -> None:
+        """Remember that the engine may hold intents and marks."""
+        self.has_transactions = True
 
     def allow_large_table(self) -> None:
         """Do nothing, because the engine stores values of all sizes alike."""

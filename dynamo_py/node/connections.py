@@ -36,7 +36,7 @@ from dynamo_py.server.access.access_control import access_control_of
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import CLIENT
-from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
+from dynamo_py.wire.levels import LEVEL_WITH_TRANSACTIONS, LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import AskProgress
 
 if TYPE_CHECKING:
@@ -219,6 +219,13 @@ class Connections:
             older = {seen.node for seen in nodes if 0 <= seen.level < LEVEL_WITH_ZONE_SPREAD}
             reason = WrongState("its release places replicas by another rule")
             self.incoming_links.close_if(older.__contains__, reason)
+
+    def close_links_without_transactions(self) -> None:
+        """Disconnect the nodes that would ignore intents. Handshakes reject their new links."""
+        outgoing = map(self.links.link_to, self.handshakes.clusters)
+        for link in (*self.incoming_links.links, *outgoing):
+            if link is not None and link.lost is None and link.level < LEVEL_WITH_TRANSACTIONS:
+                link.close(NodeUnavailable("its release has no transactions"))
 
     def configure(self, config: NodeConfig) -> None:
         """Apply new settings, and close the connections that they no longer allow."""

@@ -50,6 +50,7 @@ from dynamo_py.storage.directory import (
     PEERS_FILE,
     NodeIdentity,
     format_with_fields,
+    format_with_transactions,
     link_moving_store,
     lock_holder,
     prepare_directory,
@@ -127,9 +128,7 @@ def salvage(
     with closing(open_tables(new_store, threading.Lock())[0]) as tables:
         state = tables.get(Space.META, 0, KEY)
         is_new_cluster = state is None and (identity is None or bool(identity.cluster_id))
-        identity = identity or _UNKNOWN
-        if identity.engine != engine:
-            identity = replace(identity, format=format_with_fields(engine))
+        identity = replace(identity or _UNKNOWN, format=_format_for(engine, identity, state))
         if state is not None:
             identity = _identity_in(decode_row(state), identity, tables)
         result = Salvaged(rows, tables.total(Space.RECORDS)[0], is_new_cluster)
@@ -208,6 +207,16 @@ def _store_at(path: Path) -> Path:
             f" or {current}, which has replaced it"
         )
     return current
+
+
+def _format_for(engine: str, identity: NodeIdentity | None, state: bytes | None) -> int:
+    """Return a format that locks out every release that might misread the salvaged store."""
+    may_have_entries = identity is None if state is None else decode_row(state).has_transactions
+    if may_have_entries or (identity is not None and identity.has_transactions):
+        return format_with_transactions(engine)
+    if identity is None or identity.engine != engine:
+        return format_with_fields(engine)
+    return identity.format
 
 
 def _identity_in(state: Table, stated: NodeIdentity, tables: SortedTables) -> NodeIdentity:

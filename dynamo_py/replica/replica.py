@@ -27,7 +27,7 @@ from dynamo_py.causality import (
     encode_record,
     has_fields,
 )
-from dynamo_py.causality.intents import is_unfinished
+from dynamo_py.causality.intents import TAG, is_unfinished, stored_entries
 from dynamo_py.config import (
     HINT_BYTES_MAX,
 )
@@ -105,10 +105,10 @@ class Replica:
         """
         self._store, self._minter = store, minter
         self._clock, self._wall_ms = clock, wall_ms
-        self._on_damage = on_damage
-        self._before_fields = before_fields
-        self._on_changes = on_changes
-        self._derive = derive
+        self._on_damage, self._before_fields = on_damage, before_fields
+        self.before_entries: Subscribers[[]] = Subscribers()
+        """Like ``before_fields``, for a record or a proposal with a transaction's entries."""
+        self._on_changes, self._derive = on_changes, derive
         self._on_run, self._is_indexed = on_run, is_indexed
         self.on_strong: Subscribers[[int, bytes, bytes | None, bytes | None]] = Subscribers()
         """Called after the record of a key in a strong bucket has changed. The arguments are the
@@ -310,6 +310,8 @@ class Replica:
             partition, key, encoded = put.partition, put.key, put.record
             if has_fields(encoded):
                 self._before_fields()
+            if STRONG_KEYS in key and TAG in encoded and stored_entries(encoded):
+                self.before_entries()
             if put.hinted_for is not None:
                 record = decode_record(encoded)
                 self.hints.keep(partition, key, record, encoded, target=put.hinted_for)

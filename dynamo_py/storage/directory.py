@@ -50,9 +50,10 @@ from dynamo_py.storage.engine import STORE_NAMES, DamagedStore
 FORMAT_VERSION = 1
 FORMAT_WITH_FIELDS = 2
 """The format of a directory that may hold records with named fields. Release 0.1 cannot read it."""
-_FORMATS = {"sqlite": (FORMAT_VERSION, FORMAT_WITH_FIELDS), "rocksdb": (3, 4)}
-"""The formats of each engine's directory, without and with named fields. RocksDB has its own
-numbers, because releases before 0.5 would otherwise start with an empty SQLite file."""
+_FORMATS = {"sqlite": (FORMAT_VERSION, FORMAT_WITH_FIELDS, 5), "rocksdb": (3, 4, 6)}
+"""The formats of each engine's directory: plain, with named fields, and also with transactions.
+RocksDB has its own numbers, because releases before 0.5 would otherwise start with an empty SQLite
+file."""
 _ENGINES = {number: engine for engine, numbers in _FORMATS.items() for number in numbers}
 IN_MEMORY = ":memory:"
 """The ``data_dir`` of an embedded node that has no directory."""
@@ -117,6 +118,11 @@ class NodeIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def engine(self) -> str:
         """The name of the directory's storage engine."""
         return _ENGINES[self.format]
+
+    @property
+    def has_transactions(self) -> bool:
+        """Whether the store may hold the intents and marks of transactions."""
+        return self.format == format_with_transactions(self.engine)
 
 
 class _Format(msgspec.Struct):
@@ -208,7 +214,7 @@ class DataDirectory:
     @property
     def has_fields(self) -> bool:
         """Whether the store may hold records with named fields."""
-        return self._identity.format == format_with_fields(self._identity.engine)
+        return self._identity.format >= format_with_fields(self._identity.engine)
 
     def allow_fields(self) -> None:
         """Durably record in ``node.json`` that the store may hold records with named fields.
@@ -217,10 +223,17 @@ class DataDirectory:
         cannot be written.
         """
         if not self.has_fields:
-            with_fields = format_with_fields(self._identity.engine)
-            upgraded = msgspec.structs.replace(self._identity, format=with_fields)
-            write_identity(self.path, upgraded, self._files)
-            self._identity = upgraded
+            self._set_format(format_with_fields(self._identity.engine))
+
+    def allow_transactions(self) -> None:
+        """Like `allow_fields`, but also for intents and marks, which lock out release 0.4."""
+        if not self._identity.has_transactions:
+            self._set_format(format_with_transactions(self._identity.engine))
+
+    def _set_format(self, number: int) -> None:
+        upgraded = msgspec.structs.replace(self._identity, format=number)
+        write_identity(self.path, upgraded, self._files)
+        self._identity = upgraded
 
     @property
     def database_path(self) -> Path:
@@ -355,6 +368,11 @@ def link_moving_store(moving: Path, directory: Path) -> Path:
 def format_with_fields(engine: str) -> int:
     """Return the format of an engine's directory that may hold records with named fields."""
     return _FORMATS[engine][1]
+
+
+def format_with_transactions(engine: str) -> int:
+    """Return the format of an engine's directory that may also hold intents and marks."""
+    return _FORMATS[engine][2]
 
 
 def _aside_name(store: str, time_s: int) -> str:

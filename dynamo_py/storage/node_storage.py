@@ -63,6 +63,11 @@ class NodeStorage(Protocol):
         ...
 
     @property
+    def has_transactions(self) -> bool:
+        """Whether the engine may hold the intents and marks of transactions."""
+        ...
+
+    @property
     def peers(self) -> tuple[str, ...]:
         """The addresses from `keep_peers`, which outlast the engine's files."""
         ...
@@ -89,6 +94,10 @@ class NodeStorage(Protocol):
 
     def allow_fields(self) -> None:
         """Durably record that the engine may hold records with named fields."""
+        ...
+
+    def allow_transactions(self) -> None:
+        """Durably record that the engine may hold intents and marks."""
         ...
 
     def allow_large_table(self) -> None:
@@ -125,6 +134,11 @@ class DirectoryStorage(msgspec.Struct, frozen=True):
         return self.directory.has_fields
 
     @property
+    def has_transactions(self) -> bool:
+        """Whether ``node.json`` says that the store may hold intents and marks."""
+        return self.directory.identity.has_transactions
+
+    @property
     def peers(self) -> tuple[str, ...]:
         """The addresses in ``peers.json``."""
         return self.directory.peers
@@ -152,6 +166,10 @@ class DirectoryStorage(msgspec.Struct, frozen=True):
     def allow_fields(self) -> None:
         """Record in ``node.json`` that the store may hold records with named fields."""
         self.directory.allow_fields()
+
+    def allow_transactions(self) -> None:
+        """Record in ``node.json`` that the store may hold intents and marks."""
+        self.directory.allow_transactions()
 
     def allow_large_table(self) -> None:
         """Allow the engine to use its separate table for large values, if it has such a table."""

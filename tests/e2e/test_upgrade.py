@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -17,6 +18,9 @@ import pytest
 import trio
 
 import dynamo_py
+from dynamo_py.node.salvage import salvage
+from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.strong.transactions.unfinished import UnfinishedKeys
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import RELEASES
 from feeds import cursor_now, read_all
@@ -488,3 +492,99 @@ async def test_indexes_stay_complete_in_an_upgrade_a_downgrade_and_an_upgrade(re
                 cluster.start(number, source)
             await cluster.wait_ready()
             await check_indexes(cluster, released, keys, is_upgraded=source == ROOT)
+
+
+HELD_KEY_CLIENT = """
+import sys, trio, dynamo_py
+
+async def main():
+    async with dynamo_py.connect(sys.argv[1]) as store:
+        bucket = store.bucket("strong/b")
+        assert sorted([key async for key in bucket.scan()]) == list("abcd")
+        assert (await bucket.get("a")).one() == b"new"
+        assert (await bucket.get("b", timeout=30)).one() == b"new"
+        await bucket.update("c", lambda value: value + b"er", timeout=30)
+        await bucket.overwrite("d", b"other", timeout=30)
+        await bucket.delete("a", context=(await bucket.get("a")).context)
+
+trio.run(main)
+"""
+
+EMBEDDED_NODE = """
+import sys, trio, dynamo_py
+
+async def main():
+    async with dynamo_py.open_node(data_dir=sys.argv[1], name="n0"):
+        pass
+
+trio.run(main)
+"""
+
+
+async def errors_of(source: Path, *arguments: object) -> str:
+    """Run Python with a release's source. Return its error output, or "" if it succeeds."""
+    with trio.fail_after(60):
+        done = await trio.run_process(
+            [sys.executable, *map(str, arguments)],
+            cwd=source,
+            env=environment(source),
+            capture_stderr=True,
+            check=False,
+        )
+    return f"{done.returncode}: {done.stderr.decode()}" if done.returncode else ""
+
+
+async def write_together(store: dynamo_py.Store, value: bytes) -> None:
+    async def write(tx):
+        for key in "abcd":
+            tx.write(store.bucket("strong/b"), key, value)
+
+    await store.transaction(write, timeout=60)
+
+
+async def test_a_released_client_waits_for_held_keys(released, tmp_path, monkeypatch):
+    run, wait_released = StepRunner.run, UnfinishedKeys.wait_released
+    decided, awaited = trio.Event(), {key: trio.Event() for key in b"bcd"}
+
+    async def apply_when_awaited(self, step, deadline):
+        if step.kind == "apply":
+            decided.set()
+            await awaited[step.key[-1]].wait()
+        await run(self, step, deadline)
+
+    async def note_waiting(self, key, wait_s):
+        awaited[key[-1]].set()
+        await wait_released(self, key, wait_s)
+
+    address = f"127.0.0.1:{free_ports(nodes=1)}"
+    async with dynamo_py.open_node(data_dir=tmp_path, name="n0", listen=address) as node:
+        store = node.store
+        await write_together(store, b"old")
+        monkeypatch.setattr(StepRunner, "run", apply_when_awaited)
+        monkeypatch.setattr(UnfinishedKeys, "wait_released", note_waiting)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write_together, store, b"new")
+            await decided.wait()
+            assert not await errors_of(released, "-c", HELD_KEY_CLIENT, address)
+        values = [(await store.bucket("strong/b").get(key)).one() for key in "abcd"]
+        assert values == [None, b"new", b"newer", b"other"]
+
+
+@pytest.mark.parametrize("commit", ["d4a6757a"], indirect=True)
+async def test_the_first_transaction_locks_release_04_out(released, tmp_path):
+    used, cluster = tmp_path / "used", Cluster(tmp_path, free_ports(nodes=2))
+    async with dynamo_py.open_node(data_dir=used, name="n0") as node:
+        await node.store.bucket("strong/b").put("a", b"v")
+    assert not await errors_of(released, "-c", EMBEDDED_NODE, used)
+    seed = cluster.address(0, 1)
+    async with dynamo_py.open_node(data_dir=used, name="n0", peer_listen=seed) as node:
+        await write_together(node.store, b"new")
+        assert "upgrade node n1" in await errors_of(
+            *(released, "-m", "dyn_cli", "node", "run", "--name", "n1", "--data", tmp_path / "n1"),
+            *("--listen", cluster.address(1), "--peer-listen", cluster.address(1, 1)),
+            *("--seed", seed),
+        )
+    assert "has format 5" in await errors_of(released, "-c", EMBEDDED_NODE, used)
+    (used / "node.json").unlink()
+    salvage(used, tmp_path / "salvaged", random.Random(0), lambda share: None)
+    assert "has format 5" in await errors_of(released, "-c", EMBEDDED_NODE, tmp_path / "salvaged")

@@ -8,6 +8,21 @@ from dynamo_py.cluster.maps.members import REMOVED, is_called
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.wire.client.members import Loss
 
+HALF_APPLIED_WARNING = (
+    "warning: recent transactions may be half applied; the nodes log the keys that are known to be"
+    ' affected as "transaction half applied", but other keys can be affected too'
+)
+
+
+def may_tear_transactions(view: ClusterView, removed: Collection[bytes]) -> bool:
+    """Return whether removing these members can lose a step of a transaction."""
+    homes = view.regions.possible_homes
+    names = [e.node.hex() for e in view.members.present if e.node in removed and e.region in homes]
+    if not (names and view.members.has_transactions):
+        return False
+    loss = loss_without(view, names)
+    return bool(loss.gone or loss.newest)
+
 
 def loss_without(view: ClusterView, names: Collection[str]) -> Loss:
     """Return the data that may be lost if the members in ``names`` are removed.

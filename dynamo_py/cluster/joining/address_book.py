@@ -2,7 +2,8 @@
 
 A restarted node must be able to find the other members even if it has no seeds, which is the case
 for the founder. It also needs the address of a member that is down, in order to recognize that
-member if it loses its disk and asks to rejoin.
+member if it loses its disk and asks to rejoin. The last known release of such a member decides
+whether the cluster may start to use transactions.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import msgspec
 from dynamo_py.errors import Damaged, DynamoError
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.wire.levels import UNKNOWN_LEVEL
 
-_KEY = b"addresses"
+_KEY, _LEVELS_KEY = b"addresses", b"levels"
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(dict[bytes, str])
 
@@ -27,6 +29,11 @@ class AddressBook:
     def __init__(self, store: RowStore) -> None:
         self._store = store
         self.addresses = stored_addresses(store.get)
+        self.levels: dict[bytes, int] = {}
+        """The last known protocol level of each other member."""
+        with suppress(Damaged, msgspec.MsgspecError):
+            row = store.get(Space.META, 0, _LEVELS_KEY) or b""
+            self.levels = msgspec.msgpack.decode(row, type=dict[bytes, int])
 
     def keep(self, addresses: Mapping[bytes, str]) -> None:
         """Replace the stored addresses with ``addresses``, unless ``addresses`` is empty."""
@@ -35,6 +42,16 @@ class AddressBook:
             with suppress(DynamoError):  # If the store rejects the write, the next call retries.
                 self._store.submit((change,), _ignore)
                 self.addresses = dict(addresses)
+
+    def keep_levels(self, levels: Mapping[bytes, int]) -> None:
+        """Store the other members' levels. An unknown level does not replace a known level."""
+        known = {node: level for node, level in self.levels.items() if node in levels}
+        known |= {node: level for node, level in levels.items() if level != UNKNOWN_LEVEL}
+        if known != self.levels:
+            change = RowChange(Space.META, 0, _LEVELS_KEY, _encode(known))
+            with suppress(DynamoError):
+                self._store.submit((change,), _ignore)
+                self.levels = known
 
 
 def stored_addresses(get: Callable[[Space, int, bytes], bytes | None]) -> dict[bytes, str]:

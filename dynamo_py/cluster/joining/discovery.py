@@ -54,6 +54,7 @@ class Discovery:
         """Connect to the members in a new view, and store their addresses for the next start."""
         self._keep_links(view)
         self._book.keep(view.peer_addresses)
+        self._book.keep_levels({n.node: n.level for n in view.nodes.values() if n.node != view.me})
 
     def _keep_links(self, view: ClusterView) -> None:
         book, is_removed = self._book.addresses, self._removal.is_removed

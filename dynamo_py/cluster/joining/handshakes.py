@@ -31,6 +31,7 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_FIELDS,
     LEVEL_WITH_MACHINES,
     LEVEL_WITH_REGIONS,
+    LEVEL_WITH_TRANSACTIONS,
     LEVEL_WITH_ZONE_SPREAD,
     Terms,
     decode_terms,
@@ -132,12 +133,18 @@ class Handshakes:
             entry.properties.w == EVERYWHERE for entry in self._membership.view.buckets.entries
         )
         return max(
+            LEVEL_WITH_TRANSACTIONS if self._has_transactions else 0,
             LEVEL_WITH_REGIONS if has_regions or has_everywhere else 0,
             LEVEL_WITH_ACCESS if has_users else 0,
             LEVEL_WITH_FIELDS if self._storage.has_fields else 0,
             LEVEL_WITH_MACHINES if has_machines else 0,
             LEVEL_WITH_ZONE_SPREAD if is_spread else 0,
         )
+
+    @property
+    def _has_transactions(self) -> bool:
+        is_announced = self._is_member and self._membership.view.members.has_transactions
+        return is_announced or self._storage.has_transactions
 
     def hello(self, address: str) -> Hello:
         """Return the `Hello` that this node sends when it connects to ``address``."""
@@ -185,6 +192,9 @@ class Handshakes:
         if self._config.region not in ("", DEFAULT_NAME) and self._storage.cluster_id is None:
             refuse_seed_without_regions(welcome)
         terms = decode_terms(welcome.challenge)
+        if terms.level < LEVEL_WITH_TRANSACTIONS and self._has_transactions:
+            # Otherwise, that node would store this node's intents and answer its requests.
+            raise NodeUnavailable(f"the cluster uses transactions: upgrade node {welcome.name}")
         self.clusters[address] = welcome.cluster_id
         self._processes[address] = (welcome.node, terms.process)
         self._learn_own_address(terms)

@@ -45,6 +45,11 @@ class IncomingLinks:
         """Remove ``link``, which has been closed. Do nothing if the link is unknown."""
         self._nodes.pop(link, None)
 
+    @property
+    def links(self) -> list[Link]:
+        """The links of all nodes."""
+        return list(self._nodes)
+
     def node_of(self, link: Link) -> bytes | None:
         """Return the id of the node that opened ``link``, or None if the link is unknown."""
         return self._nodes.get(link)

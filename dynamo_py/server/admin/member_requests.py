@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from dynamo_py import ring
 from dynamo_py.cluster.changes import staging as changes
-from dynamo_py.cluster.changes.loss import loss_without
+from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING, loss_without, may_tear_transactions
 from dynamo_py.cluster.changes.planning import ClusterLayout, combined, plan_of
 from dynamo_py.cluster.changes.replica_count import check_target, is_changing, obstacles
 from dynamo_py.cluster.changes.staging import MemberStatus, StateRequest
@@ -220,9 +220,13 @@ class MemberRequests:
         state = self._membership.state
         if not entries:
             return self._changed([])
+        removed = [entry.node for entry in entries if entry.state == REMOVED]
+        may_tear = may_tear_transactions(self._membership.view, removed)
         before = state.members
         await state.decide(members=entries)
         done = changes.differences(before, state.members)
+        if may_tear:
+            done.append(HALF_APPLIED_WARNING)
         log.info("members changed", done="; ".join(done))
         await self._announce()
         return self._changed(done)

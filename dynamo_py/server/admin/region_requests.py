@@ -9,6 +9,7 @@ from functools import partial
 import trio
 
 from dynamo_py import ring
+from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING
 from dynamo_py.cluster.changes.staging import claimants
 from dynamo_py.cluster.joining.joining import member_entry
 from dynamo_py.cluster.maps.members import MemberMap
@@ -218,6 +219,8 @@ class RegionRequests:
                 f" after its ttl, or at least {TTL_S_MIN:.0f} s; keep the nodes of {entry.name}"
                 " stopped"
             )
+            if view.members.has_transactions:
+                done.append(HALF_APPLIED_WARNING)
         return done
 
 

@@ -5,6 +5,7 @@ A transaction is one conditional put on one key, the *anchor*, made while its ot
     plan        validates a commit, and turns it into steps (pure)
     register    the effect of each step on one key's record (pure)
     steps       runs steps through Paxos
+    switch      locks older releases out before the first commit
     commits     takes a commit through its steps
     unfinished  this node's keys that have an intent or a mark, and the requests that wait for them
     sweeper     finishes the transactions whose node has stopped

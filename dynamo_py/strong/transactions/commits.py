@@ -11,7 +11,7 @@ A retried commit runs all steps again, possibly while an earlier attempt runs on
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from copy import copy
 
@@ -25,6 +25,7 @@ from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.strong.transactions.plan import (
     CommitPlan,
     abort_step,
+    check_commit,
     conflict,
     foreseen_conflict,
     plan_commit,
@@ -33,7 +34,6 @@ from dynamo_py.strong.transactions.plan import (
 from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import repeated
-from dynamo_py.wire.levels import LEVEL_WITH_TRANSACTIONS
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.transactions import CommitStatus, GetCommitStatus
 
@@ -56,6 +56,7 @@ class CommitCoordinator:
         floor: RetryFloor,
         *,
         on_released: Callable[[bytes, CommitMark], None],
+        allow_transactions: Callable[[], Awaitable[None]],
     ) -> None:
         """``on_released`` gets the anchor and the mark of each commit that is fully applied."""
         self._coordinator = coordinator
@@ -64,6 +65,7 @@ class CommitCoordinator:
         self._replica = replica
         self._floor = floor
         self._on_released = on_released
+        self._allow_transactions = allow_transactions
         self._running: Counter[bytes] = Counter()
         """The number of running attempts, by write id."""
 
@@ -83,7 +85,10 @@ class CommitCoordinator:
 
     async def _attempt(self, commit: Commit, deadline: float, is_forwarded: bool) -> Message:
         view, home = self._coordinator.view, self._coordinator.home
-        view.check_level(LEVEL_WITH_TRANSACTIONS, "transactions")
+        if not view.members.has_transactions:
+            check_commit(commit)  # A malformed commit must not rule out a downgrade.
+            await self._allow_transactions()
+            view = self._coordinator.view
         plan = plan_commit(commit, view)
         partition = view.partition_of(plan.decision.key)
         if not home.is_here:

@@ -40,9 +40,7 @@ class CommitPlan(NamedTuple):
 
 def plan_commit(commit: Commit, view: ClusterView) -> CommitPlan:
     """Return the steps of a commit that this node runs. Raises `InvalidRequest`."""
-    _check_whole(commit)
-    for part in commit.parts:
-        _check_part(part)
+    check_commit(commit)
     anchor, *others = commit.parts
     holds = [_step("hold", part, commit.write_id, (anchor.key,), view.me) for part in others]
     decision = _step("decide", anchor, commit.write_id, commit.written_keys[1:], b"")
@@ -50,6 +48,13 @@ def plan_commit(commit: Commit, view: ClusterView) -> CommitPlan:
         check_strong(step, view)
         check_put(step, view)
     return CommitPlan(holds, decision)
+
+
+def check_commit(commit: Commit) -> None:
+    """Raise `InvalidRequest` if no cluster would accept this commit."""
+    _check_whole(commit)
+    for part in commit.parts:
+        _check_part(part)
 
 
 def _check_whole(commit: Commit) -> None:
@@ -86,7 +91,7 @@ def _check_part(part: CommitPart) -> None:
     else:
         decode_context(part.context or b"")
         return
-    raise InvalidRequest(f"{_named(part.key)}: {problem}")
+    raise InvalidRequest(f"{named_key(part.key)}: {problem}")
 
 
 def _step(
@@ -154,9 +159,10 @@ def conflict(commit: Commit, part: int, *, is_held: bool) -> ConditionFailed:
     reason = "has changed since it was read" if context else "has a value"
     if is_held:
         reason = "is held by another transaction"
-    return ConditionFailed(f"{_named(key)} {reason}", part=part, is_held=is_held)
+    return ConditionFailed(f"{named_key(key)} {reason}", part=part, is_held=is_held)
 
 
-def _named(key: bytes) -> str:
+def named_key(key: bytes) -> str:
+    """Describe a routing key in an error or in the log."""
     bucket, _, own = key.partition(SEPARATOR)
     return f"{text_or_bytes(own)!r} in {text_or_bytes(bucket)!r}"

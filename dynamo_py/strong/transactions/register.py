@@ -32,12 +32,13 @@ from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.replica.writes import Write, with_current_expiry
 from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.register import Applied, Limits, StrongRegister, context_of, is_conditional
-from dynamo_py.wire.peer.transactions import CommitStep
+from dynamo_py.wire.peer.transactions import LOST_WRITE, CommitStep
 
 MARKED_BYTES_MAX = 128 * 1024
 """Size of the keys in an anchor's marks at which it counts as held, until some are forgotten."""
 
 _DONE = Applied(NOTHING_SEEN, 0)
+_LOST = Applied(NOTHING_SEEN, LOST_WRITE)
 
 
 class TransactionRegister(StrongRegister):
@@ -72,6 +73,8 @@ class TransactionRegister(StrongRegister):
                 return self._hold(write, step)
             case "decide" | "abort":
                 return self._decide(write, step, may_commit=is_admitted and step.kind == "decide")
+            case "apply" if step.writes and self._has_no_trace_of(write):
+                return _LOST
             case "apply" | "drop":
                 self._release(step)
             case "forget":
@@ -129,6 +132,12 @@ class TransactionRegister(StrongRegister):
         if self._marks.get(step.write_id) == CommitMark(step.write_id, step.related):
             del self._marks[step.write_id]
             self._renumber()
+
+    def _has_no_trace_of(self, write: Write) -> bool:
+        """Return whether the key certainly has neither the intent nor the result of a write."""
+        if self._intent is not None and self._intent.write_id == write.write_id:
+            return False
+        return self._earlier_result(write) is None and not self._is_below_floor(write)
 
     def _is_held_for(self, step: CommitStep) -> bool:
         intent, wanted = self._intent, (step.write_id, step.related[0], step.writes)

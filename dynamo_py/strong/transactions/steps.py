@@ -6,9 +6,14 @@ from collections.abc import Sequence
 
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.errors import DynamoError, WriteExpired, is_settled, without_frames
+from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.strong.transactions.plan import named_key
 from dynamo_py.wire.client.transactions import KEYS_MAX
-from dynamo_py.wire.peer.transactions import CommitStep
+from dynamo_py.wire.client.values import Stored
+from dynamo_py.wire.peer.transactions import LOST_WRITE, CommitStep
+
+log = get_logger(__name__)
 
 
 class StepRunner:
@@ -19,7 +24,13 @@ class StepRunner:
 
     async def run(self, step: CommitStep, deadline: float) -> None:
         """Run one step, or raise its error."""
-        await self._coordinator.carry_out(step, deadline=deadline, is_local=True)
+        reply = await self._coordinator.carry_out(step, deadline=deadline, is_local=True)
+        if step.kind == "apply" and isinstance(reply, Stored) and reply.amount == LOST_WRITE:
+            log.error(
+                "transaction half applied: a committed write is lost",
+                key=named_key(step.key),
+                anchor=named_key(step.related[0]),
+            )
 
     async def run_all(
         self, steps: Sequence[CommitStep], deadline: float

@@ -121,7 +121,7 @@ class AccessEntry(NamedTuple):
         return f"AccessEntry({self.user!r}, {self.kind!r}, version={self.version})"
 
 
-@node_request(48, changes_state=True, fields_before=(7, 8, 8))
+@node_request(48, changes_state=True, fields_before=(7, 8, 8, 11))
 class Table(Request[Done], frozen=True):
     """The cluster state that all nodes must agree on: token owners, members, buckets and users.
 
@@ -152,6 +152,9 @@ class Table(Request[Done], frozen=True):
     """The regions. The first region is omitted while it is called ``main`` and has not changed."""
     rings: dict[str, list[TableEntry]] = {}
     """The owners of the ring tokens in each later region, by region id."""
+    has_transactions: bool = False
+    """Whether the cluster has used a transaction, and rejects nodes below level 4. Once this is
+    true on one node, it becomes true on all nodes, permanently."""
 
 
 @node_request(47, changes_state=False)

@@ -146,6 +146,7 @@ def test_the_sweeper_waits_for_a_commit_that_is_only_slow(monkeypatch):
 @pytest.mark.parametrize(("delay_s", "timeout_s"), [(0.15, 5), (0.3, 15)])
 def test_commits_succeed_over_slow_links(delay_s, timeout_s):
     async def main(sim):
+        await values(sim.store)  # The coordinators take their ballots while the links are fast.
         for link in combinations(sim.nodes, 2):
             sim.slow(link, delay_s=delay_s)
         for _ in range(3):
@@ -178,7 +179,9 @@ def test_a_get_after_an_unknown_outcome_is_final(monkeypatch):
 
 def test_keys_that_were_only_held_are_collected():
     async def main(sim):
-        await sim.store.transaction(lambda tx: tx.read_many(sim.store.bucket("strong/b"), KEYS))
+        await sim.store.transaction(
+            lambda tx: tx.read_many(sim.store.bucket("strong/b"), list(KEYS))
+        )
         assert not all(node.copies.is_empty() for node in sim.nodes.values())
         await eventually(lambda: all(node.copies.is_empty() for node in sim.nodes.values()), 300, 1)
 

@@ -1,0 +1,41 @@
+"""Locks releases before 0.5 out of the cluster, before its first transaction.
+
+An older node would ignore intents, so it could read or overwrite a held key.
+
+1. The first commit checks that every member was last seen with release 0.5 or later.
+2. It sets `MemberMap.has_transactions`, permanently.
+3. A node changes the format of its data directory when it learns of that flag, and in any case
+   before it stores an intent or a mark. Older releases refuse that format.
+4. From then on, the node has no link to or from an older node.
+
+Safety rests on steps 3 and 4. Step 1 only avoids locking out a member that awaits its upgrade.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from dynamo_py.cluster.joining.address_book import AddressBook
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.errors import DynamoError, with_final_outcome
+from dynamo_py.wire.levels import LEVEL_WITH_TRANSACTIONS
+
+GOSSIP_S = 1.0
+"""Maximum wait for the members' releases, which a node does not know right after its start."""
+
+
+async def allow_transactions(membership: Membership, book: AddressBook) -> None:
+    """Run steps 1 and 2. Raises the errors of `ClusterView.check_level`, or `StorageError`."""
+    with trio.move_on_after(GOSSIP_S):
+        while membership.view.names_below(0):
+            await membership.changed.wait()
+    view = membership.view
+    if view.members.has_transactions:
+        return
+    # An isolated node must not trust its book, because the others may have been downgraded.
+    is_informed = 2 * len(view.local_up) > len(view.local_nodes)
+    view.check_level(LEVEL_WITH_TRANSACTIONS, "transactions", book.levels if is_informed else None)
+    try:
+        await membership.state.decide(has_transactions=True)
+    except DynamoError as error:
+        raise with_final_outcome(error, is_write=False) from None
