@@ -166,9 +166,8 @@ class PeerService:
             on_admitted=_ignore if control is None else control.record_join,
             on_unexpected=on_unexpected,
         )
-        replicas.include(
-            regions.handlers, home.handlers, {OfferLogs: background.former_logs.answer}
-        )
+        take_logs = background.former_logs.answer
+        replicas.include(regions.handlers, home.handlers, {OfferLogs: take_logs})
         self.requests = PeerRequests(
             recorder().replicas(replicas),
             membership,

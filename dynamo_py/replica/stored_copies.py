@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from dynamo_py.causality import HybridClock, Minter, decode_record
-from dynamo_py.causality.intents import pending_write_in
+from dynamo_py.causality.intents import adds_no_value, pending_write_in
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
 from dynamo_py.replica.change_log.log import ChangeLog
@@ -35,6 +35,7 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.locks import LOCK_PREFIX
 
 
@@ -249,7 +250,8 @@ class StoredCopies:
 
         This is true of changes that leave no live value, because they need less disk space than the
         data that they replace. It is also true of the few small metadata rows that a node needs to
-        keep running.
+        keep running, and of the steps that finish a transaction, because a held key cannot even be
+        deleted.
         """
         if change.value is None:
             return True
@@ -261,8 +263,12 @@ class StoredCopies:
         if change.space is Space.HINTS:
             return False
         record = decode_record(change.value)
+        key = change.key.removeprefix(PROPOSAL) if change.space is Space.META else change.key
         pending = pending_write_in(record)
-        return is_gone_at(record, self._wall_ms()) and (pending is None or pending.value is None)
+        if is_gone_at(record, self._wall_ms()) and (pending is None or pending.value is None):
+            return True
+        stored = self.replica.record_or_none(change.partition, key) if is_strong(key) else None
+        return stored is not None and adds_no_value(decode_record(stored), record)
 
     def _check(self) -> None:
         self.change_log._check()

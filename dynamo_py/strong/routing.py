@@ -28,13 +28,20 @@ from dynamo_py.coordinator.forwarding import Forwarding
 from dynamo_py.coordinator.home import HomeForwarding
 from dynamo_py.coordinator.planning import BatchPlanner, GetOrPut, is_first_primary_up
 from dynamo_py.coordinator.retries import BallotNeeded, OtherCoordinator, Retry, RetryAlone
-from dynamo_py.errors import DynamoError, NodeUnavailable, only_replica_damaged, with_final_outcome
+from dynamo_py.errors import (
+    DiskFull,
+    DynamoError,
+    NodeUnavailable,
+    only_replica_damaged,
+    with_final_outcome,
+)
 from dynamo_py.replica.replica import Replica
 from dynamo_py.strong.coordinator import StrongCoordinator
 from dynamo_py.wire.client.values import EVERYWHERE, Get, Put, Quorum, Stored, repeated
 from dynamo_py.wire.keys import split_routing_key
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import ReplicaPut
+from dynamo_py.wire.peer.transactions import CommitStep
 
 TRIES_MAX = 12
 """Maximum number of tries for one request. It exceeds the limit for other requests, because one
@@ -185,7 +192,20 @@ class StrongRouter:
     async def _decide(self, request: StrongRequest, journey: _Journey) -> Message:
         """Decide a request on this node, and wait for the other regions if it asks for that."""
         deadline, unable = journey.deadline, journey.unable or ()
-        reply = await self._coordinator.carry_out(request, deadline=deadline, unable=unable)
+        try:
+            reply = await self._coordinator.carry_out(request, deadline=deadline, unable=unable)
+        except DiskFull as error:
+            # A step has no client that would go on to the last primary, which still coordinates.
+            view, is_own_step = self._view(), journey.is_local and type(journey.first) is CommitStep
+            last = view.route(request.partition).primaries[-1]
+            if (
+                is_own_step
+                and error.outcome == "not_applied"
+                and last != view.me
+                and view.is_up(last)
+            ):
+                raise OtherCoordinator(last, view.name_of(last)) from None
+            raise
         if journey.first.quorum.answers == EVERYWHERE and isinstance(reply, Stored):
             record = self._replica.record_or_none(request.partition, request.key)
             if record is None or number_of(record) < decode_context(reply.context).vector.number:

@@ -16,7 +16,11 @@ HERE = Path(__file__).parent
 RELEASES = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a")
 RESULTS = {"dynamo_py.aio.Scanned"}
 """What calls return. No program makes one: that takes the inside of a store."""
-SUGGESTIONS = {f"dynamo_py{client}.Bucket.expire" for client in ("", ".aio", ".sync")}
+SUGGESTIONS = {
+    f"dynamo_py{client}.{call}"
+    for client in ("", ".aio", ".sync")
+    for call in ("Bucket.expire", "Store.transaction")
+}
 """Names that only raised an `AttributeError` with a suggestion, and are now real calls."""
 
 

@@ -12,14 +12,22 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from copy import copy
 
 from dynamo_py.causality.intents import CommitMark
 from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import HomeMoved
-from dynamo_py.errors import ConditionFailed, DynamoError, WriteExpired, settled, with_final_outcome
+from dynamo_py.errors import (
+    ConditionFailed,
+    DynamoError,
+    QuorumNotMet,
+    WriteExpired,
+    settled,
+    with_final_outcome,
+)
 from dynamo_py.replica.replica import Replica
 from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.strong.transactions.plan import (
@@ -92,8 +100,12 @@ class CommitCoordinator:
         plan = plan_commit(commit, view)
         partition = view.partition_of(plan.decision.key)
         if not home.is_here:
-            with suppress(HomeMoved):
+            try:
                 return await home.forward(commit, partition, deadline, is_forwarded)
+            except HomeMoved as moved:
+                if moved.outcome == "unknown":  # The former home may have committed it.
+                    raise
+        _check_majority(view, partition)
         if not plan.decision.writes:
             self._check_id_of_reader(commit)
         if not commit.attempt and view.is_primary(partition, view.me):
@@ -151,6 +163,20 @@ class CommitCoordinator:
 
     def _check(self) -> None:
         assert all(count > 0 for count in self._running.values())
+
+
+def _check_majority(view: ClusterView, partition: int) -> None:
+    """Raise unless enough of the anchor's primaries are up. Its holds could not be released."""
+    primaries = view.route(partition).primaries
+    down, required = [node for node in primaries if not view.is_up(node)], majority(len(primaries))
+    if len(primaries) - len(down) < required:
+        names = tuple(sorted(map(view.name_of, down)))
+        raise QuorumNotMet(
+            f"a transaction needs {required} replicas of each key; down: {', '.join(names)}",
+            required=required,
+            down=names,
+            outcome="not_applied",
+        )
 
 
 def _cause(commit: Commit, failures: dict[bytes, DynamoError]) -> DynamoError:

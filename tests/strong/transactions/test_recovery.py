@@ -8,11 +8,13 @@ from itertools import combinations
 import pytest
 import trio
 
-from dynamo_py import DynamoError
+from dynamo_py import DynamoError, Overloaded, QuorumNotMet
 from dynamo_py.causality.intents import stored_entries
 from dynamo_py.client.activity import held_keys
+from dynamo_py.strong.transactions.commits import CommitCoordinator
 from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.testing import Simulation
+from dynamo_py.testing.faults import RESERVE_BYTES
 from simulated_regions import eventually, in_regions
 
 pytestmark = pytest.mark.slow
@@ -186,3 +188,79 @@ def test_keys_that_were_only_held_are_collected():
         await eventually(lambda: all(node.copies.is_empty() for node in sim.nodes.values()), 300, 1)
 
     Simulation(nodes=3, partitions=8, forget_after_s=1).run(main)
+
+
+@in_regions()
+async def test_a_commit_whose_reply_is_lost_in_a_home_move_is_applied_once(
+    sim, eu, us, monkeypatch
+):
+    commit, committed = CommitCoordinator.commit, trio.Event()
+
+    async def with_first_reply_lost(self, asked, **options):
+        reply = await commit(self, asked, **options)
+        if not committed.is_set():
+            committed.set()
+            await trio.sleep(60)
+        return reply
+
+    await add_one(us)
+    monkeypatch.setattr(CommitCoordinator, "commit", with_first_reply_lost)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: add_one(us, timeout=30))
+        await committed.wait()
+        await us.admin.set_home("us")
+    assert await values(us) == {2}
+
+
+def test_readers_of_a_held_key_do_not_use_up_ballots(monkeypatch):
+    async def main(sim):
+        def ballots():
+            return [sim.nodes[1].proposals.promised(partition) for partition in range(8)]
+
+        await StoppedCommit(monkeypatch, "decide").abandon(sim)
+        before = ballots()
+        with pytest.raises(Overloaded, match="holds this key"):
+            await sim.store.bucket("strong/b").get(KEYS[-1])
+        assert ballots() == before
+
+    Simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_commit_whose_anchor_has_no_majority_holds_nothing():
+    async def main(sim):
+        def primaries(key):
+            view = sim.nodes[1].view
+            route = view.route(view.partition_of(b"strong/b\0" + key.encode()))
+            return [k for k, node in sim.nodes.items() if node.view.me in route.primaries]
+
+        async def copy_other(tx):
+            tx.write(bucket, "a", await tx.read(bucket, other, b""))
+
+        await add_one(sim.store)
+        bucket, down = sim.store.bucket("strong/b"), primaries("a")[:2]
+        other = next(key for key in "efghijklm" if not {*down} <= {*primaries(key)})
+        for number in down:
+            sim.crash(number)
+        await sim.wait_converged()
+        with pytest.raises(QuorumNotMet):
+            await sim.store.transaction(copy_other)
+        await bucket.put(other, b"free")
+
+    Simulation(nodes=5, partitions=16).run(main)
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("decide", 1), ("apply", 2)])
+def test_full_disks_leave_no_key_held(monkeypatch, kind, expected):
+    async def main(sim):
+        await add_one(sim.store)
+        stopped = StoppedCommit(monkeypatch, kind)
+        await stopped.abandon(sim)
+        await trio.sleep(0.1)
+        await sim.store.bucket("other").put("k", b"commits the chosen records", w="all")
+        for host in sim.hosts:
+            host.disk.fill(reserve_bytes=RESERVE_BYTES)
+        stopped.resumed.set()
+        await eventually(lambda: is_finished(sim))
+        assert await values(sim.store) == {expected}
+
+    Simulation(nodes=3, partitions=8).run(main)
