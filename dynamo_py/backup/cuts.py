@@ -39,6 +39,8 @@ class Cut(NamedTuple):
     """The cluster's time at the cut or at the last attempt, or 0 if no node has reported it."""
     problem: str
     """The reason why there is no cut, or empty."""
+    is_outside_home: bool = False
+    """See `TakenCut.is_outside_home`."""
 
 
 @asynccontextmanager
@@ -72,7 +74,7 @@ async def _take(requests: Requests, asked: TakeCut, wait_s: float) -> Cut:
             if not error.retryable or requests.monotonic() >= deadline:
                 return Cut(b"", await _cluster_time_ms(requests), error.message)
         else:
-            return Cut(taken.cut, taken.time_ms, "")
+            return Cut(taken.cut, taken.time_ms, "", taken.is_outside_home)
         await requests.pause(RETRY_PAUSE_S)
 
 

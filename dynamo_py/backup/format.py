@@ -251,6 +251,13 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     damage: list[str] = []
     """The damage that was found on nodes with the only replica of some keys. It implies
     ``degraded``, which earlier releases understand."""
+    outside_home: bool = False
+    """Whether the cut has read strong buckets outside their home region, or during its move."""
+
+    @property
+    def has_whole_transactions(self) -> bool:
+        """Whether the backup has all of a transaction's writes within its scope, or none."""
+        return bool(self.cut) and not self.outside_home
 
     @property
     def time(self) -> str:

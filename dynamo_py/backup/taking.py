@@ -229,11 +229,15 @@ class RecordCopier:
             cut_problem=problem,
             positions=positions,
             damage=damage,
+            outside_home=self.cut.is_outside_home,
         )
 
     def _cut_problem(self) -> str:
         if not self.is_cut:
-            return self.cut.problem or "too few replicas kept the cut until all keys were read"
+            return self.cut.problem or (
+                "too few replicas kept the cut until all keys were read, or a transaction was"
+                " unfinished"
+            )
         return "too few replicas had caught up" if self.is_degraded else ""
 
     # --- reading ----------------------------------------------------------------------------------

@@ -55,6 +55,7 @@ from dynamo_py.coordinator.planning import (
     may_coordinate,
 )
 from dynamo_py.coordinator.put import PutCoordinator
+from dynamo_py.coordinator.raw_records import answer_publicly
 from dynamo_py.coordinator.retries import STARTS_MAX, PlacementChanged, Retry
 from dynamo_py.coordinator.scan import ScanCoordinator
 from dynamo_py.errors import (
@@ -180,6 +181,8 @@ class Coordinator:
         """
         view = self._view()
         plan = self.planner.plan(view, requests)
+        if plan.has_raw_strong_gets:
+            answer = partial(answer_publicly, answer)
         if plan.errors:
             answer(list(plan.errors), list(plan.errors.values()))
         if plan.gets:

@@ -1,6 +1,7 @@
 """Takes a cut of this node's region for a client, in three rounds:
 
     probe      Find the nodes that answer, so that a frozen node does not prolong the pause.
+               They finish their running transactions first, and delay new ones.
     take       Each of these nodes takes a snapshot, and starts to delay its replies.
     confirm    The nodes that have answered send their replies again. Their snapshots form the cut.
 
@@ -15,7 +16,8 @@ from random import Random
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import check_members
-from dynamo_py.coordinator.replicas.cuts import NONCE_BYTES, CutId
+from dynamo_py.coordinator.raw_records import covers_strong_keys
+from dynamo_py.coordinator.replicas.cuts import GUARDED, NONCE_BYTES, CutId
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import InvalidRequest, Overloaded, QuorumNotMet
@@ -62,14 +64,17 @@ class CutCoordinator:
         view = self._view()
         view.check_open()
         check_members("consistent cuts", view, LEVEL_WITH_CUTS)
-        ready = await self._ask(view, view.local_nodes, ProbeSnapshot(user))
+        has_strong_keys = any(map(covers_strong_keys, asked.prefixes))
+        is_guarded = has_strong_keys and view.regions.deciding == view.region
+        ready = await self._ask(view, view.local_nodes, ProbeSnapshot(user, is_guarded))
         _check_majorities(view, ready)
         log_time, time_ms = max(each.log_time for each in ready.values()), self._wall_ms()
-        cut = CutId(self._random.randbytes(NONCE_BYTES), time_ms, log_time).encoded()
+        nonce = (GUARDED if is_guarded else b"") + self._random.randbytes(NONCE_BYTES)
+        cut = CutId(nonce[:NONCE_BYTES], time_ms, log_time).encoded()
         unused = set(ready)
         try:
             taken = await self._ask(view, ready, TakeSnapshot(cut, user, asked.prefixes))
-            _check_majorities(view, taken)
+            _check_majorities(view, taken, may_be_held=is_guarded)
             # A late node must not be confirmed, because its snapshot may follow the pause.
             _check_majorities(view, await self._ask(view, taken, ConfirmSnapshot(cut)))
             unused -= taken.keys()
@@ -77,7 +82,7 @@ class CutCoordinator:
             discard = KeepSnapshot(cut, user, keeps=False)
             for node in sorted(unused):
                 self._peers.ask(view, node, discard, wait_s=ROUND_S, on_reply=lambda reply: None)
-        return TakenCut(cut, time_ms)
+        return TakenCut(cut, time_ms, is_outside_home=has_strong_keys and not is_guarded)
 
     async def _keep(self, asked: RenewCut | ReleaseCut, user: str) -> Done:
         view, keeps = self._view(), isinstance(asked, RenewCut)
@@ -96,7 +101,9 @@ class CutCoordinator:
         return await rounds.ask(requests, SnapshotStatus)
 
 
-def _check_majorities(view: ClusterView, replies: Mapping[bytes, SnapshotStatus]) -> None:
+def _check_majorities(
+    view: ClusterView, replies: Mapping[bytes, SnapshotStatus], *, may_be_held: bool = False
+) -> None:
     """Raise an error if a node has reached a limit, or if a partition has too few snapshots."""
     for reply in replies.values():
         if reply.refusal:
@@ -107,9 +114,10 @@ def _check_majorities(view: ClusterView, replies: Mapping[bytes, SnapshotStatus]
         missing = [node for node in primaries if partition not in counted.get(node, ())]
         if len(primaries) - len(missing) < majority(len(primaries)):
             names = ", ".join(sorted(map(view.name_of, missing)))
+            held = "held by a transaction, " if may_be_held else ""
             raise QuorumNotMet(
-                "a cut needs a majority of each partition's replicas (down, slow or not in sync:"
-                f" {names}); try again",
+                f"a cut needs a majority of each partition's replicas ({held}down, slow or not in"
+                f" sync: {names}); try again",
                 required=majority(len(primaries)),
                 down=tuple(view.name_of(node) for node in missing if not view.is_up(node)),
                 outcome="not_applied",

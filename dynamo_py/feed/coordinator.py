@@ -21,11 +21,13 @@ from itertools import chain
 from msgspec.structs import replace
 
 from dynamo_py.causality import decode_outline, timestamp_at
+from dynamo_py.causality.intents import is_held
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import check_members
 from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.raw_records import covers_strong_keys, public_records
 from dynamo_py.coordinator.replicas.cuts import CutLost, decode_cut_id
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
@@ -102,6 +104,11 @@ def _check_region(view: ClusterView, position: FeedPosition) -> None:
 def _lacks_logs(logs: dict[bytes, LogState]) -> bool:
     """Return whether a write can be acknowledged without reaching any of the complete logs."""
     return sum(log is LogState.COMPLETE for log in logs.values()) < overlapping_count(len(logs))
+
+
+def _is_reserved(record: bytes | None) -> bool:
+    """Return whether a record exists only for an intent. Its release will list the key again."""
+    return record is not None and is_held(record) and not decode_outline(record).siblings
 
 
 class FeedCoordinator:
@@ -488,9 +495,11 @@ class _PageReader:
                 offset.partition not in sweep.unscanned or self._exists(offset.key, record, now_ms)
             )
         ]
+        if covers_strong_keys(self._asked.prefix) and not self._asked.for_backup:
+            shown = [(offset, record) for offset, record in shown if not _is_reserved(record)]
         return ChangePage(
             [offset for offset, _ in shown],
-            [record for _, record in shown],
+            public_records(self._asked.prefix, [record for _, record in shown]),
             sweep.position_at(SweepOffset()),
             sweep.position_at(following),
             now_ms,

@@ -127,7 +127,7 @@ class LogRequests:
                 or _had_no_owner(coverage, asked, partition, since, last_read.get(partition))
             ):
                 trimmed.append(partition)
-            elif coverage.start > since:
+            elif coverage.start > since or _may_hide_intent(snapshots.get(partition)):
                 late.append(partition)
             elif was_down or is_within(asked.until, (*coverage.downtimes, *coverage.gaps)):
                 # The next cursor would claim a read at that time, which looks like lost data.
@@ -200,10 +200,11 @@ class LogRequests:
             (partition, key)
             for partition, _, since in asked.partitions
             if since < asked.until or partition in unscanned
-            for key, _ in (
-                snapshots[partition].proposals.items()
+            for key in (
+                # An intent may be older than the sweep, and must still be noticed.
+                (*snapshots[partition].proposals, *(snapshots[partition].held or ()))
                 if partition in snapshots
-                else self._proposals.among(within, partition)
+                else dict(self._proposals.among(within, partition))
             )
             if key in within
         ]
@@ -290,6 +291,11 @@ class LogRequests:
         assert self._in_sync_replicas.voting() <= self._log.coverage.keys(), "a replica has no log"
         for partition in self._in_sync_replicas.voting():
             assert left_at(self._log.coverage[partition].gaps) == OPEN, "a log in use is idle"
+
+
+def _may_hide_intent(snapshot: PartitionSnapshot | None) -> bool:
+    """Return whether only a scan can find a snapshot's held keys, so that a backup must copy it."""
+    return snapshot is not None and snapshot.held is None
 
 
 def _had_no_owner(

@@ -39,6 +39,8 @@ class PartitionSnapshot:
         self._partition = partition
         self.proposals = proposals
         """The proposed record of each strong key that had a pending proposal."""
+        self.held: Sequence[bytes] | None = ()
+        """The keys whose regular record had a transaction's pending write, or None if unknown."""
         self.primaries = primaries
         """The number of primaries that the partition had."""
         self._images: dict[bytes, bytes | None] = {}

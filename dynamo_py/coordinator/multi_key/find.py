@@ -37,6 +37,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import older_members
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.page_work import current_work
+from dynamo_py.coordinator.raw_records import public_records
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.coordinator.strong_expiry import unexpired
@@ -316,7 +317,7 @@ class FindCoordinator:
             end = shown[-1].position
         return FoundPage(
             [each.key for each in shown],
-            [each.record for each in shown],
+            public_records(asked.bucket, [each.record for each in shown]),
             [each.position for each in shown],
             end,
             now_ms,

@@ -26,6 +26,7 @@ from dynamo_py.replica.tombstones.due_entries import (
     FIRST_PARTITION,
     KINDS,
     PURGED_KINDS,
+    UNFINISHED,
     end_of,
     entries_of,
     key_of,
@@ -42,6 +43,7 @@ ALL_PARTITIONS = 2**32
 """A number that is greater than any partition's."""
 DAMAGED_MAX = 10_000
 """Number of damaged entries after which a process no longer rebuilds partitions."""
+_ALL_UNFINISHED = KeyRange(UNFINISHED, end_of(UNFINISHED))
 _STATE = b"due-1"
 DUE_RESET = RowChange(Space.META, 0, _STATE, None)
 """The change that makes the next start build the index again."""
@@ -288,6 +290,24 @@ class DueIndex:
         if stale:
             self._submit(partition, stale, ())
         return found, next_start
+
+    def unfinished_keys(self, partition: int, limit: int) -> list[bytes] | None:
+        """Return all keys that may have an intent or a mark. Store errors propagate.
+
+        The result is None if the index is incomplete, or if it takes more than ``limit`` rows.
+        """
+        if partition in self.queues:
+            entries, rest = self._read(partition, _ALL_UNFINISHED, b"", limit)
+        elif self.is_discovered:
+            entries, rest = [], None
+        else:
+            stored_in = FIRST_PARTITION - partition
+            page = self._store.scan(Space.META, stored_in, b"", limit, _ALL_UNFINISHED)
+            if page.damaged_keys:
+                return None
+            entries, rest = [entry for entry, _ in page.rows], page.next_start
+        is_unbuilt = self.unbuilt and self.unbuilt.partition <= partition < self.unbuilt.end
+        return None if is_unbuilt or rest is not None else list(map(key_of, entries))
 
     def find_first(self, partition: int, kind: bytes, limit: int) -> bool:
         """Move `Queue.first` past ``limit`` deleted entries. Return True once it is exact."""

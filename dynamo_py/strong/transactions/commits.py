@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from copy import copy
+from typing import Protocol
 
 from dynamo_py.causality.intents import CommitMark
 from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
@@ -53,6 +54,16 @@ READER_AHEAD_MS_MAX = 60_000
 """Maximum lead of a read-only commit's write id over this node's clock."""
 
 
+class CommitAdmission(Protocol):
+    """The part of `dynamo_py.cuts.commit_gate.CommitGate` that commits use."""
+
+    async def enter(self, deadline: float) -> None:
+        """Wait until a commit may start."""
+
+    def leave(self) -> None:
+        """Record that the commit has ended."""
+
+
 class CommitCoordinator:
     """Coordinates the commits that reach one node."""
 
@@ -63,6 +74,7 @@ class CommitCoordinator:
         replica: Replica,
         floor: RetryFloor,
         *,
+        gate: CommitAdmission,
         on_released: Callable[[bytes, CommitMark], None],
         allow_transactions: Callable[[], Awaitable[None]],
     ) -> None:
@@ -72,6 +84,7 @@ class CommitCoordinator:
         self._steps = steps
         self._replica = replica
         self._floor = floor
+        self._gate = gate
         self._on_released = on_released
         self._allow_transactions = allow_transactions
         self._running: Counter[bytes] = Counter()
@@ -113,6 +126,7 @@ class CommitCoordinator:
             record = self._replica.record_or_none(partition, plan.decision.key)
             if foreseen := foreseen_conflict(commit, record):
                 raise copy(foreseen)
+        await self._gate.enter(deadline)
         self._running[commit.write_id] += 1
         try:
             await self._run(commit, plan, deadline)
@@ -120,6 +134,7 @@ class CommitCoordinator:
             self._running[commit.write_id] -= 1
             if not self._running[commit.write_id]:
                 del self._running[commit.write_id]
+            self._gate.leave()
         return Done()
 
     def _check_id_of_reader(self, commit: Commit) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.errors import DynamoError, WriteExpired, is_settled, without_frames
@@ -19,11 +19,16 @@ log = get_logger(__name__)
 class StepRunner:
     """Runs steps for this node's commits, and for its sweeper."""
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    def __init__(self, coordinator: Coordinator, after_cut: Callable[[], Awaitable[None]]) -> None:
+        """``after_cut`` waits while this node delays its replies for a cut."""
+        self._after_cut = after_cut
         self._coordinator = coordinator
 
     async def run(self, step: CommitStep, deadline: float) -> None:
         """Run one step, or raise its error."""
+        # Like a reply, a step reveals the result of earlier steps, which this node's snapshot may
+        # lack. It must not reach a node that has yet to take its snapshot.
+        await self._after_cut()
         reply = await self._coordinator.carry_out(step, deadline=deadline, is_local=True)
         if step.kind == "apply" and isinstance(reply, Stored) and reply.amount == LOST_WRITE:
             log.error(

@@ -150,6 +150,9 @@ class TransactionSweeper:
 
     async def _finish_mark(self, anchor: bytes, mark: CommitMark) -> None:
         deadline = self._monotonic() + FINISH_S
+        # The mark may have arrived during a cut. Only a majority's reply ensures that each cut
+        # with a release also has the decision. The step changes nothing on a marked anchor.
+        await self._steps.decide(abort_step(anchor, mark.write_id), deadline)
         releases = [
             release_step(key, anchor, mark.write_id, writes=True, is_committed=True)
             for key in mark.others

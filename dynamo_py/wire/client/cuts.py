@@ -17,7 +17,7 @@ PREFIXES_MAX: Final = 1024
 """Maximum number of prefixes in one cut."""
 
 
-@message(166, since=3)
+@message(166, since=3, fields_before=(2, 2, 2, 2))
 class TakenCut(Message, frozen=True):
     """The reply to `TakeCut`."""
 
@@ -25,6 +25,8 @@ class TakenCut(Message, frozen=True):
     """The id of the cut."""
     time_ms: Counter
     """The cluster's time at the cut, in milliseconds since 1970."""
+    is_outside_home: bool = False
+    """Whether the cut has asynchronous copies of strong keys, and so may split a transaction."""
 
 
 @request(165, changes_state=True, needs=read_of("prefixes"), since=3)

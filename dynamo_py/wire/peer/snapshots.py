@@ -18,12 +18,14 @@ class SnapshotStatus(Message, frozen=True):
     """The limit that prevents the node from taking a snapshot, or empty."""
 
 
-@node_request(169, changes_state=False, since=3)
+@node_request(169, changes_state=False, since=3, fields_before=(1, 1, 1, 1))
 class ProbeSnapshot(Request[SnapshotStatus], frozen=True):
     """Ask whether the receiving node could take a snapshot now."""
 
     user: str
     """The user who wants the cut, or empty for a client without a credential."""
+    pauses_commits: bool = False
+    """Whether to delay new transactions until `TakeSnapshot`, and to wait for running ones."""
 
 
 @node_request(171, changes_state=True, since=3)
