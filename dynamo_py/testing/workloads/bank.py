@@ -43,9 +43,7 @@ class BankTransfers(Workload):
         await in_parallel(partial(self._call, client), client.random.randint(1, CALLS_MAX))
 
     async def _call(self, client: Client) -> None:
-        weights = {self._transfer: 12, self._audit: 4, self._rewrite: 2}
-        if not client.has_other_regions:  # Only the home's cuts are consistent, and the home moves.
-            weights[self._audit_cut] = 1
+        weights = {self._transfer: 12, self._audit: 4, self._rewrite: 2, self._audit_cut: 1}
         (action,) = client.random.choices(list(weights), list(weights.values()))
         await trio.sleep(client.random.uniform(0, CALL_S))
         await self.settle(action(client), lambda _: None)
@@ -85,6 +83,8 @@ class BankTransfers(Workload):
         requests, prefixes = client.store.low_level.requests, [self.name.encode() + SEPARATOR]
         balances: list[int] = []
         async with held_cut(requests, prefixes, wait_s=0) as cut:
+            if cut.is_outside_home:  # Other regions receive the keys of a transaction separately.
+                return
             reader = f"a cut of {client.name} at {client.now():.3f} s"
             pages = RecordPages(requests, wait_s=0, is_background=False, cut=cut.id)
 
