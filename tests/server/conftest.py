@@ -146,6 +146,7 @@ class Door:
             not_serving=not_serving_yet,
             on_unexpected=raise_again,
             gate=build_gate(),
+            commits=cast(Any, None),
         )
         self.requests = ClientRequests(
             node,

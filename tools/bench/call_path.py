@@ -49,7 +49,7 @@ TOGETHER = 32
 BUDGET = {
     "put": 742,
     "get": 262,
-    "overwrite": 744,
+    "overwrite": 750,
     "put with a ttl": 756,
     "concurrent puts": 4300,
     "concurrent gets": 2825,

@@ -16,9 +16,11 @@ HALF_APPLIED_WARNING = (
 
 def may_tear_transactions(view: ClusterView, removed: Collection[bytes]) -> bool:
     """Return whether removing these members can lose a step of a transaction."""
+    if not view.members.has_transactions:
+        return False
     homes = view.regions.possible_homes
     names = [e.node.hex() for e in view.members.present if e.node in removed and e.region in homes]
-    if not (names and view.members.has_transactions):
+    if not names:
         return False
     loss = loss_without(view, names)
     return bool(loss.gone or loss.newest)

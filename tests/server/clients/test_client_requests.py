@@ -109,7 +109,8 @@ async def test_a_copy_says_whether_other_requests_have_arrived_with_it(door, aut
     door.send(GetCopy(KEY, DIGEST, with_record=True), 2)
     copies = [reply for reply, _ in door.link.replies.values()]
     assert [copy.is_busy for copy in copies] == [False, True, False]
-    assert len(door.latencies) == 1, "two copies are one get"
+    assert door.requests.latencies[Get].total == 1, "two copies are one get"
+    assert len(door.latencies) == 3, "but the throttle protects each read"
 
 
 async def test_past_its_bound_a_node_sheds_load_before_it_decodes(door, autojump_clock):

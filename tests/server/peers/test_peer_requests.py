@@ -21,6 +21,7 @@ from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
+from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Get, Put, Quorum, Scan
 from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, Vitals
 from dynamo_py.wire.codec import encode_body
@@ -53,6 +54,7 @@ from dynamo_py.wire.peer.replicas import (
     ReplicaRecords,
 )
 from dynamo_py.wire.peer.tombstones import Flush
+from dynamo_py.wire.peer.transactions import CommitStep
 
 NODE = b"n" * 16
 TABLE = Table("c", b"c" * 16, 1, 1, [], [])
@@ -98,7 +100,7 @@ class Room:
         )
         elsewhere = {*REPORTS, GetTable, AskProgress, Gossip, Table, Audited, Flush, Join}
         elsewhere |= {ElectFounder, GetConfig, SetConfig, Get, Put, Scan, Find, DrainNode}
-        elsewhere |= {ReplicaGet, ReplicaPut}
+        elsewhere |= {ReplicaGet, ReplicaPut, Commit, CommitStep}
         replicas = SimpleNamespace(
             answer=self._answer, handlers=dict.fromkeys(OF_NODES - elsewhere, self._answer)
         )
