@@ -27,7 +27,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from functools import partial
-from inspect import iscoroutine
+from inspect import isasyncgen, iscoroutine, isgenerator
 from typing import Any, TypeVar
 
 from dynamo_py.client.arguments import ClientSecurity
@@ -360,6 +360,9 @@ def as_async(
         if iscoroutine(result):
             result.close()
             raise InvalidRequest("function: dynamo_py.sync needs a plain function, not `async def`")
+        if isgenerator(result) or isasyncgen(result):
+            raise InvalidRequest("function: a generator would never run: return instead of `yield`")
         return result
 
-    return call if callable(function) else function  # The async method rejects anything else.
+    unchecked: Any = function
+    return call if callable(unchecked) else unchecked  # The async method rejects anything else.

@@ -16,7 +16,7 @@ from functools import partial
 
 import trio
 
-from dynamo_py.causality.intents import CommitMark, Intent
+from dynamo_py.causality.intents import CommitMark, Intent, stored_entries
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError
@@ -27,6 +27,7 @@ from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import KeyRange
+from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.transactions.plan import abort_step, forget_step, release_step
 from dynamo_py.strong.transactions.statistics import SweepStatistics
 from dynamo_py.strong.transactions.steps import StepRunner
@@ -47,6 +48,8 @@ SEARCH_S = 5.0
 """Interval at which the due index is searched for entries that `UnfinishedKeys` lacks."""
 SEARCH_ROWS, SEARCH_BYTES = 200, 1024 * 1024
 """Limits on the records that the search reads in one step."""
+START_ROWS_MAX = 100_000
+"""Maximum number of a partition's rows in the due index that a starting node reads."""
 
 _LISTED = KeyRange(UNFINISHED, end_of(UNFINISHED))
 _KeyEntry = tuple[bytes, Intent | CommitMark]
@@ -97,6 +100,23 @@ class TransactionSweeper:
                 for overdue in self._overdue()[: FINISHING_MAX - len(self._finishing)]:
                     self._finishing.add(overdue)
                     nursery.start_soon(self._finish, *overdue)
+
+    async def finish_interrupted(self, proposals: Proposals) -> None:
+        """On a starting node without peers, release the keys that its last process has held.
+
+        A short-lived process would otherwise scan half of a commit, and end before any sweep.
+        """
+        view, addresses = self._coordinator.view, set(proposals.undecided())
+        if len(view.nodes) > 1 or not view.members.has_transactions:
+            return
+        with trio.move_on_after(FINISH_S), suppress(DynamoError):  # The sweeps try again.
+            for partition in range(view.ring.partitions):
+                keys = self._due.unfinished_keys(partition, START_ROWS_MAX) or ()
+                addresses.update((partition, key) for key in keys)
+            for partition, key in sorted(addresses):
+                for entry in stored_entries(proposals.newest(partition, key)):
+                    if isinstance(entry, Intent):
+                        await self._finish_intent(key, entry)
 
     def _overdue(self) -> list[_KeyEntry]:
         """Update the ages of the entries, and return those to finish, longest waiting first."""

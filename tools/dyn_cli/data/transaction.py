@@ -55,18 +55,24 @@ async def transaction(store: Store, timeout_s: float, document: list[ParsedKey])
         {"bucket": "strong/users", "key": "7", "value": {"name": "ann"}}
       ]}
     """
+    from dynamo_py.errors import DeadlineExceeded, DynamoError
     from dynamo_py.http.transactions.committing import commit_parts
     from dynamo_py.http.transactions.document import encode_parts
 
     requests = store.low_level.requests
     parts = encode_parts(document, requests.properties_of)
-    await commit_parts(
-        parts,
-        partial(requests.writes.commit, requests.ask),
-        monotonic=requests.monotonic,
-        pause=requests.pause,
-        timeout_s=timeout_s,
-    )
+    try:
+        await commit_parts(
+            parts,
+            partial(requests.writes.commit, requests.ask),
+            monotonic=requests.monotonic,
+            pause=requests.pause,
+            timeout_s=timeout_s,
+        )
+    except DynamoError as error:
+        if error.outcome == "unknown":  # The exit status 5 would say that nothing was written.
+            raise DeadlineExceeded(error.message, outcome="unknown") from None
+        raise
     written = sum(part.writes for part in parts)
     checked = len(parts) - written
     text = f"committed: {counted(written, 'key')} written"
