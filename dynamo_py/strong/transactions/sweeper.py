@@ -116,7 +116,8 @@ class TransactionSweeper:
             for partition, key in sorted(addresses):
                 for entry in stored_entries(proposals.newest(partition, key)):
                     if isinstance(entry, Intent):
-                        await self._finish_intent(key, entry)
+                        with suppress(DynamoError):  # A damaged key must not stop the others.
+                            await self._finish_intent(key, entry)
 
     def _overdue(self) -> list[_KeyEntry]:
         """Update the ages of the entries, and return those to finish, longest waiting first."""

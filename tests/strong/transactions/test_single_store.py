@@ -29,8 +29,14 @@ runpy.run_module("dyn_cli", run_name="__main__")
 def test_missing_keys_share_no_mutable_default():
     missing = object()
 
+    class ComparedByIdentity:
+        def __init__(self):
+            self.names = []
+
     def deposit(tx):
         assert tx.read(accounts, "ann", missing) is missing
+        ann, bob = tx.read_many(accounts, ["ann", "bob"], ComparedByIdentity()).values()
+        assert ann.names is not bob.names
         for name, account in tx.read_many(accounts, ["ann", "bob"], {"names": []}).items():
             account["names"].append(name)
             tx.write(accounts, name, account)
