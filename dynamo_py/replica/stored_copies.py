@@ -267,7 +267,9 @@ class StoredCopies:
         pending = pending_write_in(record)
         if is_gone_at(record, self._wall_ms()) and (pending is None or pending.value is None):
             return True
-        stored = self.replica.record_or_none(change.partition, key) if is_strong(key) else None
+        if not (self._storage.has_transactions and is_strong(key)):
+            return False
+        stored = self.replica.record_or_none(change.partition, key)
         return stored is not None and adds_no_value(decode_record(stored), record)
 
     def _check(self) -> None:

@@ -8,7 +8,7 @@ from itertools import combinations
 import pytest
 import trio
 
-from dynamo_py import DynamoError, Overloaded, QuorumNotMet
+from dynamo_py import DiskFull, DynamoError, Overloaded, QuorumNotMet
 from dynamo_py.causality.intents import stored_entries
 from dynamo_py.client.activity import held_keys
 from dynamo_py.strong.transactions.commits import CommitCoordinator
@@ -261,6 +261,10 @@ def test_full_disks_leave_no_key_held(monkeypatch, kind, expected):
             host.disk.fill(reserve_bytes=RESERVE_BYTES)
         stopped.resumed.set()
         await eventually(lambda: is_finished(sim))
+        with pytest.raises(DiskFull):
+            await sim.store.bucket("strong/b").overwrite("a", b"7")
+        with pytest.raises(DynamoError):
+            await add_one(sim.store)
         assert await values(sim.store) == {expected}
 
     Simulation(nodes=3, partitions=8).run(main)
