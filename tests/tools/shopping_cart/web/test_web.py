@@ -138,6 +138,8 @@ def test_the_page_shows_another_programs_write_without_polling(shop):
         page.add_init_script("window.setTimeout = () => 0")
         page.reload()
         page.wait_for_selector("#stock li")
-        tea = state["copies"][0]["console"] + "types/strong/buckets/stock/counters/tea"
-        urllib.request.urlopen(tea, b"100").close()
-        page.wait_for_selector(f"#stock li:text-is('tea: {state['sales']['stock']['tea'] + 100}')")
+        url = state["copies"][0]["console"] + "transactions"
+        tea = b'{"keys": [{"bucket": "strong/stock", "key": "tea", "value": 4711}]}'
+        headers = {"Content-Type": "application/json"}
+        urllib.request.urlopen(urllib.request.Request(url, tea, headers)).close()
+        page.wait_for_selector("#stock li:text-is('tea: 4711')")
