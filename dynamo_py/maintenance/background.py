@@ -146,7 +146,7 @@ class Background:
             in_sync_replicas,
             membership,
             peers,
-            witnesses=self.neighbourhoods.witnesses,
+            sponsors=self.neighbourhoods.sponsors,
             restart_bootstrap=self._on_rollback,
             follow_clocks=self._logs.follow_all_clocks,
             discard=partial(discard_all, copies, proposals, membership.state.partitions),

@@ -124,8 +124,8 @@ class FaultInjector:
         """Return whether the host has been able to report its store's progress to other nodes for
         at least `outdated_s_min`, and a node of its region is running to remember that."""
         unheard_s = self.unheard_until_s.get(host.machine, -math.inf)
-        has_witness = any(each is not host and each.region == host.region for each in self.members)
-        is_heard = has_witness and unheard_s <= self.sim.now - self.outdated_s_min
+        has_peer = any(each is not host and each.region == host.region for each in self.members)
+        is_heard = has_peer and unheard_s <= self.sim.now - self.outdated_s_min
         return not self.outdated_s_min or is_heard
 
     @property

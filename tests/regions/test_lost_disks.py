@@ -95,7 +95,7 @@ async def add_region(sim, store, name):
 
 
 @in_regions({"eu": 2, "us": 2}, replicas=2, forget_after_s=1)
-async def test_an_empty_node_does_not_spread_the_old_records_of_its_neighbour(sim, eu, us):
+async def test_an_empty_node_does_not_spread_the_old_records_of_its_peer(sim, eu, us):
     await copy_disks_with_a_key(sim, eu)
     await purge_the_key(sim, eu)
     sim.cut("us")
@@ -109,7 +109,7 @@ async def test_an_empty_node_does_not_spread_the_old_records_of_its_neighbour(si
 
 
 @in_regions(forget_after_s=1)
-async def test_a_snapshot_is_discarded_even_if_its_neighbours_have_lost_their_disks(sim, eu, us):
+async def test_a_snapshot_is_discarded_even_if_its_peers_have_lost_their_disks(sim, eu, us):
     await copy_disks_with_a_key(sim, eu)
     await purge_the_key(sim, eu)
     sim.crash(6)

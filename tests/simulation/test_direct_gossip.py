@@ -7,7 +7,7 @@ import trio
 
 from dynamo_py.cluster import membership
 from dynamo_py.cluster.maps import versioned_map
-from dynamo_py.maintenance.neighbourhoods.witnesses import RosterWitnesses
+from dynamo_py.maintenance.neighbourhoods.sponsors import RosterSponsors
 from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.testing import Simulation, formation
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties, IndexChange, SetBucket
@@ -46,14 +46,14 @@ def test_progress_reaches_only_partners_until_its_node_fails(sim):
     sim.run(main)
 
 
-def test_partners_reveal_a_rollback_of_which_no_witness_knows(sim, monkeypatch):
-    rollbacks, testify = [], RosterWitnesses._testimony
+def test_partners_reveal_a_rollback_of_which_no_sponsor_knows(sim, monkeypatch):
+    rollbacks, testify = [], RosterSponsors._testimony
 
     async def record(self, *, discards):
         rollbacks.append(discards)
 
-    monkeypatch.setattr(RosterWitnesses, "on_rollback", record)
-    monkeypatch.setattr(RosterWitnesses, "_testimony", lambda *a: testify(*a)._replace(progress=0))
+    monkeypatch.setattr(RosterSponsors, "on_rollback", record)
+    monkeypatch.setattr(RosterSponsors, "_testimony", lambda *a: testify(*a)._replace(progress=0))
 
     async def main(sim):
         snapshot = sim.host(1).disk.snapshot()

@@ -233,13 +233,13 @@ async def test_a_directory_from_before_a_withdrawal_is_discarded(sim, at):
     await at.restart(k)
     await at.assert_stays_deleted()
     node = sim.nodes[k]
-    testimony = await node.background.neighbourhoods.witnesses.ask(node.view.region)
+    testimony = await node.background.neighbourhoods.sponsors.ask(node.view.region)
     assert not testimony.watermark, "the check with a new region would stop the node"
 
 
 @pytest.mark.long
 @simulated(nodes=24, partitions=32)
-async def test_a_rolled_back_node_waits_for_witnesses_although_a_majority_answers(sim, at):
+async def test_a_rolled_back_node_waits_for_sponsors_although_a_majority_answers(sim, at):
     await at.write()
     k = at.primaries[1]
     snapshot = sim.host(k).disk.snapshot()

@@ -4,9 +4,9 @@
     admissions   enters partitions, and withdraws from them
     local_data   finds the partitions of which this node has data
     removals     clears the listings of removed members
-    witnesses    asks the nodes that would know of a rollback
+    sponsors     asks the nodes that would know of a rollback
     sharing      exchanges rosters with other nodes
-    tally        counts sponsors and witnesses
+    tally        counts sponsors
 
 docs/design/neighbourhoods.md has the rules and their proof.
 """

@@ -17,7 +17,7 @@ from dynamo_py.maintenance.neighbourhoods.admissions import PartitionAdmissions
 from dynamo_py.maintenance.neighbourhoods.local_data import LocalData
 from dynamo_py.maintenance.neighbourhoods.removals import RemovalSettlement
 from dynamo_py.maintenance.neighbourhoods.sharing import RosterSharing
-from dynamo_py.maintenance.neighbourhoods.witnesses import RosterWitnesses
+from dynamo_py.maintenance.neighbourhoods.sponsors import RosterSponsors
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
@@ -80,7 +80,7 @@ class NeighbourhoodService:
         if view.members.has_neighbourhoods or stored.roster.listings:
             self._activate(0 if copies.watermarks.was_damaged else stored.admitted_at_start)
             self._publish()
-        self.witnesses = RosterWitnesses(
+        self.sponsors = RosterSponsors(
             stored,
             self._sharing,
             self._view,
@@ -113,7 +113,7 @@ class NeighbourhoodService:
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._stop_if_outdated)
             await confirmed.wait()
-            await self.witnesses.end_check()
+            await self.sponsors.end_check()
             start, supervise = self._nursery.start_soon, supervisor.supervise
             start(supervise, "neighbourhood switch", self._switch_when_due)
             await self._activated.wait()

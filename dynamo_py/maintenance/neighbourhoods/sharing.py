@@ -35,7 +35,7 @@ SPREAD_S = 0.25
 RETRY_S = 2.0
 """Pause before a partner that has not answered is asked again."""
 FAILED_S = 0.02
-"""Pause before the next search for sponsors or witnesses, for each node that has not answered."""
+"""Pause before the next search for sponsors, for each node that has not answered."""
 STRIDE = 4
 """Factor between the distances of a node's partners."""
 BASES = 6

@@ -1,4 +1,4 @@
-"""Counts the sponsors or witnesses of many partitions at once. Does no I/O."""
+"""Counts the sponsors of many partitions at once. Does no I/O."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from dynamo_py.wire.peer.roster import RosterShared
 
 SPONSORS = 3
 """Number of running, admitted nodes that have to answer. The proof needs one to keep its disk."""
-STARTING_WITNESSES = 5
+STARTING_SPONSORS = 5
 """Replaces `SPONSORS` among starting nodes, because a whole zone may have been rolled back."""
 LISTED_SUBSTITUTES = 7
-"""Number of listed nodes that have to answer if too few sponsors or witnesses are running."""
+"""Number of listed nodes that have to answer if too few sponsors are running."""
 
 
 def covered(masks: Iterable[Mask], times: int) -> Mask:
@@ -91,8 +91,8 @@ class SponsorTally:
         """Return the partitions to which no node is admitted."""
         return self._exhausted(others) & ~covered(self._admitted(counts_starting=True), 1)
 
-    def witnessed(self, others: set[bytes], *, trusts_starting: bool) -> Mask:
+    def informed(self, others: set[bytes], *, trusts_starting: bool) -> Mask:
         """Return the partitions of whose collections the replies must know."""
         admitted = self._admitted(counts_starting=trusts_starting)
-        by_starting = covered(admitted, min(STARTING_WITNESSES, self._half))
+        by_starting = covered(admitted, min(STARTING_SPONSORS, self._half))
         return self._vouched_for(others) | by_starting | self._exhausted(others)

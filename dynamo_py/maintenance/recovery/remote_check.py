@@ -29,7 +29,7 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import Damaged, DynamoError, WrongState
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.progress import OwnProgress
-from dynamo_py.maintenance.recovery.testimony import Witnesses
+from dynamo_py.maintenance.recovery.testimony import Sponsors
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits, commit
 from dynamo_py.runtime.lifetimes import for_each
@@ -83,9 +83,9 @@ class RemoteCheck:
         progress: OwnProgress,
         peers: PeerAsking,
         view: Callable[[], ClusterView],
-        witnesses: Witnesses,
+        sponsors: Sponsors,
     ) -> None:
-        self._witnesses = witnesses
+        self._sponsors = sponsors
         self._store = progress.store
         self._progress = progress
         self._peers = peers
@@ -102,14 +102,14 @@ class RemoteCheck:
         """Whether this node has started with records, and no other region has checked them."""
         return self._state.progress is not None and not self.passed.is_set()
 
-    async def prepare(self, neighbours: Iterable[bytes]) -> None:
+    async def prepare(self, local_peers: Iterable[bytes]) -> None:
         """Store the progress to check, before any record is accepted. Raises `StorageError`.
 
-        ``neighbours`` are the nodes of this region that have answered this node since its start.
+        ``local_peers`` are the nodes of this region that have answered this node since its start.
         """
         has_remotes = bool(self._view().remote)
         if self._store.is_empty(Space.RECORDS) and self._store.is_empty(Space.HINTS):
-            suspects = frozenset(neighbours if has_remotes else ())
+            suspects = frozenset(local_peers if has_remotes else ())
             self._state = replace(self._state, progress=None, suspects=suspects)
         if has_remotes or self._stored:
             await self._save(self._state)
@@ -119,7 +119,7 @@ class RemoteCheck:
         for attempt in count():
             view = self._view()
             if self._state.progress is None:
-                await self._ask_neighbours(view)
+                await self._ask_local_peers(view)
             with suppress(DynamoError):
                 await self._save(self._state)
             watermark, opened = await self._ask(view), self._state.progress
@@ -155,7 +155,7 @@ class RemoteCheck:
         await self._save(None)
         self.passed.granted.set()
 
-    async def _ask_neighbours(self, view: ClusterView) -> None:
+    async def _ask_local_peers(self, view: ClusterView) -> None:
         """Update the suspects. A node rejects `GetDelivered` for as long as it `may_be_old`."""
         suspects = view.local_nodes.keys() & self._state.suspects
 
@@ -178,7 +178,7 @@ class RemoteCheck:
             with suppress(DynamoError):
                 reply = await ask(self._peers, view, node, AskWatermark(view.me), wait_s=ASK_S)
                 # A directory from before the switch has to learn of it first.
-                if self._witnesses.are_needed or not reply.has_neighbourhoods:
+                if self._sponsors.are_needed or not reply.has_neighbourhoods:
                     answers[node] = reply.sequence
 
         def has_answered(region: str) -> bool:
@@ -188,8 +188,8 @@ class RemoteCheck:
         await for_each(sorted(view.up - view.local_up), ask_node, at_once=len(view.up))
         answered = set(filter(has_answered, view.remote))
         highest = max(answers.values(), default=0)
-        for region in sorted(answered) if self._witnesses.are_needed else ():
-            testimony = await self._witnesses.ask(region)
+        for region in sorted(answered) if self._sponsors.are_needed else ():
+            testimony = await self._sponsors.ask(region)
             highest = max(highest, testimony.watermark)
             if testimony.awaited:
                 answered.remove(region)

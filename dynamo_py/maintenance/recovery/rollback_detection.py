@@ -28,9 +28,9 @@ all local peers are bootstrapping, they may have lost their watermarks along wit
 are about to copy this directory. The node then waits briefly for the other regions before step 3.
 It also waits if step 2 has found a rollback, because it can no longer discard its data later.
 
-In a cluster with neighbourhoods, only the *witnesses* of this node's partitions know of its
+In a cluster with neighbourhoods, only the *sponsors* of this node's partitions know of its
 collections, and only its gossip partners receive each report. Both are asked first. If a majority
-is up, and partners and running witnesses know of no rollback, the other members are not asked.
+is up, and partners and running sponsors know of no rollback, the other members are not asked.
 
 Progress is reported at most once a second, so a rollback of only the last few seconds before the
 process ended may go undetected.
@@ -51,7 +51,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.refill import overlap_every_majority, remote_sources
 from dynamo_py.maintenance.recovery.remote_check import RemoteCheck
-from dynamo_py.maintenance.recovery.testimony import Testimony, Witnesses
+from dynamo_py.maintenance.recovery.testimony import Sponsors, Testimony
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
@@ -70,8 +70,8 @@ IN_FLIGHT_MAX = 128
 """Number of unanswered requests at which no further member is asked."""
 RETRY_S = 0.2
 """Pause before a member that has not answered is asked again."""
-WITNESSES_RETRY_S = 1.0
-"""Pause before the witnesses are asked again."""
+SPONSORS_RETRY_S = 1.0
+"""Pause before the sponsors are asked again."""
 STRAGGLERS_S = 3.0
 """How long to wait for the remaining members that are up, after a majority has answered."""
 REMOTE_S = 3.0
@@ -90,7 +90,7 @@ class RollbackDetection:
         membership: Membership,
         peers: Peers,
         *,
-        witnesses: Witnesses,
+        sponsors: Sponsors,
         restart_bootstrap: Callable[[], None],
         follow_clocks: Callable[[], Awaitable[None]],
         discard: Callable[[Collection[int]], Awaitable[int]],
@@ -105,7 +105,7 @@ class RollbackDetection:
         self._progress = progress
         self._in_sync_replicas = in_sync_replicas
         self._membership = membership
-        self._peers, self._witnesses = peers, witnesses
+        self._peers, self._sponsors = peers, sponsors
         self._restart_bootstrap = restart_bootstrap
         self._follow_clocks = follow_clocks
         self._discard = discard
@@ -124,7 +124,7 @@ class RollbackDetection:
         self._reported: int | None = None
         self._remote_watermark = 0
         self._was_blank = not in_sync_replicas.held()
-        self.remote_check = RemoteCheck(progress, peers, lambda: membership.view, witnesses)
+        self.remote_check = RemoteCheck(progress, peers, lambda: membership.view, sponsors)
         # If the last start did not finish its check, the check is needed even if the other members
         # have disappeared since.
         if len(self._view.nodes) > 1 or progress.is_unconfirmed:
@@ -139,7 +139,7 @@ class RollbackDetection:
         self.confirmed.set()
         while True:
             self.report()
-            reporters = 1 if self._witnesses.are_needed else len(self._view.nodes)
+            reporters = 1 if self._sponsors.are_needed else len(self._view.nodes)
             await trio.sleep(max(REPORT_S, reporters / REPORTS_PER_S_MAX))
 
     def report(self) -> None:
@@ -156,7 +156,7 @@ class RollbackDetection:
         return self._membership.view
 
     @property
-    def _neighbours(self) -> list[NodeView]:
+    def _local_peers(self) -> list[NodeView]:
         """The other members of this region that are up."""
         local = self._view.local_nodes
         return [seen for seen in self._view.others_up if seen.node in local]
@@ -189,19 +189,19 @@ class RollbackDetection:
         return self._is_too_old or may_refill
 
     async def _ask_until_known(self) -> None:
-        if self._witnesses.are_needed and await self._is_cleared_by_witnesses():
+        if self._sponsors.are_needed and await self._is_cleared_by_sponsors():
             return
         await self._ask_members()
-        if self._witnesses.are_needed:  # A member's reply may have brought that news.
-            await self._wait_for_witnesses()
+        if self._sponsors.are_needed:  # A member's reply may have brought that news.
+            await self._wait_for_sponsors()
             await self._ask_majority()
 
-    async def _is_cleared_by_witnesses(self) -> bool:
-        """Return whether running witnesses know of no rollback, so that no others are needed."""
+    async def _is_cleared_by_sponsors(self) -> bool:
+        """Return whether running sponsors know of no rollback, so that no others are needed."""
         while 2 * len(self._view.local_up) <= len(self._view.local_nodes):
             await self._membership.changed.wait()
         have_partners_answered = await self._ask_partners()
-        testimony = await self._ask_witnesses()
+        testimony = await self._ask_sponsors()
         is_current = max(self._sequences.values()) <= self._progress.opened
         is_conclusive = have_partners_answered and testimony.is_conclusive
         return is_conclusive and is_current and not self._was_blank
@@ -216,27 +216,27 @@ class RollbackDetection:
         running = sum(isinstance(each, Progress) and not each.is_starting for each in answers)
         return 2 * running > len(answers)
 
-    async def _ask_witnesses(self) -> Testimony:
+    async def _ask_sponsors(self) -> Testimony:
         self._progress.mark_unconfirmed()
-        testimony = await self._witnesses.ask(self._view.region, self._highest(Progress))
+        testimony = await self._sponsors.ask(self._view.region, self._highest(Progress))
         for kind, sequence in ((Watermark, testimony.watermark), (Progress, testimony.progress)):
             self._sequences[kind] = max(self._sequences[kind], sequence)
         return testimony
 
-    async def _wait_for_witnesses(self) -> None:
+    async def _wait_for_sponsors(self) -> None:
         reported: list[str] = []
-        while awaited := (await self._ask_witnesses()).awaited:
+        while awaited := (await self._ask_sponsors()).awaited:
             down = sorted(self._view.name_of(node) for node in awaited if node not in self._view.up)
             if down and down != reported:
                 reported = down
                 log.warning("too few neighbours are up to rule out a rollback", nodes=down)
-            await trio.sleep(WITNESSES_RETRY_S)
+            await trio.sleep(SPONSORS_RETRY_S)
 
     async def _ask_members(self) -> None:
         await self._ask_majority()
         # During a network split, this node's last report may have reached only a minority.
         with trio.move_on_after(STRAGGLERS_S):
-            while any(self._may_answer(seen.node) for seen in self._neighbours):
+            while any(self._may_answer(seen.node) for seen in self._local_peers):
                 await self._ask()
         if self._view.remote and not self._was_blank and self._may_lack_watermark():
             with trio.move_on_after(REMOTE_S):
@@ -265,7 +265,7 @@ class RollbackDetection:
         self._progress.mark_unconfirmed()  # Retry, in case storing the mark failed earlier.
         self._answered = trio.Event()
         view = self._view
-        members = [seen for seen in self._neighbours if only is None or seen.node in only]
+        members = [seen for seen in self._local_peers if only is None or seen.node in only]
         # Silent members go last, so that they cannot keep the other members from being asked.
         for seen in sorted(members, key=lambda seen: self._tries[seen.node]):
             if len(self._asked) >= IN_FLIGHT_MAX:
@@ -298,7 +298,7 @@ class RollbackDetection:
         if (
             isinstance(reply, Watermark)
             and reply.has_neighbourhoods
-            and not self._witnesses.are_needed
+            and not self._sponsors.are_needed
         ):
             self._membership.state.merge((), (), has_neighbourhoods=True)
         if isinstance(reply, Progress | Watermark | Table):
@@ -366,7 +366,7 @@ class RollbackDetection:
                 found=found,
                 recorded=recorded,
             )
-            await self._witnesses.on_rollback(discards=self._is_too_old)
+            await self._sponsors.on_rollback(discards=self._is_too_old)
             self._restart_bootstrap()
         # The nodes of a new region start empty, and are filled without a refill.
         if recorded > found or (self._was_blank and self._view.regions.is_open(self._view.region)):
@@ -392,7 +392,7 @@ class RollbackDetection:
         """Add sources in another region to each partition that may have lost a local majority.
 
         Return the other partitions. The remaining minority may have missed acknowledged writes, so
-        copying it is not enough. A silent neighbour counts as lost, because it may return empty.
+        copying it is not enough. A silent primary counts as lost, because it may return empty.
         """
         replicas, others = self._in_sync_replicas, []
         for partition in partitions:

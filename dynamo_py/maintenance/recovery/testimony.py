@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 
 class Testimony(NamedTuple):
-    """The knowledge of one region's witnesses about this node."""
+    """The knowledge of one region's sponsors about this node."""
 
     watermark: int = 0
     progress: int = 0
@@ -17,7 +17,7 @@ class Testimony(NamedTuple):
     """Whether enough running nodes have answered that the other members need not be asked."""
 
 
-class Witnesses(Protocol):
+class Sponsors(Protocol):
     """The nodes that know of the collections in this node's partitions."""
 
     @property
@@ -26,9 +26,9 @@ class Witnesses(Protocol):
         ...
 
     async def ask(self, region: str, recorded: int = 0) -> Testimony:
-        """Ask the live witnesses in a region once. ``recorded`` is any progress reported so far."""
+        """Ask the live sponsors in a region once. ``recorded`` is any progress reported so far."""
         ...
 
     async def on_rollback(self, *, discards: bool) -> None:
-        """Stop acting as a witness for other nodes. Raises `StorageError`."""
+        """Stop acting as a sponsor for other nodes. Raises `StorageError`."""
         ...

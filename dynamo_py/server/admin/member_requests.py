@@ -127,9 +127,9 @@ class MemberRequests:
         `ALONE_AFTER_S`. With neighbourhoods, it may need more of them than a majority.
         """
         view = self._membership.view
-        may_lack_witnesses = view.members.has_neighbourhoods and view.local_nodes.keys() - view.up
+        may_lack_sponsors = view.members.has_neighbourhoods and view.local_nodes.keys() - view.up
         is_stuck = not self._is_majority_up(view.region) or (
-            may_lack_witnesses and _is_forced_removal(message)
+            may_lack_sponsors and _is_forced_removal(message)
         )
         if self._monotonic() - self._started_s < ALONE_AFTER_S or not is_stuck:
             raise not_serving_yet(view)

@@ -265,7 +265,7 @@ class AskProgress(Request[Progress], frozen=True):
     A starting node sends this to the members of its region, to detect whether its data directory
     has been rolled back. It serves no requests until a majority of them, including itself, has
     replied to both this message and `AskWatermark`. With neighbourhoods, it first asks its
-    witnesses (`ShareRoster`) and gossip partners, whose replies may be enough.
+    sponsors (`ShareRoster`) and gossip partners, whose replies may be enough.
     """
 
     node: NodeId

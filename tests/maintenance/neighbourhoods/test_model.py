@@ -184,13 +184,13 @@ class Model:
 
     def misses_rollback(self, world: World) -> bool:
         """Return whether `NEIGHBOUR` could start with its first directory, which had the value."""
-        witnesses = set(NODES) if self.bug == "any witness" else world.admitted
+        sponsors = set(NODES) if self.bug == "any sponsor" else world.admitted
         counts_withdrawals = self.bug != "a withdrawal is no watermark"
         return any(
             not (
                 node in world.watermarks or (counts_withdrawals and world.rosters[node][NEIGHBOUR])
             )
-            for node in witnesses - {NEIGHBOUR}
+            for node in sponsors - {NEIGHBOUR}
         )
 
     def is_unsafe(self, world: World) -> bool:
@@ -241,7 +241,7 @@ def test_no_longer_order_of_steps_resurrects_a_value():
         ("rosters are not confirmed", 1, 1),
         ("watermarks are not inherited", 1, 0),
         ("a withdrawal is no watermark", 1, 0),
-        ("any witness", 0, 0),
+        ("any sponsor", 0, 0),
         ("a removed node is ignored", 1, 0),
         ("a removal is settled early", 1, 0),
     ],

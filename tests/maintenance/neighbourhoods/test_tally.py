@@ -38,5 +38,5 @@ def test_the_answers_that_are_enough(members, may_enter, may_start, may_start_af
                 True, roster.delta([]), admitted, is_starting, [], 0, 0
             )
     assert tally.sponsored(others) == may_enter
-    assert tally.witnessed(others, trusts_starting=True) == may_start
-    assert tally.witnessed(others, trusts_starting=False) == may_start_after_rollback
+    assert tally.informed(others, trusts_starting=True) == may_start
+    assert tally.informed(others, trusts_starting=False) == may_start_after_rollback

@@ -34,7 +34,7 @@ RECORDED = 10_000
 DISCARDED = 7
 
 
-class NoWitnesses:
+class NoSponsors:
     are_needed = False
 
     async def on_rollback(self, *, discards: bool) -> None:
@@ -140,7 +140,7 @@ def start(make_home, nursery, autojump_clock):
             in_sync_replicas,
             cast(Any, members),
             cast(Any, members),
-            witnesses=NoWitnesses(),
+            sponsors=NoSponsors(),
             restart_bootstrap=restart_bootstrap,
             follow_clocks=trio.lowlevel.checkpoint,
             discard=discard,
@@ -179,7 +179,7 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
         before.in_sync_replicas,
         before.members,
         before.members,
-        witnesses=NoWitnesses(),
+        sponsors=NoSponsors(),
         restart_bootstrap=lambda: None,
         follow_clocks=trio.lowlevel.checkpoint,
         discard=before.rollback_detection._discard,
@@ -355,7 +355,7 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
         found.in_sync_replicas,
         cast(Any, found.members),
         cast(Any, found.members),
-        witnesses=NoWitnesses(),
+        sponsors=NoSponsors(),
         restart_bootstrap=lambda: found.begun.append(True),
         follow_clocks=trio.lowlevel.checkpoint,
         discard=found.rollback_detection._discard,

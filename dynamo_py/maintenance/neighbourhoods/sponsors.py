@@ -1,7 +1,7 @@
 """Asks the nodes that would know if this node's directory is older than a collection.
 
 Only the participants of a collection store its watermarks, and pass them on to the nodes that they
-sponsor. So the *witnesses* of a partition are the nodes that are admitted to it.
+sponsor. So a starting node asks the *sponsors* of its partitions, the nodes that are admitted.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.ring import NEIGHBOURS_MIN
 
 
-class RosterWitnesses:
-    """Implements `dynamo_py.maintenance.recovery.testimony.Witnesses` with the roster."""
+class RosterSponsors:
+    """Implements `dynamo_py.maintenance.recovery.testimony.Sponsors` with the roster."""
 
     def __init__(
         self,
@@ -45,14 +45,14 @@ class RosterWitnesses:
 
     @property
     def are_needed(self) -> bool:
-        """See `Witnesses.are_needed`."""
+        """See `Sponsors.are_needed`."""
         return self._stored.gate.is_active
 
     def _partitions(self) -> Mask:
         return self._at_start | (self._stored.listed if self._stored.has_listing else 0)
 
     async def ask(self, region: str, recorded: int = 0) -> Testimony:
-        """See `Witnesses.ask`."""
+        """See `Sponsors.ask`."""
         while True:
             nodes = self._view().nodes_in(region)
             tally = SponsorTally(self._stored.roster, self._partitions(), len(nodes))
@@ -70,11 +70,11 @@ class RosterWitnesses:
         progress = max((reply.progress for reply in replies), default=0)
         # If this node was rolled back, the other starting nodes probably were too.
         is_suspect = not self._is_empty and watermark <= self._opened < max(progress, recorded)
-        witnessed = tally.witnessed(others, trusts_starting=not is_suspect)
+        informed = tally.informed(others, trusts_starting=not is_suspect)
         return Testimony(
             watermark,
             progress,
-            sorted(tally.silent(others, tally.partitions & ~witnessed)),
+            sorted(tally.silent(others, tally.partitions & ~informed)),
             self._had_listing
             and len(nodes) > NEIGHBOURS_MIN
             and tally.confirmed == tally.partitions,
@@ -87,7 +87,7 @@ class RosterWitnesses:
             await self._stored.keep_data(self._opened)
 
     async def on_rollback(self, *, discards: bool) -> None:
-        """See `Witnesses.on_rollback`."""
+        """See `Sponsors.on_rollback`."""
         self._is_empty |= discards
         if self.are_needed:
             await self._stored.forfeit()
