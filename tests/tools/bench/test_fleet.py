@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 import trio
 
-from bench.fleet import rows
+from bench.fleet import rows, strong
 from bench.fleet.__main__ import measure, table
 from bench.fleet.meters import Interval, TrafficMeter, WorkClock, cost_above
 from dynamo_py.wire.frames import REPLY, encode_frame
@@ -42,6 +42,7 @@ def test_the_cost_at_rest_is_subtracted():
 def test_every_row_is_measured(monkeypatch):
     monkeypatch.setattr(rows, "REQUESTS", 5)
     monkeypatch.setattr(rows, "JOIN_REQUESTS_PER_S", 10)
+    monkeypatch.setattr(strong, "SAMPLES", 2)
     measured = measure(4, 16, rows.ROWS, 1, print)
     assert all(measured[name].cost.bytes for name in rows.ROWS)
     assert "| `join`: failed requests | 0 |" in table({4: measured})

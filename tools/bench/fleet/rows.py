@@ -9,6 +9,7 @@ from statistics import mean
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from bench.fleet.meters import (
     Interval,
@@ -18,6 +19,7 @@ from bench.fleet.meters import (
     WorkClock,
     cost_above,
 )
+from bench.fleet.strong import StrongWork
 from dyn_cli.framework.failures import Failed
 from dynamo_py import Context
 from dynamo_py.errors import DynamoError
@@ -37,6 +39,8 @@ POLL_S = 0.5
 BUSY_S = 3
 AFTERMATH_S = 2.0
 """Time for which the gossip about a finished change is still counted."""
+CLEAN_UP_S = 4.0
+"""Time for which the purging after strong operations is counted."""
 STALLED_S = 7.0
 """Time without any purge after which the remaining partitions count as blocked."""
 
@@ -201,14 +205,20 @@ class Fleet:
         }
         return FleetRow(cost_above(self._rest, work, 1), figures)
 
+    async def strong(self) -> FleetRow:
+        """The mean of strong gets, puts, locks and transactions, with their clean-up."""
+        return await self._strong("healthy")
+
+    async def degraded(self) -> FleetRow:
+        """Like `strong`, with 1 % of the nodes down, and at least one."""
+        await self._lose_nodes()
+        return await self._strong("degraded")
+
     async def down(self) -> FleetRow:
         """One of many deletes with 1 % of the nodes down, and at least one."""
-        keys, hosts = self._key_per_partition(), self._sim.hosts
+        keys = self._key_per_partition()
         await self._fill(keys)
-        lost = self._random.sample(hosts, max(1, len(hosts) // 100))
-        for host in lost:
-            host.crash(silently=True)
-        await self._until(self._sim.is_converged, "failure detection")
+        lost = await self._lose_nodes()
         with self._meter.measuring() as work:
             await self._bucket.delete_many(keys, timeout=TIMEOUT_S)
             left, purged_s = len(keys), self._sim.now
@@ -217,7 +227,7 @@ class Fleet:
                 with self._meter.unmeasured():
                     if (stored := self._stored(keys)) < left:
                         left, purged_s = stored, self._sim.now
-        figures = {"nodes": len(lost), "partitions purging, %": 100 * (1 - left / len(keys))}
+        figures = {"nodes": lost, "partitions purging, %": 100 * (1 - left / len(keys))}
         return FleetRow(cost_above(self._rest, work, len(keys)), figures)
 
     # --- shared steps ---------------------------------------------------------------------------
@@ -230,6 +240,27 @@ class Fleet:
                 for _ in range(times):
                     await call()
         return FleetRow(cost_above(self._rest, work, times))
+
+    async def _lose_nodes(self) -> int:
+        """Cut the power of some nodes unless an earlier row has, and return their number."""
+        hosts = self._sim.hosts
+        if len(self._sim.nodes) == len(hosts):
+            for host in self._random.sample(hosts, max(1, len(hosts) // 100)):
+                host.crash(silently=True)
+            await self._until(self._sim.is_converged, "failure detection")
+        return len(hosts) - len(self._sim.nodes)
+
+    async def _strong(self, name: str) -> FleetRow:
+        # A cluster's first transaction changes the cluster state once, which `bucket` measures.
+        for state in (node.membership.state for node in self._sim.nodes.values()):
+            state.merge_table(replace(state.message(), entries=[], has_transactions=True))
+        await trio.sleep(POLL_S)
+        await self._calm()
+        operations = StrongWork(self._sim, name, VALUE)
+        with self._meter.measuring() as work:
+            figures = await operations.run(work, self._rest.bytes)
+            await trio.sleep(CLEAN_UP_S)
+        return FleetRow(cost_above(self._rest, work, operations.calls), figures)
 
     async def _fill(self, keys: Sequence[str]) -> None:
         await self._bucket.overwrite_many(dict.fromkeys(keys, VALUE), timeout=TIMEOUT_S)
@@ -328,7 +359,8 @@ ROWS: dict[str, Callable[[Fleet], Awaitable[FleetRow]]] = {
     row.__name__: row
     for row in (
         *(Fleet.rest, Fleet.get, Fleet.delete, Fleet.put, Fleet.busy, Fleet.count, Fleet.find),
-        *(Fleet.feed, Fleet.status, Fleet.bucket, Fleet.restart, Fleet.join, Fleet.down),
+        *(Fleet.feed, Fleet.status, Fleet.bucket, Fleet.restart, Fleet.join),
+        *(Fleet.strong, Fleet.down, Fleet.degraded),
     )
 }
 """The rows in the order of measuring. The last ones leave the cluster changed."""
