@@ -37,7 +37,7 @@ from dynamo_py.coordinator.scan import confirm_proposals
 from dynamo_py.coordinator.strong_expiry import decide_expiries
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, cursor_expired
 from dynamo_py.feed.listing import LISTED_PARTITIONS_MAX
-from dynamo_py.feed.rounds import Rounds
+from dynamo_py.feed.rounds import LateReplies, Rounds
 from dynamo_py.feed.states import read_states
 from dynamo_py.feed.sweep import (
     LogState,
@@ -57,7 +57,7 @@ from dynamo_py.replica.change_log.rows import is_within
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.loop.turnstile import Turnstile
 from dynamo_py.storage.engine import KeyAddress
-from dynamo_py.wire.bitmaps import bitmap_of, in_at_least, members_of
+from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, members_of
 from dynamo_py.wire.client.changes import (
     PAGE_BYTES_MAX,
     PAGE_KEYS_MAX,
@@ -148,10 +148,12 @@ class FeedCoordinator:
         self._peers = peers
         self._coordinator = coordinator
         self._turnstile = Turnstile()
+        self._late = LateReplies()
 
     async def end_of_sweep(self, prefix: bytes, deadline: float) -> SweepEnd:
         """Return an end for the sweeps of ``prefix``, and of longer prefixes, that start now."""
         rounds = self._rounds(deadline)
+        self._allow_deferring(rounds, prefix, FeedPosition())
         until = await _latest_time(rounds, partitions_with(rounds.view, prefix))
         return SweepEnd(until, rounds.view, frozenset(rounds.silent))
 
@@ -193,12 +195,21 @@ class FeedCoordinator:
         check_members("change feeds", view, LEVEL_WITH_CHANGES)
         return Rounds(self._peers, view, partial(self._coordinator.left_s, deadline))
 
+    def _allow_deferring(self, rounds: Rounds, prefix: bytes, position: FeedPosition) -> None:
+        if len(partitions_with(rounds.view, prefix)) > 1:
+            deferred = (decode_bitmap(each) for _, each in position.backlog.partitions)
+            rounds.allow_deferring(self._late, in_at_least(1, deferred))
+
     async def _read(
         self, asked: ReadChanges, deadline: float, end: SweepEnd | None, wanted: tuple[bytes, ...]
     ) -> ChangePage:
         tries_left = STARTS_MAX
         while True:
-            reader = _PageReader(asked, self._rounds(deadline), self._coordinator, deadline)
+            rounds = self._rounds(deadline)
+            # A backup, and a feed that starts now, are of no use without all partitions.
+            if not asked.for_backup and (asked.position.since or not asked.skips_existing):
+                self._allow_deferring(rounds, asked.prefix, asked.position)
+            reader = _PageReader(asked, rounds, self._coordinator, deadline)
             try:
                 return await reader.read(end, wanted)
             except PlacementChanged:
@@ -445,8 +456,10 @@ class _PageReader:
             return False
         late = (node for node, log in logs.items() if log is LogState.LATE)
         since = max((self._needed_from(partition, node) for node in late), default=0)
+        # Some member is always down, and must not keep every expired cursor waiting.
+        awaited = self._view.holders(partition) if counts_silent else ()
         return any(
-            counts_silent if starts is None else starts.get(partition, math.inf) <= since
+            node in awaited if starts is None else starts.get(partition, math.inf) <= since
             for node, starts in self._former_starts.items()
             if node not in logs
         )

@@ -1,4 +1,9 @@
-"""Sends one request to each of several nodes, and waits for a majority of each partition."""
+"""Sends one request to each of several nodes, and waits for a majority of each partition.
+
+If a primary is down, its partitions need both other primaries. One slow node would then hold up all
+partitions, so a sweep may give up on it, and defer those partitions (`Rounds.allow_deferring`). The
+next sweep waits for that node, unless the node seems to hang (`LateReplies`).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import Damaged, DynamoError, with_final_outcome
 from dynamo_py.runtime.loop.signal import Signal
-from dynamo_py.wire.bitmaps import add_vote
+from dynamo_py.wire.bitmaps import add_vote, in_at_least
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import OtherPlacement
 
@@ -26,6 +31,29 @@ ROUND_SHARE = 0.5
 M = TypeVar("M", bound=Message)
 
 
+class LateReplies:
+    """Tracks whether the replies that rounds have given up on arrived in the end.
+
+    Each kind of reply counts separately, because a node with a hung disk still reports its clock.
+    """
+
+    def __init__(self) -> None:
+        self._has_arrived: dict[tuple[bytes, type[Message]], bool] = {}
+
+    def give_up(self, node: bytes, kind: type[Message]) -> None:
+        """Record that a round has ended without this reply."""
+        self._has_arrived.setdefault((node, kind), False)
+
+    def record(self, node: bytes, kind: type[Message], *, has_arrived: bool) -> None:
+        """Record the outcome of a request, whether or not its round has ended."""
+        if (node, kind) in self._has_arrived:
+            self._has_arrived[node, kind] = has_arrived
+
+    def is_worth_waiting(self, node: bytes, kind: type[Message]) -> bool:
+        """Return False if the node has not sent such a reply since it failed to."""
+        return self._has_arrived.get((node, kind), True)
+
+
 class Rounds:
     """The rounds of requests for one page. A node that fails one round is not asked again."""
 
@@ -35,6 +63,24 @@ class Rounds:
         self._left_s = left_s
         self.silent: set[bytes] = set()
         """The nodes that were needed, but are down or have not answered."""
+        self._late = LateReplies()
+        self._deferrable = self._deferred = 0
+
+    def allow_deferring(self, late: LateReplies, deferred: int) -> None:
+        """Wait only briefly for the partitions that have a primary that is down.
+
+        ``deferred`` is a bitmap of the partitions that the previous sweep has already deferred.
+        """
+        view, bitmaps = self.view, self.view.placement.bitmaps
+        # In a smaller cluster, any two nodes share a large part of the partitions.
+        if len(bitmaps) > 2 * view.ring.replicas_in_force:
+            self._deferrable = in_at_least(1, (bitmaps[node] for node in bitmaps.keys() - view.up))
+            self._late, self._deferred = late, deferred
+
+    def _awaited(self, node: bytes, kind: type[Message]) -> int:
+        """Return the partitions for whose majority a round waits for ``node``."""
+        overdue = self._deferred if self._late.is_worth_waiting(node, kind) else 0
+        return self.view.placement.bitmaps.get(node, 0) & (overdue | ~self._deferrable)
 
     def fork(self) -> Rounds:
         """Return rounds that skip the silent nodes, but whose own failures do not count here."""
@@ -57,6 +103,7 @@ class Rounds:
             add_vote(votes, bitmaps[node])
 
         def on_reply(node: bytes, reply: Message | DynamoError) -> None:
+            self._late.record(node, kind, has_arrived=isinstance(reply, kind))
             if node in pending:
                 pending.remove(node)
                 replies[node] = reply
@@ -70,13 +117,14 @@ class Rounds:
             answer = partial(on_reply, node)
             self._peers.ask(view, node, requests[node], wait_s=wait_s, on_reply=answer)
         with trio.move_on_after(wait_s):
-            while any(bitmaps.get(node, 0) & ~votes[-1] for node in pending):
+            while any(self._awaited(node, kind) & ~votes[-1] for node in pending):
                 await changed.wait()
             with trio.move_on_after(STRAGGLER_S):
                 while pending:
                     await changed.wait()
         self.silent |= pending
-        pending.clear()
+        while pending:
+            self._late.give_up(pending.pop(), kind)
         if any(isinstance(reply, OtherPlacement) for reply in replies.values()):
             raise PlacementChanged(outcome="not_applied")
         for reply in replies.values():
