@@ -183,8 +183,11 @@ class Membership:
         seeds: tuple[str, ...],
         remembered: Mapping[bytes, str] | None,
         config: gossip.GossipConfig | None = None,
+        levels: Mapping[bytes, int] | None = None,
     ) -> None:
-        """``remembered`` holds the last known peer addresses, for members that are not up."""
+        """``remembered`` and ``levels`` hold the members' last known peer addresses and levels."""
+        self._last_levels = dict(levels or {})
+        """The last level that each member has published, even if gossip has forgotten it."""
         self.state = state
         self._links = links
         self._wall_ms, self._monotonic = environment.clock.wall_ms, environment.clock.monotonic
@@ -686,6 +689,9 @@ class Membership:
             case gossip.MemberChanged(before, after):
                 if after is not None:
                     self._log_change(before, after)
+                elif before is not None and (address := self.view.address_of(before.node)):
+                    # The member may still return with an empty disk, and is known by its address.
+                    self._remembered = {**self._remembered, before.node: address}
                 self._is_view_outdated = True
 
     def _log_change(self, before: gossip.Member | None, after: gossip.Member) -> None:
@@ -728,6 +734,8 @@ class Membership:
             else:
                 addresses = ADDRESSES.of(member)
                 liveness = DOWN if member is None else _STATES[member.state]
+                if addresses.level != UNKNOWN_LEVEL:
+                    self._last_levels[entry.node] = addresses.level
             peer = addresses.peer or (remembered if member is None else member.address)
             if moved and entry.node != self._me:
                 # A member may have moved to this member's address, which is then no longer valid.
@@ -765,6 +773,7 @@ class Membership:
             state.region,
             state.remote,
             self._roster,
+            self._last_levels,
         )
 
     def _level_of(self, addresses: Addresses) -> int:

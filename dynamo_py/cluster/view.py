@@ -239,10 +239,12 @@ class ClusterView:
     remote: Mapping[str, Placement] = field(default_factory=dict)
     """The placement in each other region, by region id."""
     roster: RosterSnapshot = NO_ROSTER
+    last_levels: Mapping[bytes, int] = field(default_factory=dict, compare=False)
+    """The last known protocol level of each member, which gossip may have forgotten."""
     _holders: dict[int | None, frozenset[bytes]] = field(
         default_factory=dict, init=False, compare=False, repr=False
     )
-    """A cache of `holders`. The nodes without a listing are stored under None."""
+    """A cache of `holders`. None has the nodes that count everywhere for lack of a listing."""
     _gateways: dict[tuple[str, int], list[bytes]] = field(
         default_factory=dict, init=False, compare=False, repr=False
     )
@@ -366,7 +368,14 @@ class ClusterView:
         """Return the names of the members whose protocol level is below ``level``."""
         if min(self._levels, default=level) >= level:
             return []
-        return sorted(member.name for member in self.nodes.values() if member.level < level)
+        below = (seen for seen in self.nodes.values() if seen.level < level)
+        return sorted(seen.name for seen in below if self._last_level(seen) < level)
+
+    def _last_level(self, seen: NodeView) -> int:
+        # An isolated node must not trust its memory, because the others may have been downgraded.
+        if seen.node in self.up or 2 * len(self.local_up) <= len(self.local_nodes):
+            return seen.level
+        return self.last_levels.get(seen.node, seen.level)
 
     def check_level(
         self, level: int, what: str, remembered: Mapping[bytes, int] | None = None
@@ -383,7 +392,7 @@ class ClusterView:
         below = [
             (seen.name, (remembered or {}).get(node, seen.level) if seen.level < 0 else seen.level)
             for node, seen in self.nodes.items()
-            if seen.level < level
+            if max(seen.level, self._last_level(seen)) < level
         ]
         if older := sorted(name for name, its_level in below if its_level < level):
             is_known = self.level < level or any(0 <= its_level < level for _, its_level in below)
@@ -428,8 +437,8 @@ class ClusterView:
             return frozenset(self.nodes)
         cache = self._holders
         if None not in cache:
-            nodes = frozenset(entry.node for entry in self.members.entries)
-            cache[None] = nodes.difference(self.roster.listings)
+            entries = () if self.roster.is_complete else self.members.entries
+            cache[None] = frozenset(each.node for each in entries).difference(self.roster.listings)
         if partition not in cache:
             near = (at.neighbourhood(partition) for at in (self.placement, *self.remote.values()))
             listed = self.roster.nodes_listing(partition) | cache[None]
@@ -438,10 +447,16 @@ class ClusterView:
         return cache[partition]
 
     def unsettled_removals(self) -> list[bytes]:
-        """Return the removed nodes that the roster still lists for any partition."""
+        """Return the removed nodes whose listings still have to be cleared."""
         listings = self.roster.listings
         removed = (entry.node for entry in self.members.entries if entry.node not in self.nodes)
-        return [node for node in removed if node not in listings or listings[node].partitions]
+        return [
+            node
+            for node in removed
+            if (listing := listings.get(node)) is None
+            or listing.partitions
+            or not listing.has_switched
+        ]
 
     def _compute_route(self, partition: int) -> Route:
         primaries = self.preference_list(partition).primaries

@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import trio
 
+from dynamo_py.cluster.joining.joining import admit
 from dynamo_py.errors import WrongState
+from dynamo_py.gossip import GossipConfig
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.peer.membership import Join
+
+
+async def until(condition):
+    with trio.fail_after(90):
+        while not condition():  # noqa: ASYNC110
+            await trio.sleep(0.1)
 
 
 @pytest.mark.slow
@@ -28,3 +40,38 @@ def test_only_a_dead_member_that_shares_data_prevents_a_removal():
         assert {len(node.view.nodes) for node in sim.nodes.values()} == {29}
 
     Simulation(nodes=30, partitions=32, is_formed=True).run(main)
+
+
+@pytest.mark.slow
+def test_the_release_and_address_of_a_member_outlive_its_gossip_record(monkeypatch):
+    async def main(sim):
+        dead = sim.nodes[3].view.me
+        address = sim.nodes[1].view.address_of(dead)
+        sim.crash(3)
+        await until(lambda: all(node.view.nodes[dead].level < 0 for node in sim.nodes.values()))
+        await sim.store.admin.set_bucket("a", codec="json", index=["x.y"])
+        for k in (1, 2):
+            sim.crash(k)
+            sim.restart(k)
+        await sim.wait_converged()
+        await sim.store.admin.set_bucket("b", codec="json", index=["x.y"])
+        assert {node.view.address_of(dead) for node in sim.nodes.values()} == {address}
+
+    monkeypatch.setattr("dynamo_py.node.node.GossipConfig", partial(GossipConfig, forget_after_s=5))
+    Simulation(partitions=8).run(main)
+
+
+@pytest.mark.slow
+def test_a_node_that_fails_while_joining_blocks_no_other_neighbourhood():
+    async def main(sim):
+        seed, bucket = sim.nodes[1], sim.store.bucket("b")
+        join = Join(bytes(16), "lost", "", 1, "", is_staged=True)
+        await admit(seed.membership.state, seed.view, join, is_serving=True)
+        later = sim.add()
+        await until(lambda: later in sim.nodes and sim.nodes[later].is_ready)
+        await bucket.put("k", b"v")
+        await bucket.delete("k")
+        address = seed.view.partition_of(key := routing_key("b", "k")), key
+        await until(lambda: not any(node.replica.read(*address)[0] for node in sim.nodes.values()))
+
+    Simulation(nodes=13, partitions=16, is_formed=True, forget_after_s=1.0).run(main)

@@ -3,7 +3,7 @@
 A restarted node must be able to find the other members even if it has no seeds, which is the case
 for the founder. It also needs the address of a member that is down, in order to recognize that
 member if it loses its disk and asks to rejoin. The last known release of such a member decides
-whether the cluster may start to use transactions.
+which features the cluster may use.
 """
 
 from __future__ import annotations

@@ -98,6 +98,8 @@ class PartitionAdmissions:
         if not self._stored.has_listing:
             await self._list_first()
         while True:
+            if not self._stored.has_switched and self._are_others_listed():
+                await self._stored.relist(has_switched=True)
             self.entering, self.awaited = self._wanted() & ~self._gate.admitted, []
             if self.entering:
                 await self._enter(self.entering)
@@ -120,13 +122,21 @@ class PartitionAdmissions:
 
     async def _list_first(self) -> None:
         stored, roster, forfeits = self._stored, self._stored.roster, self._stored.forfeits
-        has_switched = any(roster.partitions_of(n) != roster.everything for n in self._view().nodes)
-        if has_switched and self.is_blank:
+        has_switched = self._view().roster.is_complete or self._are_others_listed()
+        has_shrunk = any(roster.partitions_of(n) != roster.everything for n in self._view().nodes)
+        if has_shrunk and self.is_blank:
             unwanted = roster.everything & ~self._wanted()
-            await stored.relist(removed=unwanted, withdrawn_at=self._data.progress())
+            await stored.relist(
+                removed=unwanted, withdrawn_at=self._data.progress(), has_switched=has_switched
+            )
         else:
-            await stored.relist()
+            await stored.relist(has_switched=has_switched)
         self._relisted_after = forfeits
+
+    def _are_others_listed(self) -> bool:
+        # A member without a listing may have joined through this node, and not know of the switch.
+        view = self._view()
+        return view.nodes.keys() - {view.me} <= self._stored.roster.listings.keys()
 
     async def _enter(self, partitions: Mask) -> None:
         stored, forfeits = self._stored, self._stored.forfeits
@@ -164,9 +174,7 @@ class PartitionAdmissions:
     def may_withdraw(self) -> bool:
         """Return whether this node may withdraw from its empty partitions."""
         is_first = self._stored.listed == self._stored.roster.everything
-        # A member without a listing may have joined through this node, and not know of the switch.
-        are_listed = self._view().nodes.keys() <= self._stored.roster.listings.keys()
-        return (are_listed or not is_first) and self._data.may_withdraw()
+        return (self._stored.has_switched or not is_first) and self._data.may_withdraw()
 
     async def _withdraw(self, unwanted: Mask) -> None:
         if not (unwanted and self.may_withdraw()):

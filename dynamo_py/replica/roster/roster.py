@@ -9,6 +9,7 @@ delta unusable, but never wrong.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 from itertools import islice, takewhile
 
 import mmh3
@@ -30,6 +31,15 @@ class RosterSnapshot:
         self.listings = listings
         self.digest = digest
         self._listing: dict[int, frozenset[bytes]] = {}
+
+    @cached_property
+    def is_complete(self) -> bool:
+        """Whether every member from before the switch has a listing.
+
+        A member without a listing has then joined with the flag, and is admitted nowhere.
+        """
+        listings = self.listings.values()
+        return any(e.partitions for e in listings) and all(e.has_switched for e in listings)
 
     def nodes_listing(self, partition: int) -> frozenset[bytes]:
         """Return the nodes that have a listing with ``partition``, including removed nodes."""
@@ -117,9 +127,10 @@ def _merged(held: RosterListing | None, other: RosterListing) -> RosterListing:
     if held is None:
         return other
     older, newer = sorted((held, other))
-    if older.withdrawn_at > newer.withdrawn_at:
-        return newer._replace(withdrawn_at=older.withdrawn_at)
-    return newer
+    return newer._replace(
+        withdrawn_at=max(older.withdrawn_at, newer.withdrawn_at),
+        has_switched=older.has_switched or newer.has_switched,
+    )
 
 
 def _digest_of(listing: RosterListing) -> int:

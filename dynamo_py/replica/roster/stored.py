@@ -72,6 +72,11 @@ class StoredRoster:
         return self._me in self.roster.listings
 
     @property
+    def has_switched(self) -> bool:
+        """See `RosterListing.has_switched`."""
+        return self.has_listing and self.roster.listings[self._me].has_switched
+
+    @property
     def listed(self) -> Mask:
         """The partitions that this node lists."""
         return self.roster.partitions_of(self._me)
@@ -102,20 +107,28 @@ class StoredRoster:
             self._is_outdated = True
             await self.forfeit()
 
-    async def relist(self, *, added: Mask = 0, removed: Mask = 0, withdrawn_at: int = 0) -> None:
+    async def relist(
+        self,
+        *,
+        added: Mask = 0,
+        removed: Mask = 0,
+        withdrawn_at: int = 0,
+        has_switched: bool = False,
+    ) -> None:
         """Write the next version of this node's listing."""
         async with self._lock:
             assert not removed & self.gate.admitted
             held = self.roster.listings.get(self._me)
             version = max(held.version + 1 if held else 1, self._wall_ms())
             partitions = encode_mask((self.listed | added) & ~removed)
-            listing = RosterListing(self._me, version, partitions, withdrawn_at)
+            listing = RosterListing(self._me, version, partitions, withdrawn_at, has_switched)
             await self._save(self.roster.news([listing]))
 
     async def clear(self, removed: Iterable[bytes]) -> None:
         """Give removed nodes an empty listing, for good."""
         async with self._lock:
-            await self._save(self.roster.news(RosterListing(n, _FINAL, b"", 0) for n in removed))
+            empty = (RosterListing(node, _FINAL, b"", 0, has_switched=True) for node in removed)
+            await self._save(self.roster.news(empty))
 
     async def admit(self, partitions: Mask, forfeits: int) -> None:
         """Open the gate, unless `forfeits` has changed since the sponsors were asked."""

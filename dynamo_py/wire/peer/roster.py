@@ -24,6 +24,8 @@ class RosterListing(NamedTuple):
     """The partitions of which the member may have records."""
     withdrawn_at: Counter
     """The progress of the member's store at its last withdrawal. A merge keeps the maximum."""
+    has_switched: bool = False
+    """Whether the roster has a listing of each node that this member knew before the switch."""
 
 
 class RosterDelta(NamedTuple):

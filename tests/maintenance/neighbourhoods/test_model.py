@@ -3,11 +3,15 @@
 Node 0 is the primary and the collector. The other nodes enter and withdraw at any time, which
 covers every ring that they could believe in. A listing is a version, and even versions list the
 partition. The delete covers the value wherever it was written, as a client's context would.
+
+The outsider's first version also stands for no listing in a complete roster. A second model checks
+that such a node has never been a member without the flag.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import product
 from typing import NamedTuple
 
 import pytest
@@ -248,3 +252,48 @@ def test_no_longer_order_of_steps_resurrects_a_value():
 )
 def test_each_rule_is_needed(bug, changes, sends):
     assert Model(bug).resurrects(World(changes, sends, may_remove="remov" in bug))
+
+
+class Member(NamedTuple):
+    known: frozenset
+    is_old: bool
+    """Whether it has been a member without the flag, and was thus admitted everywhere."""
+    has_flag: bool = False
+    listed: frozenset = NOBODY
+    switched: frozenset = NOBODY
+
+    @property
+    def has_complete_roster(self) -> bool:
+        return bool(self.listed) and self.listed == self.switched
+
+
+def switch_steps(members: tuple, *, waits: bool) -> Iterator[tuple]:
+    for (node, own), other in product(enumerate(members), members):
+        changed = [own._replace(has_flag=True), own._replace(known=own.known | other.known)]
+        if own.has_flag:
+            listed = own._replace(listed=own.listed | {node})
+            changed.append(listed)
+            if own.has_complete_roster or own.known <= listed.listed or not waits:
+                changed.append(listed._replace(switched=own.switched | {node}))
+            if other.listed <= own.known:
+                merged = own._replace(listed=own.listed | other.listed)
+                changed.append(merged._replace(switched=own.switched | other.switched))
+        yield from (replaced(members, node, each) for each in changed)
+        if len(members) < len(NODES):
+            seed = own._replace(known=own.known | {len(members)})
+            joiner = Member(seed.known, not seed.has_flag, seed.has_flag)
+            yield (*replaced(members, node, seed), joiner)
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_complete_roster_lists_all_old_members_if_each_waits_for_those_it_knows(waits):
+    first = (Member(frozenset({0}), is_old=True),)
+    seen, stack, is_safe = {first}, [first], True
+    while stack and is_safe:
+        members = stack.pop()
+        old = {node for node, each in enumerate(members) if each.is_old}
+        is_safe = all(old <= each.listed for each in members if each.has_complete_roster)
+        found = set(switch_steps(members, waits=waits)) - seen
+        seen |= found
+        stack += found
+    assert is_safe == waits
