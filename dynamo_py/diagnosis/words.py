@@ -8,6 +8,8 @@ from collections.abc import Sequence
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 NAMED_MAX = 3
 """Maximum number of names that a message lists. Further names are only counted."""
+BLOCKS_ALL_PURGING = "may have records of any partition, so all purging waits: start or remove it"
+"""The end of a line in the status, after the name of a member that is down."""
 
 
 def size(size_bytes: float) -> str:

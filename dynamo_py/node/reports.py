@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_py.cluster.joining.lasting_settings import settings_in_force
+from dynamo_py.cluster.maps.members import LEAVING
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig
 from dynamo_py.maintenance.background import Background
@@ -66,6 +67,15 @@ class NodeReports:
             *(spare if self._background.target_ring.is_spare else []),
         ]
 
+    def _handover_warnings(self) -> list[str]:
+        """Name the dead members that have to receive this node's old replicas or last hints."""
+        view, awaited = self._membership.view, self._background.cleanup.awaited()
+        work = "deleting its old replicas"
+        if view.me in view.nodes and view.nodes[view.me].membership == LEAVING:
+            work, awaited = "leaving", awaited.union(self._copies.replica.hints.targets())
+        names = sorted(map(view.name_of, (awaited & view.nodes.keys()) - view.up))
+        return [f"cannot finish {work}: start or remove {', '.join(names)}"] if names else []
+
     def stats(self) -> NodeFacts:
         """Return the stats that this node contributes to the cluster's status."""
         view, store, connections = self._membership.view, self._copies.store, self._connections
@@ -87,6 +97,7 @@ class NodeReports:
             store.disk.is_full,
             [
                 *self.notes(),
+                *self._handover_warnings(),
                 *connections.security.warnings(connections.ports.addresses),
                 *filter(None, [store.disk.why_broken, store.why_hung, damage]),
             ],

@@ -28,7 +28,16 @@ def have_settled(hosts: Sequence[Host]) -> bool:
         and all(map(_is_settled, nodes))
         and all(n.replica.gate.is_active or not needs_neighbourhoods(n.view) for n in nodes)
         and all(node.membership.is_converged for node in nodes)
+        and _have_switched(nodes)
     )
+
+
+def _have_switched(nodes: Sequence[Node]) -> bool:
+    """Return False while a crash would block all purging, and waiting would prevent that."""
+    if not all(node.replica.gate.is_active and _are_all_up(node.view) for node in nodes):
+        return True
+    is_spread = len({node.view.roster.digest for node in nodes}) == 1
+    return is_spread and not any(node.background.neighbourhoods.is_switching for node in nodes)
 
 
 def region_lag_s(nodes: Iterable[Node]) -> float:

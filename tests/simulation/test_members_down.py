@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from dynamo_py.cluster.joining.joining import admit
+from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
 from dynamo_py.errors import WrongState
 from dynamo_py.gossip import GossipConfig
 from dynamo_py.testing import Simulation
@@ -49,12 +50,12 @@ def test_the_release_and_address_of_a_member_outlive_its_gossip_record(monkeypat
         address = sim.nodes[1].view.address_of(dead)
         sim.crash(3)
         await until(lambda: all(node.view.nodes[dead].level < 0 for node in sim.nodes.values()))
-        await sim.store.admin.set_bucket("a", codec="json", index=["x.y"])
+        await sim.store.admin.set_bucket("a", codec="json", index="x.y")
         for k in (1, 2):
             sim.crash(k)
             sim.restart(k)
         await sim.wait_converged()
-        await sim.store.admin.set_bucket("b", codec="json", index=["x.y"])
+        await sim.store.admin.set_bucket("b", codec="json", index="x.y")
         assert {node.view.address_of(dead) for node in sim.nodes.values()} == {address}
 
     monkeypatch.setattr("dynamo_py.node.node.GossipConfig", partial(GossipConfig, forget_after_s=5))
@@ -75,3 +76,35 @@ def test_a_node_that_fails_while_joining_blocks_no_other_neighbourhood():
         await until(lambda: not any(node.replica.read(*address)[0] for node in sim.nodes.values()))
 
     Simulation(nodes=13, partitions=16, is_formed=True, forget_after_s=1.0).run(main)
+
+
+def test_the_status_names_a_member_that_holds_up_the_switch_or_a_leave():
+    async def main(sim):
+        admin = sim.store.admin
+        *primaries, dead = (await admin.explain("b", "k")).primaries
+        sim.crash(int(dead[1:]))
+        await sim.wait_converged()
+        await sim.nodes[int(primaries[0][1:])].membership.state.decide(has_neighbourhoods=True)
+        await trio.sleep(1)
+        holder = (await sim.store.bucket("b").put("k", b"v", w=3)).hinted[0].holder
+        waits = {f"{dead} {BLOCKS_ALL_PURGING}", f"{holder} keeps 1 hint for others"}
+        assert waits <= set((await admin.status()).waiting_for)
+        await admin.leave(holder, force=True)
+        await trio.sleep(1)
+        warning = f"{holder}: cannot finish leaving: start or remove {dead}"
+        assert warning in (await admin.status()).warnings
+
+    Simulation(nodes=5, partitions=8, is_formed=True).run(main)
+
+
+@pytest.mark.slow
+def test_a_node_that_dies_right_after_the_cluster_has_grown_blocks_only_some_partitions():
+    async def main(sim):
+        added = {sim.add() for _ in range(4)}
+        await until(lambda: added <= sim.nodes.keys())
+        await sim.wait_converged()
+        dead = sim.nodes[3].view.me
+        sim.crash(3)
+        await until(lambda: any(dead not in sim.nodes[1].view.holders(at) for at in range(16)))
+
+    Simulation(nodes=12, partitions=16, is_formed=True).run(main)

@@ -96,6 +96,10 @@ class Routing:
         """Return the partition that contains a routing key."""
         return partition_of(position_of(key), self.partitions)
 
+    def sharing_with(self, node: bytes) -> set[bytes]:
+        """Return the primaries of all partitions of which ``node`` is a primary."""
+        return {n for each in self._lists.all() if node in each.primaries for n in each.primaries}
+
     @property
     def has_down(self) -> bool:
         """Whether the ring marks any node as down. Such a node is tried last."""

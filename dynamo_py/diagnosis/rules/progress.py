@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from dynamo_py.cluster.changes.staging import STAGED_ADVICE
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import counted, listed, named, span
+from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING, counted, listed, named, span
 
 BLOCKED_MS = 60_000
 """A change is stuck if it has met an obstacle, and has made no progress for this long."""
@@ -33,7 +33,9 @@ def findings(found: Situation) -> Iterator[Finding]:
 def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
     """Describe the work that cannot finish during an outage of ``nodes``."""
     work = [change] if (change := _change(found)[0]) else []
-    if any(line.startswith("tombstones of ") for line in found.status.waiting_for):
+    if blocking := [n for n in nodes if f"{n} {BLOCKS_ALL_PURGING}" in found.status.waiting_for]:
+        work.append(f"all purging ({listed(blocking)} may have records of any partition)")
+    elif any(line.startswith("tombstones of ") for line in found.status.waiting_for):
         work.append("the purging of deleted keys")
     if hints := sum(kept.hints for kept in found.hints.kept if kept.target in nodes):
         work.append(f"the delivery of {counted(hints, 'hinted write')}")

@@ -176,6 +176,13 @@ class NeighbourhoodService:
         view, gate = self._view(), self._gate
         return not gate.is_active or all(map(gate.admits, view.placement.partitions_of(view.me)))
 
+    @property
+    def is_switching(self) -> bool:
+        """Whether this node has yet to confine its listing to its neighbourhoods."""
+        stored = self.stored
+        lists_all = stored.listed == stored.roster.everything != self.near()
+        return not stored.has_switched or (lists_all and self._data.may_withdraw())
+
     def may_leave(self) -> bool:
         """Return False while waiting would spare the other members the settling of a removal."""
         if not (self._gate.is_active and self._admissions.may_withdraw()):

@@ -79,6 +79,13 @@ class Cleanup:
         """The time at which all partitions are next checked."""
         self.partitions_left = 0
         """Number of partitions that this node still stores although it is not their primary."""
+        self._kept: set[int] = set()
+        """The partitions whose last attempt at deletion has failed."""
+
+    def awaited(self) -> set[bytes]:
+        """Return the primaries that are down, and thus keep this node from deleting replicas."""
+        view = self._view()
+        return {node for each in self._kept for node in view.route(each).primaries} - view.up
 
     def notify(self) -> None:
         """Retry the cleanup now, because a node may be up again or a change log has stopped."""
@@ -111,11 +118,14 @@ class Cleanup:
         while True:
             unneeded = await self._unneeded_partitions()
             self.partitions_left = len(unneeded)
+            self._kept.intersection_update(unneeded)
             for partition in unneeded:
                 try:
                     await self._remove(partition)
                     self.partitions_left -= 1
+                    self._kept.discard(partition)
                 except DynamoError as error:
+                    self._kept.add(partition)
                     log.debug("copy not removed", partition=partition, reason=error.message)
             with trio.move_on_after(RETRY_S if self.partitions_left else CHECK_S):
                 await self._work.wait()

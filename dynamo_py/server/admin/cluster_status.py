@@ -12,6 +12,9 @@ from dynamo_py.cluster.maps.members import LEAVING, MEMBER
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import DRAINED, ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
+from dynamo_py.replica.roster.masks import decode_mask
+from dynamo_py.ring import NEIGHBOURS_MIN
 from dynamo_py.server.admin.all_members import stats_of_all
 from dynamo_py.wire.client.cluster import NodeStatus, Status
 from dynamo_py.wire.levels import release_of
@@ -127,7 +130,22 @@ def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) 
         *staged_waits(view.members),
         *replica_count_waits(view, stats),
         *_tombstone_waits(stats),
+        *(f"{name} {BLOCKS_ALL_PURGING}" for name in _blocking_all_purges(view)),
     ]
+
+
+def _blocking_all_purges(view: ClusterView) -> list[str]:
+    """Return the dead members of large regions that have not been confined to neighbourhoods."""
+
+    def is_everywhere(seen: NodeView) -> bool:
+        if (listing := view.roster.listings.get(seen.node)) is None:
+            return not view.roster.is_complete
+        lists_all = decode_mask(listing.partitions).bit_count() == view.ring.partitions
+        return lists_all and len(view.nodes_in(seen.region)) > NEIGHBOURS_MIN
+
+    if not view.members.has_neighbourhoods and len(view.local_nodes) <= NEIGHBOURS_MIN:
+        return []
+    return sorted(n.name for n in view.nodes.values() if n.node not in view.up and is_everywhere(n))
 
 
 def _node_waits(
@@ -153,7 +171,7 @@ def _node_waits(
         if found.disk_full:
             yield "takes only deletes: its disk is full, free some space"
         if found.hints:
-            yield f"keeps {found.hints} hints for others"
+            yield f"keeps {counted(found.hints, 'hint', 'hints')} for others"
         for count, why in found.giving:
             yield f"cannot give {counted(count, 'token', 'tokens')} away: {why}"
     tokens = len(view.placement_of(seen.node).ring.tokens_of(seen.node))

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import trio
 
-from dynamo_py.cluster.joining.address_book import AddressBook
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import DynamoError, with_final_outcome
 from dynamo_py.wire.levels import LEVEL_WITH_TRANSACTIONS
@@ -24,7 +23,7 @@ GOSSIP_S = 1.0
 """Maximum wait for the members' releases, which a node does not know right after its start."""
 
 
-async def allow_transactions(membership: Membership, book: AddressBook) -> None:
+async def allow_transactions(membership: Membership) -> None:
     """Run steps 1 and 2. Raises the errors of `ClusterView.check_level`, or `StorageError`."""
     with trio.move_on_after(GOSSIP_S):
         while membership.view.names_below(0):
@@ -32,9 +31,7 @@ async def allow_transactions(membership: Membership, book: AddressBook) -> None:
     view = membership.view
     if view.members.has_transactions:
         return
-    # An isolated node must not trust its book, because the others may have been downgraded.
-    is_informed = 2 * len(view.local_up) > len(view.local_nodes)
-    view.check_level(LEVEL_WITH_TRANSACTIONS, "transactions", book.levels if is_informed else None)
+    view.check_level(LEVEL_WITH_TRANSACTIONS, "transactions")
     try:
         await membership.state.decide(has_transactions=True)
     except DynamoError as error:

@@ -146,7 +146,13 @@ def _conditions(ctx: click.Context, param: click.Parameter, value: str) -> tuple
     metavar="CONDITION[,CONDITION…]",
     help="; ".join(f"{name}: {each.meaning}" for name, each in CONDITIONS.items()) + ".",
 )
-def wait(settings: Settings, conditions: tuple[str, ...]) -> Answer:
+@click.option(
+    "--ignore",
+    multiple=True,
+    metavar="NODE",
+    help="Do not wait for this node, which is down, or for hints for it. Can be repeated.",
+)
+def wait(settings: Settings, conditions: tuple[str, ...], ignore: tuple[str, ...]) -> Answer:
     """Wait until the cluster meets one or more conditions.
 
     While waiting, the command shows what is still pending. Without --timeout, at least one node
@@ -157,5 +163,8 @@ def wait(settings: Settings, conditions: tuple[str, ...]) -> Answer:
     Example:
       dyn-cli cluster wait --for converged,hints --timeout 60
     """
-    found = wait_for(settings, [CONDITIONS[name].new_check() for name in conditions])
-    return Answer(_document(found), (CONDITIONS[name].done.format(found) for name in conditions))
+    found = wait_for(settings, [CONDITIONS[name].new_check(ignore) for name in conditions])
+    rest = f" (ignoring {', '.join(ignore)})" if ignore else ""
+    return Answer(
+        _document(found), (CONDITIONS[name].done.format(found) + rest for name in conditions)
+    )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
 from dyn_cli.framework.command import command
@@ -72,18 +72,21 @@ def _text(found: HintFigures) -> Iterator[str | TextTable]:
         )
 
 
-def _unknown(found: HintFigures) -> list[str]:
+def _unknown(found: HintFigures, ignored: Collection[str] = ()) -> list[str]:
     """Return a line for each node whose hints could not be counted, with the reason."""
     counting = [f"{name} has not counted its hints yet" for name in found.counting]
-    return counting + [f"{name} does not answer: its hints are not known" for name in found.silent]
+    silent = (name for name in found.silent if name not in ignored)
+    return counting + [f"{name} does not answer: its hints are not known" for name in silent]
 
 
-async def pending_hints(store: Store, status: Status) -> list[str]:
+async def pending_hints(store: Store, status: Status, ignored: Collection[str] = ()) -> list[str]:
     """Describe the undelivered hints, with one line per holder and target, and the nodes whose
     hints are unknown. Return [] if no node holds hints."""
     found = await store.admin.hints()
-    pending = _unknown(found)
+    pending = _unknown(found, ignored)
     for kept in found.kept:
+        if kept.target in ignored:
+            continue
         eta = "" if kept.eta_s < 0 else f", {span(kept.eta_s)} left"
         pending.append(f"{kept.holder} holds {counted(kept.hints, 'hint')} for {kept.target}{eta}")
     return pending

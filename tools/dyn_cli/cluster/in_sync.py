@@ -27,7 +27,7 @@ class InSync:
         self, partitions: Collection[int] | None = None, *, ignored: Collection[str] = ()
     ) -> None:
         """Check only ``partitions``, or all if it is None. Leave out the ``ignored`` nodes."""
-        self._ignored = ignored
+        self._ignored = frozenset(ignored)
         self._partitions = partitions
         self._asked_s: float | None = None
         self.report: Sync | None = None
@@ -53,7 +53,7 @@ class InSync:
         report = await store.admin.sync(compare=is_due)
         self.report = replace(
             report,
-            pairs=[pair for pair in report.pairs if pair.node not in self._ignored],
+            pairs=[p for p in report.pairs if self._ignored.isdisjoint((p.node, p.peer))],
             silent=[name for name in report.silent if name not in self._ignored],
         )
         only = self._partitions

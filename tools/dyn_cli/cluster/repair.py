@@ -65,6 +65,8 @@ class Checked(NamedTuple):
     node: str | None
     reasons: Sequence[str]
     """The reasons why ``node`` should not be stopped. Empty if stopping it is safe."""
+    ignored: Sequence[str]
+    """The nodes that are down, but share no partition with ``node``."""
 
 
 @command("check")
@@ -75,6 +77,8 @@ def check(settings: Settings, node: str | None) -> Answer:
     The command compares all replicas, and waits up to 10 s (or --timeout) for differing replicas to
     become equal. The exit status is 1 if some still differ, or if NODE should not be stopped.
     With NODE, only its region is checked, and the other nodes there test their disks and links.
+    In a region of more than twelve nodes, a node that is down matters only if it shares a partition
+    with NODE.
 
     \b
     Example:
@@ -98,7 +102,8 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     # Quorums count within a region, so other regions neither need the node nor cover for it.
     region = "" if node is None else _region_of(node, status)
     remote = {seen.name for seen in status.nodes if region and seen.region != region}
-    condition = InSync(ignored=remote)
+    ignored = [] if node is None else await _down_elsewhere(store, node, status)
+    condition = InSync(ignored=remote.union(ignored))
     while True:
         pending = await condition.pending(store, status)
         if not pending or trio.current_time() >= deadline_s:
@@ -113,13 +118,44 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
             regions = await store.admin.regions()
     own = next((each for each in regions if each.name == region), None)
     replicas = own.replicas if own else status.replicas
-    nodes = [seen for seen in status.nodes if seen.region == region]
+    nodes = [seen for seen in status.nodes if seen.region == region and seen.name not in ignored]
+    if ignored:
+        nodes = await _without_hints_for(store, ignored, nodes)
     reasons = [] if node is None else _reasons(node, nodes, replicas, pairs, left)
     if node is not None:
         reasons += await _why_others_are_unfit(store, node, nodes)
     if own and 0 < own.target_replicas < replicas:
         reasons.append(f"the number of replicas is being lowered to {own.target_replicas}")
-    return Checked(not pending, left, condition.report.silent, node, reasons)
+    return Checked(not pending, left, condition.report.silent, node, reasons, ignored)
+
+
+async def _down_elsewhere(store: Store, node: str, status: Status) -> list[str]:
+    """Return the nodes of a large region that are down, and share no partition with ``node``."""
+    from dynamo_py.client.routing.router import Routing
+    from dynamo_py.ring import NEIGHBOURS_MIN
+
+    if len(status.nodes) <= NEIGHBOURS_MIN:
+        return []
+    ring = await store.admin.ring()
+    own = [seen.node for seen in ring.nodes if seen.name == node]
+    if len(ring.nodes) <= NEIGHBOURS_MIN or len(own) != 1:
+        return []  # The ring may belong to another region.
+    sharing = Routing(ring).sharing_with(own[0]).union(own)
+    return sorted(n.name for n in ring.nodes if n.state == "down" and n.node not in sharing)
+
+
+async def _without_hints_for(
+    store: Store, down: Sequence[str], nodes: Sequence[NodeStatus]
+) -> list[NodeStatus]:
+    """Recount each node's hints, and omit the hints that cannot be delivered anyway."""
+    from msgspec.structs import replace
+
+    found, counts = await store.admin.hints(), defaultdict[str, int](int)
+    for kept in found.kept:
+        if kept.target not in down:
+            counts[kept.holder] += kept.hints
+    unknown = {*found.silent, *found.counting}
+    return [n if n.name in unknown else replace(n, hints=counts[n.name]) for n in nodes]
 
 
 async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeStatus]) -> list[str]:
@@ -193,12 +229,16 @@ def _document(found: Checked) -> dict[str, object]:
     if found.node is not None:
         is_safe = not found.reasons
         document |= {"node": found.node, "safe_to_stop": is_safe, "reasons": found.reasons}
+    if found.ignored:
+        document["ignored"] = found.ignored
     return document
 
 
 def _text(found: Checked) -> Iterator[str]:
     yield "all replicas are equal" if found.in_sync else "not all replicas are equal:"
     yield from (f"  {name} does not answer" for name in found.silent)
+    for name in found.ignored:
+        yield f"  {name} is down and was not checked: it shares no partition with {found.node}"
     yield from (f"  {line}" for line in described(found.out_of_sync))
     if found.node is not None:
         yield f"{found.node} {'should not be stopped:' if found.reasons else 'can be stopped'}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -150,12 +150,16 @@ _REPLICAS_CHANGING = "the number of replicas"
 """The start of the status lines about an unfinished `cluster replicas`."""
 
 
-async def pending_changes(store: Store, status: Status) -> list[str]:
+async def pending_changes(store: Store, status: Status, ignored: Collection[str] = ()) -> list[str]:
     """Return the reasons why membership changes, including staged joins, are not complete yet."""
+    from msgspec.structs import replace
+
     joining = [
         f"{node.name} is waiting to join" for node in status.nodes if node.membership == "joining"
     ]
-    return await _pending_transfers(store, await store.admin.transfers()) + joining
+    found = await store.admin.transfers()
+    found = replace(found, silent=[name for name in found.silent if name not in ignored])
+    return await _pending_transfers(store, found) + joining
 
 
 async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
@@ -177,7 +181,10 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
     if plan.staged:
         return []
     if plan.moves:
-        return [f"{counted(len(plan.moves), 'token')} to move"]
+        down = {node.name for node in status.nodes if node.state == "down"}
+        awaited = sorted(down & {n for move in plan.moves for n in (move.giver, move.receiver)})
+        remedy = f": start or remove {', '.join(awaited)}" if awaited else ""
+        return [f"{counted(len(plan.moves), 'token')} to move{remedy}"]
     # If the plan copies partitions but moves no token, the cluster is going to spread its replicas
     # across zones. It does that only once all members are up.
     is_spreading = plan.copies and all(node.state == "up" for node in status.nodes)

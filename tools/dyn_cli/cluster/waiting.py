@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from dyn_cli.cluster.hints import pending_hints
@@ -37,27 +38,35 @@ async def _pending_agreement(store: Store, found: Status) -> list[str]:
 
 class _Condition(NamedTuple):
     meaning: str
-    new_check: Callable[[], Pending]
-    """Creates the check. It is called once per wait, because a check may keep state."""
+    new_check: Callable[[Sequence[str]], Pending]
+    """Creates the check for one wait, given the nodes to ignore. A check may keep state."""
     done: str
 
 
 CONDITIONS = {
     CONVERGED: _Condition(
         "all live nodes agree on members and token owners",
-        lambda: _pending_agreement,
+        lambda ignored: _pending_agreement,
         "converged at table version {0.table_version}",
     ),
     TRANSFERS: _Condition(
-        "all membership changes are complete", lambda: pending_changes, "no transfers are running"
+        "all membership changes are complete",
+        lambda ignored: partial(pending_changes, ignored=ignored),
+        "no transfers are running",
     ),
     HINTS: _Condition(
-        "no node holds hints for another", lambda: pending_hints, "no node holds hints"
+        "no node holds hints for another",
+        lambda ignored: partial(pending_hints, ignored=ignored),
+        "no node holds hints",
     ),
-    SYNC: _Condition("all replicas are equal", lambda: InSync().pending, "all replicas are equal"),
+    SYNC: _Condition(
+        "all replicas are equal",
+        lambda ignored: InSync(ignored=ignored).pending,
+        "all replicas are equal",
+    ),
     REGIONS: _Condition(
         "every region has all writes from before the wait",
-        lambda: CaughtUp().pending,
+        lambda ignored: CaughtUp().pending,
         "all regions have caught up",
     ),
 }

@@ -277,7 +277,7 @@ class DevCluster:
         from dyn_cli.cluster.waiting import CONDITIONS, Waiting
         from dynamo_py.client.connecting import connect
 
-        checks = [CONDITIONS[each].new_check() for each in conditions]
+        checks = [CONDITIONS[each].new_check(()) for each in conditions]
         waiting = Waiting(checks, poll_s=poll_s)
         with trio.move_on_after(within_s):
             async with connect(*self.addresses, region="", **self.access) as store:

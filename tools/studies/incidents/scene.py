@@ -148,7 +148,7 @@ class Scene:
             return len(status.nodes) == nodes and all(each.tokens for each in status.nodes)
 
         await wait_until(has_nodes, f"there are not {nodes} nodes", within_s=within_s, poll_s=0.5)
-        checks = [CONDITIONS[each].new_check() for each in (CONVERGED, TRANSFERS)]
+        checks = [CONDITIONS[each].new_check(()) for each in (CONVERGED, TRANSFERS)]
         waiting = Waiting(checks, poll_s=0.5)
         with trio.move_on_after(within_s):
             await waiting.until_met(self.admin)

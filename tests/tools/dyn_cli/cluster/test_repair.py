@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dyn_cli.main import run
-from dynamo_py.wire.client.cluster import NodeStatus, PairSync, Status, Sync
+from dynamo_py.wire.client.cluster import NodeStatus, PairSync, Ring, RingNode, Status, Sync
 from dynamo_py.wire.client.regions import Region
 
 
@@ -24,7 +24,7 @@ class FakeCluster:
         self.hurry_takes_s = 1.0
         self.silent: list[str] = []
         self.states = {"n1": "up", "n2": "up", "n3": "up"}
-        self.hints = dict.fromkeys(self.states, 0)
+        self.hint_counts = dict.fromkeys(self.states, 0)
         self.incomplete = dict.fromkeys(self.states, 0)
         self.replicas = 3
         self.remote: list[NodeStatus] = []
@@ -38,7 +38,7 @@ class FakeCluster:
         await trio.lowlevel.checkpoint()
         nodes = [
             NodeStatus(
-                name, "00", "h:1", "", 1, "member", state, 1, 0, 0, self.hints[name],
+                name, "00", "h:1", "", 1, "member", state, 1, 0, 0, self.hint_counts[name],
                 self.incomplete[name],
             )
             for name, state in self.states.items()
@@ -143,7 +143,7 @@ def test_a_node_can_be_stopped_if_the_others_have_all_that_it_has(cluster, capsy
 
 
 def spoil_hints(cluster):
-    cluster.hints["n1"] = 3
+    cluster.hint_counts["n1"] = 3
 
 
 def spoil_state(cluster):
@@ -214,3 +214,25 @@ def test_no_node_should_be_stopped_while_n_is_being_lowered(cluster, capsys):
 
 def test_check_of_an_unknown_node_is_status_1(cluster):
     assert run(["check", "n9"]) == 1
+
+
+@pytest.mark.parametrize(("dead", "status"), [("n7", 0), ("n12", 1)])
+def test_a_large_cluster_can_be_restarted_around_a_dead_node(cluster, capsys, dead, status):
+    async def ring():
+        states = cluster.states.items()
+        nodes = [RingNode(name.encode().ljust(16), name, "", "", state) for name, state in states]
+        return Ring("dev", bytes(16), 3, 1, nodes, [*range(13), 12, 12, 12])
+
+    async def hints():
+        kept = SimpleNamespace(holder="n1", target=dead, hints=1, eta_s=-1)
+        return SimpleNamespace(kept=[kept], silent=[dead], counting=[])
+
+    cluster.states = {f"n{k}": "up" for k in range(1, 14)} | {dead: "down"}
+    cluster.incomplete = dict.fromkeys(cluster.states, 0)
+    cluster.hint_counts = cluster.incomplete | {"n1": 1}
+    cluster.ring, cluster.hints, cluster.silent = ring, hints, [dead]
+    cluster.compared_at[5, "n6", dead], cluster.problems[5, "n6", dead] = -5.0, "is down"
+    assert run(["check", "n1"]) == status
+    assert (f"{dead} is already down" in capsys.readouterr().out) == bool(status)
+    assert run(["cluster", "wait", "--for", "hints,sync", "--timeout", "5"]) != 0
+    assert run(["cluster", "wait", "--for", "hints,sync", "--timeout", "5", "--ignore", dead]) == 0
