@@ -7,6 +7,7 @@ next sweep waits for that node, unless the node seems to hang (`LateReplies`).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TypeVar
@@ -25,6 +26,8 @@ from dynamo_py.wire.peer.replicas import OtherPlacement
 
 STRAGGLER_S = 0.25
 """How long to wait for the remaining nodes once every partition has a majority of replies."""
+UNTRIED_S = 0.5
+"""How much longer a deferred partition waits for a node that has never been late for this node."""
 ROUND_SHARE = 0.5
 """The fraction of a page's remaining time that one round may take."""
 
@@ -38,20 +41,23 @@ class LateReplies:
     """
 
     def __init__(self) -> None:
-        self._has_arrived: dict[tuple[bytes, type[Message]], bool] = {}
+        self._has_arrived: dict[bytes, dict[type[Message], bool]] = {}
 
     def give_up(self, node: bytes, kind: type[Message]) -> None:
         """Record that a round has ended without this reply."""
-        self._has_arrived.setdefault((node, kind), False)
+        self._has_arrived.setdefault(node, {}).setdefault(kind, False)
 
     def record(self, node: bytes, kind: type[Message], *, has_arrived: bool) -> None:
         """Record the outcome of a request, whether or not its round has ended."""
-        if (node, kind) in self._has_arrived:
-            self._has_arrived[node, kind] = has_arrived
+        if kind in self._has_arrived.get(node, ()):
+            self._has_arrived[node][kind] = has_arrived
 
-    def is_worth_waiting(self, node: bytes, kind: type[Message]) -> bool:
-        """Return False if the node has not sent such a reply since it failed to."""
-        return self._has_arrived.get((node, kind), True)
+    def patience_s(self, node: bytes, kind: type[Message]) -> float:
+        """Return how long a deferred partition should wait for this reply."""
+        known = self._has_arrived.get(node, {})
+        if kind in known:
+            return math.inf if known[kind] else 0.0
+        return math.inf if any(known.values()) else UNTRIED_S
 
 
 class Rounds:
@@ -77,10 +83,12 @@ class Rounds:
             self._deferrable = in_at_least(1, (bitmaps[node] for node in bitmaps.keys() - view.up))
             self._late, self._deferred = late, deferred
 
-    def _awaited(self, node: bytes, kind: type[Message]) -> int:
-        """Return the partitions for whose majority a round waits for ``node``."""
-        overdue = self._deferred if self._late.is_worth_waiting(node, kind) else 0
-        return self.view.placement.bitmaps.get(node, 0) & (overdue | ~self._deferrable)
+    def _patience_s(self, node: bytes, kind: type[Message], with_majority: int) -> float:
+        """Return the time from the start of a round until ``node`` counts as a straggler."""
+        needing = self.view.placement.bitmaps.get(node, 0) & ~with_majority
+        if needing & ~self._deferrable:
+            return math.inf
+        return self._late.patience_s(node, kind) if needing & self._deferred else 0.0
 
     def fork(self) -> Rounds:
         """Return rounds that skip the silent nodes, but whose own failures do not count here."""
@@ -117,17 +125,26 @@ class Rounds:
             answer = partial(on_reply, node)
             self._peers.ask(view, node, requests[node], wait_s=wait_s, on_reply=answer)
         with trio.move_on_after(wait_s):
-            while any(self._awaited(node, kind) & ~votes[-1] for node in pending):
-                await changed.wait()
-            with trio.move_on_after(STRAGGLER_S):
-                while pending:
-                    await changed.wait()
+            await _wait(pending, changed, lambda node: self._patience_s(node, kind, votes[-1]))
         self.silent |= pending
-        while pending:
-            self._late.give_up(pending.pop(), kind)
+        for node in pending:
+            self._late.give_up(node, kind)
+        pending.clear()
         if any(isinstance(reply, OtherPlacement) for reply in replies.values()):
             raise PlacementChanged(outcome="not_applied")
         for reply in replies.values():
             if isinstance(reply, Damaged) and view.has_one_replica(0):
                 raise with_final_outcome(reply, is_write=False)
         return {node: reply for node, reply in replies.items() if isinstance(reply, kind)}
+
+
+async def _wait(pending: set[bytes], changed: Signal, patience_s: Callable[[bytes], float]) -> None:
+    """Wait for each node as long as it is needed, and then briefly for the remaining nodes."""
+    started_s = trio.current_time()
+    for node in sorted(pending):
+        while node in pending and (end_s := started_s + patience_s(node)) > trio.current_time():
+            with trio.move_on_at(end_s):
+                await changed.wait()
+    with trio.move_on_after(STRAGGLER_S):
+        while pending:
+            await changed.wait()

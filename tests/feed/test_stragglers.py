@@ -62,10 +62,10 @@ def test_a_slow_node_beside_a_dead_node_delays_only_their_common_partitions(monk
         await bucket.overwrite("k0", b"v")
         for value in (b"1", b"2", b"3"):
             await bucket.overwrite(other, value)
-            with trio.fail_after(4 * STRAGGLER_S):
+            with trio.fail_after(2):
                 assert (await anext(changes)).key == other
-        delay_s = 3 * STRAGGLER_S
-        with trio.fail_after(10):
+        delay_s = 1.0
+        with trio.fail_after(20):
             assert (await anext(changes)).key == "k0"
 
     Simulation(1, 8, partitions=8, is_formed=True).run(main)
