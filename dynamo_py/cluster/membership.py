@@ -187,9 +187,7 @@ class Membership:
     ) -> None:
         """``remembered`` and ``levels`` hold the members' last known peer addresses and levels."""
         self._last_levels = dict(levels or {})
-        """The last level that each member has published, even if gossip has forgotten it."""
-        self.state = state
-        self._links = links
+        self.state, self._links = state, links
         self._wall_ms, self._monotonic = environment.clock.wall_ms, environment.clock.monotonic
         self._payload_version = 0
         self._published: dict[int, bytes] = {}
@@ -224,8 +222,7 @@ class Membership:
         self._publish(ADDRESSES, addresses)
         # Replace any clock error that an earlier process of this node has published.
         self._publish(CLOCK, 0)
-        self._me, self._name = me, name
-        self._addresses = addresses
+        self._me, self._name, self._addresses = me, name, addresses
         self._sites: dict[bytes, str] = {}
         self._catch_ups, self._catch_up_lock = 0, trio.Lock()
         self._is_fetching_remote = False
