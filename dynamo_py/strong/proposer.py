@@ -62,6 +62,8 @@ class Proposer:
         """Whether a majority has ever promised this ballot."""
         self.is_surveyed = False
         """Whether the other members of the region have been found without unknown proposals."""
+        self.is_cleared = False
+        """Whether the survey has also shown that no other region holds a proposal."""
         self.is_over = False
         """Whether the ballot has been given up. This cannot be undone."""
         self._first = self._last = (promise.ballot << COUNT_BITS) + first_count
@@ -81,9 +83,9 @@ class Proposer:
         """Record that ``node`` rejected a read or a proposal, and has to promise again."""
         self.promised_by -= {node}
 
-    def on_survey(self) -> None:
+    def on_survey(self, *, covers_all_regions: bool) -> None:
         """Record that no member of the region holds a proposal that the coordinator lacks."""
-        self.is_surveyed = True
+        self.is_surveyed, self.is_cleared = True, covers_all_regions
 
     def give_up(self) -> None:
         """Give up the ballot, so that no more requests start under it."""

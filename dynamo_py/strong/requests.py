@@ -40,11 +40,13 @@ class AcceptorRequests:
         proposals: Proposals,
         *,
         is_voting: Callable[[int], bool],
+        holders_digest: Callable[[], int],
         monotonic: Callable[[], float],
     ) -> None:
         """``is_voting`` returns whether this node's replica of a partition is in sync."""
         self.proposals = proposals
         self._is_voting = is_voting
+        self._holders_digest = holders_digest
         self._monotonic = monotonic
         self._heard_s: dict[int, float] = {}
         """The time of each coordinator's last request, by the coordinator's tag (`tag_of`)."""
@@ -63,13 +65,14 @@ class AcceptorRequests:
         # records, and a crash would turn such a record back into a proposal unless the commit
         # includes it.
         page, was_voting = proposals.page(partition, asked.start), self._is_voting(partition)
+        digest = 0 if asked.ballot else self._holders_digest()
+        is_cleared = proposals.is_fenced and not proposals.undecided()
 
         def answer(error: StorageError | None) -> None:
             ballot = proposals.promised(partition).ballot
             is_voting = was_voting and self._is_voting(partition)
-            reply(
-                error or Promised(ballot, is_voting, *page, proposals.floor.value, proposals.home)
-            )
+            floor, home = proposals.floor.value, proposals.home
+            reply(error or Promised(ballot, is_voting, *page, floor, home, digest, is_cleared))
 
         if asked.start or not asked.ballot:
             proposals.flush(answer)

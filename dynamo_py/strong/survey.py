@@ -1,4 +1,4 @@
-"""Searches a region for proposals that a partition's coordinator does not know.
+"""Searches other nodes for proposals that a partition's coordinator does not know.
 
 The promises of all primaries do not reveal every proposal. A former primary keeps its proposals
 until it has cleaned up, and a future primary inherits proposals during a transfer. Either node may
@@ -12,6 +12,10 @@ A *survey* takes two steps, and changes nothing on any node:
    from a node that has then deleted its own or been removed.
 
 It succeeds if the coordinator has each of these proposals, or a newer record of its key.
+
+A *bounded* survey asks only the partition's holders, in all regions. They all take part in step 2,
+and must have the coordinator's roster, which proves that no other member was admitted during
+step 1. See docs/design/strong-buckets.md for the argument.
 
 A failed survey is repeated. The repetition starts with the nodes that caused the failure, so a
 lasting fault costs one message per try instead of one per member.
@@ -32,6 +36,25 @@ from dynamo_py.wire.peer.ballots import AskPromise, Promised
 
 ANSWER_S = 5.0
 """Timeout for a member's reply."""
+WHOLE_REGION_MAX = 50
+"""Maximum size of a region that is surveyed as a whole to avoid depending on other regions.
+
+A bounded survey of two large regions takes about as many requests."""
+
+
+def holders_digest(view: ClusterView) -> int:
+    """Return a digest of the roster and the members, which includes the state of the home."""
+    return view.members.digest ^ view.roster.digest
+
+
+def _should_bound(view: ClusterView, holders: frozenset[bytes]) -> bool:
+    """Return whether to ask ``holders`` instead of the whole region. Either choice is safe."""
+    local, home = view.local_nodes.keys(), view.regions.home_state
+    if len(holders) == len(view.nodes):
+        return False
+    if not view.remote or home.cleared != home.opened:
+        return True
+    return not (local <= holders or (len(local) <= WHOLE_REGION_MAX and local <= view.up))
 
 
 class Survey:
@@ -43,12 +66,9 @@ class Survey:
         peers: Peers,
         view: ClusterView,
         partition: int,
-        on_end: Callable[[frozenset[bytes]], None],
+        on_end: Callable[[Survey], None],
     ) -> None:
-        """``on_end`` receives the nodes that failed the survey, which is none on success.
-
-        It may be called before `start` returns.
-        """
+        """``on_end`` receives the finished survey, possibly before `start` returns."""
         self._proposals = proposals
         self._peers = peers
         self._view = view
@@ -56,50 +76,61 @@ class Survey:
         self._on_end = on_end
         self._primaries = frozenset(view.route(partition).primaries)
         self._awaited: set[bytes] = set()
-        self._failed: set[bytes] = set()
+        holders = view.holders(partition)
+        self.is_bounded = _should_bound(view, holders)
+        self._nodes = holders if self.is_bounded else frozenset(view.local_nodes)
+        self.failed: set[bytes] = set()
+        """The nodes that have made the survey fail."""
 
     def start(self, failed_before: frozenset[bytes]) -> None:
         """Ask the members. Call it only after all primaries have promised.
 
         ``failed_before`` is the result of the previous survey under this ballot.
         """
-        others = self._view.local_nodes.keys() - self._primaries
-        if down := others - self._view.up:
-            self._on_end(frozenset(down))
+        others = self._nodes - self._primaries
+        self.failed.update(others - self._view.up)
+        if self.failed:
+            self._end()
             return
-        ask_others = partial(self._ask, others, then=self._ask_primaries)
-        self._ask(failed_before.intersection(self._view.local_nodes), then=ask_others)
+        ask_others = partial(self._ask, others, then=self._ask_again)
+        self._ask(failed_before & self._nodes, then=ask_others)
 
-    def _ask_primaries(self) -> None:
-        self._ask(self._primaries - {self._view.me}, then=self._end)
+    def _ask_again(self) -> None:
+        nodes = self._nodes if self.is_bounded else self._primaries - {self._view.me}
+        self._ask(nodes, then=self._end)
 
     def _end(self) -> None:
-        self._on_end(frozenset(self._failed))
+        self._on_end(self)
 
     def _ask(self, nodes: Collection[bytes], *, then: Callable[[], None]) -> None:
         if not nodes:
             then()
             return
         view, self._awaited = self._view, set(nodes)
-        asked = AskPromise(self._partition, view.placement.digest(self._partition), 0, view.me)
         for node in sorted(nodes):
+            digest = view.placement.digest(self._partition) if node in view.local_nodes else 0
+            asked = AskPromise(self._partition, digest, 0, view.me)
             on_reply = partial(self._on_reply, node, then)
             self._peers.ask(view, node, asked, wait_s=ANSWER_S, on_reply=on_reply)
 
     def _on_reply(
         self, node: bytes, then: Callable[[], None], reply: Message | DynamoError
     ) -> None:
-        if not (isinstance(reply, Promised) and self._knows_all_in(reply)):
-            self._failed.add(node)
+        if not (isinstance(reply, Promised) and self._passes(node, reply)):
+            self.failed.add(node)
         self._awaited.remove(node)
         if self._awaited:
             return
-        if self._failed:
+        if self.failed:
             self._end()
         else:
             then()
 
-    def _knows_all_in(self, reply: Promised) -> bool:
+    def _passes(self, node: bytes, reply: Promised) -> bool:
+        if self.is_bounded and reply.holders_digest != holders_digest(self._view):
+            return False
+        if node not in self._view.local_nodes:
+            return not reply.proposals
         newest = partial(self._proposals.newest, self._partition)
         return reply.next_start is None and all(
             number_of(record) <= number_of(newest(key)) for key, record in reply.proposals

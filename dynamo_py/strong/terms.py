@@ -6,7 +6,7 @@ A *term* is the lifetime of one ballot on this node. It goes through these steps
     ask       it asks the other primaries for promises, and adopts their proposals
     use       requests run under the ballot as soon as a majority has promised
     complete  primaries that are late, or have lost their promise, are asked for the same ballot
-    survey    the other members are searched for proposals, so that gets need not write (`survey`)
+    survey    other nodes are searched for proposals, so that gets need not write (`survey`)
     end       another node has a higher ballot, the placement has changed, or data was lost here
 
 There is no election and no lease. A node starts a term whenever it has to coordinate a request,
@@ -338,10 +338,10 @@ class BallotTerms:
             survey = Survey(self._proposals, self._peers, view, term.partition, on_end)
             survey.start(term.failed_survey)
 
-    def _on_survey(self, term: _Term, failed: frozenset[bytes]) -> None:
-        term.is_surveying, term.failed_survey = False, failed
-        if not failed:
-            term.proposer.on_survey()
+    def _on_survey(self, term: _Term, survey: Survey) -> None:
+        term.is_surveying, term.failed_survey = False, frozenset(survey.failed)
+        if not survey.failed:
+            term.proposer.on_survey(covers_all_regions=survey.is_bounded)
         term.notify()
 
     def _check(self) -> None:

@@ -246,7 +246,7 @@ class World:
             placement_digest=node.placement,
             first_count=0,
         )
-        proposer.on_survey()
+        proposer.on_survey(covers_all_regions=False)
         node.term = Term((node.name, node.terms_started), proposer)
         node.after_commit.append(Message("on_own_promise", node.name, node.name, node.term.name))
 

@@ -207,7 +207,9 @@ def test_a_page_omits_a_proposal_only_if_its_copy_is_on_disk(disk, monkeypatch, 
     proposals, put, commits, replies = started(disk), proposed(1), [], []
     proposals.accept([put], ignore)
     monkeypatch.setattr(disk, "submit", lambda _, on_commit, **__: commits.append(on_commit))
-    requests = AcceptorRequests(proposals, is_voting=lambda partition: True, monotonic=float)
+    requests = AcceptorRequests(
+        proposals, is_voting=lambda partition: True, holders_digest=int, monotonic=float
+    )
     requests.handlers[AskPromise](AskPromise(P, 0, ballot, OTHER, b""), replies.append)
     choose(proposals, put)
     assert replies == proposals.undecided() == []
@@ -219,7 +221,9 @@ def test_a_node_with_a_failed_disk_still_hands_over_its_proposals(disk, monkeypa
     proposals, put, replies = started(disk), proposed(1), []
     proposals.accept([put], ignore)
     monkeypatch.setattr(disk, "submit", Mock(side_effect=DiskFull("no room")))
-    requests = AcceptorRequests(proposals, is_voting=lambda partition: True, monotonic=float)
+    requests = AcceptorRequests(
+        proposals, is_voting=lambda partition: True, holders_digest=int, monotonic=float
+    )
     requests.handlers[AskPromise](AskPromise(P, 0, 0, OTHER, b""), replies.append)
     assert replies[0].proposals == [(KEY, put.record)]
 

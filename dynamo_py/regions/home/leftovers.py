@@ -12,6 +12,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.levels import LEVEL_WITH_NEIGHBOURHOODS
 from dynamo_py.wire.peer.ballots import AskPromise, GetBallots
 
 REQUESTS_IN_FLIGHT_MAX = 64
@@ -35,9 +36,11 @@ async def has_no_proposals(peers: PeerAsking, view: ClusterView, node: bytes) ->
     try:
         # Ask for the term first, because a node that has missed the move still accepts proposals.
         known = (await ask(peers, view, node, GetBallots([]))).home
+        if known.opened != view.regions.home_state.opened:
+            return False
+        if view.nodes[node].level >= LEVEL_WITH_NEIGHBOURHOODS:  # One reply covers all partitions.
+            return (await ask(peers, view, node, AskPromise(0, 0, 0, view.me))).is_cleared
     except DynamoError:
-        return False
-    if known.opened != view.regions.home_state.opened:
         return False
     await for_each(range(view.ring.partitions), check, at_once=REQUESTS_IN_FLIGHT_MAX)
     return is_clear

@@ -36,7 +36,7 @@ class OtherBallot(Message, frozen=True):
     """The ballot that the node has promised instead."""
 
 
-@message(121, since=2, fields_before=(4, 4, 4))
+@message(121, since=2, fields_before=(4, 4, 4, 6))
 class Promised(Message, frozen=True):
     """The reply to `AskPromise`."""
 
@@ -53,6 +53,10 @@ class Promised(Message, frozen=True):
     """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
     home: HomeState = HomeState()
     """The home region as the node knows it. Like a promise, it binds the node's successors."""
+    holders_digest: Counter = 0
+    """A hash of the node's members and roster. It is 0 if the request named a ballot."""
+    is_cleared: bool = False
+    """Whether the node is outside the open home region, and has no proposal in any partition."""
 
 
 @node_request(120, changes_state=only_if("ballot"), since=2, fields_before=(5, 5, 5))
