@@ -389,10 +389,11 @@ class ClusterView:
         """
         if not self.names_below(level):
             return
+        assumed = (remembered or {}).get
         below = [
-            (seen.name, (remembered or {}).get(node, seen.level) if seen.level < 0 else seen.level)
+            (seen.name, assumed(node, self._last_level(seen)) if seen.level < 0 else seen.level)
             for node, seen in self.nodes.items()
-            if max(seen.level, self._last_level(seen)) < level
+            if seen.level < level
         ]
         if older := sorted(name for name, its_level in below if its_level < level):
             is_known = self.level < level or any(0 <= its_level < level for _, its_level in below)

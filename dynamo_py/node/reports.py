@@ -67,14 +67,22 @@ class NodeReports:
             *(spare if self._background.target_ring.is_spare else []),
         ]
 
-    def _handover_warnings(self) -> list[str]:
-        """Name the dead members that have to receive this node's old replicas or last hints."""
-        view, awaited = self._membership.view, self._background.cleanup.awaited()
-        work = "deleting its old replicas"
+    def _blocked_work(self) -> list[str]:
+        """Return a warning for each kind of work that waits for a member that is down."""
+        view, replicas = self._membership.view, self._in_sync_replicas
+        if not (down := view.nodes.keys() - view.up):
+            return []
+        sources = {node for each in replicas.incomplete() for node in replicas.sources(each)}
+        awaited, receivers = {"copying": sources}, self._background.cleanup.awaited()
         if view.me in view.nodes and view.nodes[view.me].membership == LEAVING:
-            work, awaited = "leaving", awaited.union(self._copies.replica.hints.targets())
-        names = sorted(map(view.name_of, (awaited & view.nodes.keys()) - view.up))
-        return [f"cannot finish {work}: start or remove {', '.join(names)}"] if names else []
+            awaited["leaving"] = receivers.union(self._copies.replica.hints.targets())
+        else:
+            awaited["deleting its old replicas"] = receivers
+        return [
+            f"cannot finish {work}: start or remove {', '.join(names)}"
+            for work, nodes in awaited.items()
+            if (names := sorted(map(view.name_of, nodes & down)))
+        ]
 
     def stats(self) -> NodeFacts:
         """Return the stats that this node contributes to the cluster's status."""
@@ -97,7 +105,7 @@ class NodeReports:
             store.disk.is_full,
             [
                 *self.notes(),
-                *self._handover_warnings(),
+                *self._blocked_work(),
                 *connections.security.warnings(connections.ports.addresses),
                 *filter(None, [store.disk.why_broken, store.why_hung, damage]),
             ],

@@ -7,9 +7,10 @@ from functools import partial
 import pytest
 import trio
 
+from dyn_cli.cluster.repair import _check
 from dynamo_py.cluster.joining.joining import admit
 from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
-from dynamo_py.errors import WrongState
+from dynamo_py.errors import CursorExpired, WrongState
 from dynamo_py.gossip import GossipConfig
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
@@ -78,6 +79,7 @@ def test_a_node_that_fails_while_joining_blocks_no_other_neighbourhood():
     Simulation(nodes=13, partitions=16, is_formed=True, forget_after_s=1.0).run(main)
 
 
+@pytest.mark.slow
 def test_the_status_names_a_member_that_holds_up_the_switch_or_a_leave():
     async def main(sim):
         admin = sim.store.admin
@@ -108,3 +110,28 @@ def test_a_node_that_dies_right_after_the_cluster_has_grown_blocks_only_some_par
         await until(lambda: any(dead not in sim.nodes[1].view.holders(at) for at in range(16)))
 
     Simulation(nodes=12, partitions=16, is_formed=True).run(main)
+
+
+@pytest.mark.slow
+def test_a_dead_outsider_neither_fails_a_check_nor_keeps_a_lost_cursor_waiting():
+    async def main(sim):
+        bucket, view = sim.store.bucket("sorted/b"), sim.nodes[1].view
+        numbers = {node.view.me: k for k, node in sim.nodes.items()}
+        near = view.placement.neighbourhood(view.partition_of(routing_key("sorted/b", "g/k")))
+        await bucket.put("g/k", b"v")
+        (change,) = [each async for each in bucket.changes(prefix="g/", follow=False)]
+        sim.crash(dead := numbers[min(numbers.keys() - near)])
+        await sim.wait_converged()
+        checked = await _check(sim.store, f"n{numbers[near[6]]}", 10)
+        assert (checked.in_sync, checked.reasons, checked.ignored) == (True, [], [f"n{dead}"])
+        for k in map(numbers.get, near[:3]):
+            sim.crash(k)
+            sim.host(k).disk.wipe()
+            sim.restart(k)
+        await trio.sleep(15)
+        warnings = (await sim.store.admin.status()).warnings
+        assert any(each.endswith(f"copying: start or remove n{dead}") for each in warnings)
+        with pytest.raises(CursorExpired):
+            await anext(aiter(bucket.changes(change.cursor, "g/", follow=False)))
+
+    Simulation(nodes=14, partitions=16, is_formed=True).run(main)
