@@ -129,7 +129,7 @@ class Agent:
     def link_lost(self, address: str) -> None:
         """Report that a connection to ``address`` was refused or lost.
 
-        The member at that address becomes suspect and is probed immediately.
+        The member at that address becomes suspect. If it is a partner, it is probed immediately.
         """
         self._step(LinkLost(address))
 

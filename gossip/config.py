@@ -33,7 +33,7 @@ class GossipConfig:
 
     helpers: int = 3
     """Number of members that are asked to ping a target that does not reply to a direct ping (k in
-    the SWIM paper). Range: 0 to 10."""
+    the SWIM paper). With more members than ``partners``, at most one is asked. Range: 0 to 10."""
 
     suspicion_periods: float = 3.0
     """Determines the minimum time before a suspect member is declared down, which is

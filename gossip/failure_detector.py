@@ -1,7 +1,7 @@
 """The failure detector, which probes one member per period and suspects it if it does not reply.
 
 The timeline of a probe follows. Both timeouts are multiplied by the local health multiplier (see
-`gossip.suspicion`).
+`gossip.suspicion`), or by the factor of `gossip.congestion` if that is larger.
 
     0               ack_timeout                  period
     ping target     ping it again; ask others    no ack: the
@@ -218,11 +218,14 @@ class FailureDetector:
             self._probe(now, target)
 
     def on_link_lost(self, now: float, address: str) -> None:
-        """Mark the member at ``address`` as suspect, and probe it immediately."""
+        """Mark the member at ``address`` as suspect, and probe it now if it is a partner."""
         member = self._membership.table.peer_at(address)
         if member is None:
             return
         self._membership.suspect(now, member.node)
+        self._membership.congestion.forget(member.node)
+        if not self._membership.is_partner(member.node):
+            return  # A probe would need another connection, whose failure would cause a probe.
         # The transport may report every failed connection attempt. One probe at a time is enough.
         if all(probe.target.node != member.node for probe in self._probes.values()):
             self._probe(now, member)
@@ -240,8 +243,12 @@ class FailureDetector:
     # --- probes -------------------------------------------------------------------------
 
     def _probe(self, now: float, target: Member) -> None:
-        stretch = self._health.multiplier
-        sequence = self._next_sequence()
+        sequence, congestion = self._next_sequence(), self._membership.congestion
+        factor = congestion.factor(now)
+        if self._membership.is_sparse and not self._membership.sites.is_far(target.node):
+            congestion.record_ping(now, target.node, sequence)
+            factor = congestion.probe_factor(now, target.node)
+        stretch = max(factor, self._health.multiplier)
         self._probes[sequence] = Probe(
             target,
             helpers_at=now + self._config.ack_timeout_s * stretch,
@@ -267,7 +274,9 @@ class FailureDetector:
             if peer.state is State.ALIVE and peer.node != target.node
         ]
         self._outbox.send(target.address, Ping(sequence, target.node), to=target.node)
-        for peer in self._random.sample(candidates, min(self._config.helpers, len(candidates))):
+        # A helper that is not the target's partner needs a new connection to the slow target.
+        count = min(self._config.helpers, 1) if self._membership.is_sparse else self._config.helpers
+        for peer in self._random.sample(candidates, min(count, len(candidates))):
             probe.helpers.append(peer.node)
             request = PingRequest(sequence, target.node, target.address)
             self._outbox.send(peer.address, request, to=peer.node)
@@ -275,6 +284,8 @@ class FailureDetector:
     def _fail_probe(self, now: float, probe: Probe) -> None:
         self._counters.probes_failed += 1
         target = self._membership.table.get(probe.target.node)
+        if target is not None and target.incarnation > probe.target.incarnation:
+            return  # The member has refuted a suspicion or restarted since the ping was sent.
         if probe.helpers:
             # Each helper that did not reply at all suggests that this node itself is cut off.
             self._health.worse(len(probe.helpers) - len(probe.nacks))

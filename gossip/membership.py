@@ -25,6 +25,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from .config import GossipConfig
+from .congestion import Congestion
 from .dissemination import CORE, Key, UpdateQueue, retransmissions
 from .errors import GossipError
 from .events import Change, MemberChanged, PayloadChanged
@@ -67,6 +68,7 @@ class Membership:
         self.queue = UpdateQueue(config.queue_max)
         self.sites = Sites(me.node, {})
         self._partners = Partners(self.table, config.partners)
+        self.congestion = Congestion(config)
         self._far_config = far_config(config)
         self._far_queues: dict[str | None, UpdateQueue] = {}
         """A queue for each other site, so that messages to a lost site cannot use up `queue`."""
@@ -98,6 +100,16 @@ class Membership:
     def near_peers(self) -> list[Member]:
         """Return the other live members at this node's site. Do not modify the result."""
         return self.sites.near(self.table.peers())
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether there are more members than partners. Members that seem to be down count too."""
+        return 0 < self._config.partners < len(self.table) - 1
+
+    def slowdown(self, now: float) -> float:
+        """Return the multiplier for the intervals of gossip and push-pulls."""
+        # Local health reacts first, before the late acks have arrived.
+        return max(self.congestion.factor(now), self._health.multiplier) if self.is_sparse else 1
 
     def partners(self) -> list[Member]:
         """Return the live members that this node contacts regularly. Do not modify the result."""
@@ -343,7 +355,7 @@ class Membership:
             after.incarnation,
             after.state,
         ):
-            self._suspicions[after.node] = Suspicion(started_at=now)
+            self._suspicions[after.node] = Suspicion(now, factor=self.congestion.factor(now))
 
     def _confirm(self, node: bytes, accusers: Iterable[bytes]) -> None:
         suspicion = self._suspicions[node]

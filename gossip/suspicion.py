@@ -51,6 +51,8 @@ class Suspicion:
 
     started_at: float
     accusers: list[bytes] = field(default_factory=list)
+    factor: float = 1.0
+    """Multiplies the timeout (see `gossip.congestion`)."""
 
     def confirm(self, accuser: bytes, accusers_max: int) -> bool:
         """Add an accuser. Return False if it is already listed or the list is full."""
@@ -64,7 +66,7 @@ class Suspicion:
 
         The result changes if the number of accusers or of members changes.
         """
-        return self.started_at + suspicion_timeout(
+        return self.started_at + self.factor * suspicion_timeout(
             config,
             members=members,
             confirmations=max(0, len(self.accusers) - 1),

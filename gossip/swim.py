@@ -90,6 +90,10 @@ SUSPECT_PROBERS = 8
 """Approximate number of nodes that give priority to probing a newly suspect member. In a cluster
 with fewer nodes, all of them do."""
 
+RECONNECTORS = 3
+"""Average number of nodes of a large cluster that contact a lost member in each interval. If all
+nodes did, a returning member would face a connection from each of them at once."""
+
 OVERHEAD_BYTES_MAX = 8192
 """Upper bound on the size of a `States` message, excluding its updates."""
 
@@ -288,7 +292,7 @@ class Swim:
     def _reconnect_near(self) -> None:
         """Contact a lost member of this site, which should not wait for a whole lost site."""
         gone = [member for member in self._membership.table if not member.is_live]
-        if near := self._membership.sites.near(gone):
+        if (near := self._membership.sites.near(gone)) and self._takes_turn(len(near)):
             self._start_push_pull(self._random.choice(near).address)
 
     # --- timers -------------------------------------------------------------------------
@@ -352,13 +356,14 @@ class Swim:
         for peer in self._random.sample(peers, fanout):
             if not self._membership.queue:
                 break
-            self._gossip_at = now + self._config.gossip_interval_s
+            self._gossip_at = now + self._config.gossip_interval_s * self._membership.slowdown(now)
             self._outbox.send(peer.address, Gossip(), to=peer.node)
 
     def _sync_if_due(self, now: float) -> None:
         if now < self._sync_at:
             return
-        self._sync_at = now + self._config.sync_interval_s * (0.5 + self._random.random())
+        interval_s = self._config.sync_interval_s * self._membership.slowdown(now)
+        self._sync_at = now + interval_s * (0.5 + self._random.random())
         for peers in (self._membership.near_partners(), self._membership.far_partners()):
             if peers:
                 self._start_push_pull(self._random.choice(peers).address)
@@ -375,7 +380,11 @@ class Swim:
         silent = [peer for peer in self._membership.table.peers() if not peer.payloads]
         self._payload_sync_at = math.inf
         if silent and self._payload_backoff_s < self._config.sync_interval_s:
-            self._start_push_pull(self._random.choice(silent).address)
+            peer = self._random.choice(silent)
+            if not self._membership.is_partner(peer.node):
+                # Otherwise, all nodes would connect to a member that has just started.
+                peer = self._random.choice(self._membership.near_partners() or silent)
+            self._start_push_pull(peer.address)
             # Back off, because the member may have no payloads at all.
             self._payload_backoff_s *= 2
             self._payload_sync_at = now + self._payload_backoff_s
@@ -385,7 +394,7 @@ class Swim:
 
         This heals network partitions. It also finds a node that left and was restarted without
         seeds. The addresses are tried round robin rather than at random, so each is tried within a
-        bounded time, unless there are more of them than `GossipConfig.partners`.
+        bounded time, unless there are more addresses or members than `GossipConfig.partners`.
         """
         if now < self._reconnect_at:
             return
@@ -393,16 +402,23 @@ class Swim:
         attempts, wait = (1, self._config.reconnect_interval_s)
         if not peers:
             attempts, wait = (CONCURRENT_SEEDS_MAX, self._config.period_s)
-        self._reconnect_at = now + wait
+        self._reconnect_at = now + wait * self._membership.congestion.factor(now)
         unreached = self._unreached_addresses()
         for _ in range(min(attempts, len(unreached))):
             if 0 < self._config.partners < len(unreached):
                 # Otherwise all nodes would connect to the same address at the same time.
                 self._reconnect_turn = self._random.randrange(len(unreached))
             self._reconnect_turn += 1
-            self._start_push_pull(unreached[self._reconnect_turn % len(unreached)])
+            if self._takes_turn(len(unreached)):
+                self._start_push_pull(unreached[self._reconnect_turn % len(unreached)])
         if self._membership.sites and len(unreached) > attempts:
             self._reconnect_near()
+
+    def _takes_turn(self, lost: int) -> bool:
+        """Decide whether this node is among the few that now contact one of ``lost`` addresses."""
+        if not self._membership.is_sparse:
+            return True
+        return self._random.random() * self._membership.table.live_count < RECONNECTORS * lost
 
     def set_seeds(self, seeds: Sequence[str]) -> None:
         """Replace the seed addresses that are used to find the cluster."""
@@ -461,6 +477,7 @@ class Swim:
             case Ping(sequence, target):
                 self._detector.on_ping(sender, sequence, target)
             case Ack(sequence):
+                self._membership.congestion.record_ack(now, sender.node, sequence)
                 self._detector_awaiting(sequence).on_ack(sender.node, sequence)
                 self._prompt_refutation(sender)
             case Nack(sequence):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import random
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -70,10 +70,14 @@ class Simulation:
     """
 
     def __init__(
-        self, *, seed: int, nodes: int, loss: float = 0.0, reports_lost_links: bool = False
+        self, *, seed: int, nodes: int, loss=0.0, reports_lost_links=False, partners=0
     ) -> None:
         self.now = 0.0
-        self.config = GossipConfig()
+        self.config = GossipConfig(partners=partners)
+        self.cpu_s = 0.0
+        """The time that each message takes on one processor, which all nodes share."""
+        self.busy_until = 0.0
+        self.sent_to: Counter[str] = Counter()
         self.loss = loss
         self.nodes: dict[int, Node] = {}
         self.bytes_sent = 0
@@ -250,7 +254,9 @@ class Simulation:
         self.bytes_sent += len(payload)
         if self._random.random() < self.loss:
             return
-        arrives = self.now + self._random.uniform(*DELAY_S)
+        self.sent_to[action.address] += 1
+        self.busy_until = max(self.busy_until, self.now) + self.cpu_s
+        arrives = self.busy_until + self._random.uniform(*DELAY_S)
         heapq.heappush(self._queue, (arrives, next(self._counter), sender, action.address, payload))
 
     def _deliver(self, sender: Node, address: str, payload: bytes) -> None:

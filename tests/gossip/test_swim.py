@@ -61,11 +61,12 @@ class Harness:
         me: Member = ME,
         cluster: bytes = b"cluster",
         seeds: tuple[str, ...] = (),
+        partners: int = 0,
     ):
         self.now = 0.0
         # Push-pulls are rare, so that each test sees only the messages that it is about.
         self.core = Swim(
-            config=GossipConfig(sync_interval_s=600.0),
+            config=GossipConfig(sync_interval_s=600.0, partners=partners),
             cluster=cluster,
             me=me,
             seeds=seeds,
@@ -530,3 +531,20 @@ def test_a_payload_out_of_bounds_is_refused_and_changes_nothing(refused):
         harness.step(refused)
     assert harness.core.members() == before
     harness.step(SetPayload(TOPIC_MAX, VERSION_MAX, bytes(PAYLOAD_BYTES_MAX)))
+
+
+def test_a_lost_link_causes_a_probe_only_among_partners():
+    harness = Harness(peers=30, partners=4)
+    for number in range(1, 31):
+        harness.step(LinkLost(other(number).address))
+        assert harness.state(number) is State.SUSPECT
+    assert {ping.target for ping in pings(harness)} == {m.node for m in harness.core.partners()}
+
+
+def test_an_unanswered_probe_does_not_accuse_a_later_incarnation():
+    harness = Harness(peers=1)
+    harness.step(LinkLost(other(1).address))
+    harness.receive(other(1, incarnation=1))
+    harness.run_for(GossipConfig().period_s)
+    assert harness.core.statistics().probes_failed == 1
+    assert harness.state(1) is State.ALIVE

@@ -1,0 +1,50 @@
+"""Large clusters that are short of CPU time."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossip import GossipConfig, State
+from gossip.congestion import FACTOR_MAX, HALF_LIFE_S, OUTLIERS, Congestion
+from gossip.swim import RECONNECTORS
+
+NODES = 24
+
+
+@pytest.fixture
+def cluster(simulation):
+    cluster = simulation(seed=1, nodes=NODES, partners=12)
+    cluster.run_for(15.0)
+    assert cluster.is_whole()
+    return cluster
+
+
+@pytest.mark.parametrize(("slow", "factor"), [(OUTLIERS, 1), (12, FACTOR_MAX)])
+def test_only_several_slow_members_stretch_the_timeouts_and_only_for_a_while(slow, factor):
+    congestion = Congestion(GossipConfig(partners=12))
+    for turn in range(48):
+        node = bytes([turn % 12])
+        congestion.record_ping(turn - (0.9 if turn % 12 < slow else 0.001), node, turn)
+        congestion.record_ack(turn, node, turn)
+    assert congestion.factor(47) == factor
+    assert congestion.factor(47 + 3 * HALF_LIFE_S) == 1
+
+
+@pytest.mark.slow
+def test_an_overload_ends_after_its_cause(cluster):
+    cluster.cpu_s = 0.1 / NODES  # Probes alone use 40 % of the processor.
+    cluster.busy_until = cluster.now + 1.0
+    cluster.run_for(45.0)
+    assert cluster.transitions(State.SUSPECT), "there was no overload"
+    assert cluster.busy_until < cluster.now + 0.1
+    assert cluster.is_whole()
+
+
+def test_a_silent_member_is_soon_down_and_few_nodes_look_for_it(cluster):
+    cluster.kill(5)
+    assert cluster.run_until(lambda: cluster.is_seen(5, State.DOWN), within_s=6.0) < 6.0
+    cluster.sent_to.clear()
+    cluster.run_for(10.0)
+    assert 0 < cluster.sent_to["node-5:1"] / 10.0 < 2 * RECONNECTORS
+    cluster.start(5, seeds=())
+    assert cluster.run_until(cluster.is_whole, within_s=5.0) < 5.0
