@@ -33,7 +33,7 @@ from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import files_max
 from dynamo_py.security.exposure import hosts_of_cluster
-from dynamo_py.security.node_security import NodeSecurity, refuse_plain
+from dynamo_py.security.node_security import NodeSecurity, mark_as_peer_port, refuse_plain
 from dynamo_py.server.access.access_control import access_control_of
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame
@@ -145,6 +145,8 @@ class Connections:
         if role in self._listeners:
             self._listeners[role].handle_new_links(handle)
         elif listening is not None:
+            if role != CLIENT:
+                mark_as_peer_port(listening)
             is_for_clients, control = role == CLIENT, self.access_control
             clients_max = self._config.server.client_connections_max
             self._listeners[role] = Listener(

@@ -29,7 +29,9 @@ from dynamo_py.config import SecurityConfig, has_host_name
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError, WrongState
 from dynamo_py.net.tcp.sockets import numeric_address
 from dynamo_py.net.tls.connection import (
+    PEER_QUEUE_S,
     AcceptedConnection,
+    DialTurns,
     HandshakeTurns,
     TlsConnection,
     connect_tls,
@@ -373,6 +375,7 @@ class _SecureTransport:
         self._environment = environment
         self._plain = environment.transport
         self._security = security
+        self._turns = DialTurns()
         self._names: dict[str, str] = {}
         """Maps each IP address to the named address that resolved to it. The other node's
         certificate may be valid for either."""
@@ -402,6 +405,7 @@ class _SecureTransport:
         return found
 
     async def _connect_tls(self, address: str) -> TlsConnection:
+        await self._turns.wait()
         connecting = self._security.keys.connecting
         try:
             return await connect_tls(self._plain, address, connecting)
@@ -430,11 +434,17 @@ class _SecureTransport:
         return _SecureListening(await self._plain.listen(address), self._security, turns)
 
 
+def mark_as_peer_port(listening: Listening) -> None:
+    """Let the TLS handshakes of this port, if it has any, queue for up to `PEER_QUEUE_S`."""
+    if isinstance(listening, _SecureListening):
+        listening.turns.queue_s = PEER_QUEUE_S
+
+
 class _SecureListening:
     def __init__(self, plain: Listening, security: NodeSecurity, turns: HandshakeTurns) -> None:
         self._plain = plain
         self._security = security
-        self._turns = turns
+        self.turns = turns
         self.address = plain.address
 
     async def accept(self) -> Connection:
@@ -443,7 +453,7 @@ class _SecureListening:
         if self._security.mode == "off":
             return connection
         session = partial(self._security.keys.accepting, connection.remote)
-        return AcceptedConnection(connection, session, self._security.read_certificate, self._turns)
+        return AcceptedConnection(connection, session, self._security.read_certificate, self.turns)
 
     async def aclose(self) -> None:
         """Stop listening."""

@@ -33,6 +33,9 @@ IDLE_CHECK_S = 5.0
 """Interval between checks for idle links."""
 FAILURE_S = 5.0
 """How long after a failed dial or a lost link requests fail without waiting for a new dial."""
+TEST_INTERVAL_S = 10.0
+"""Minimum time between two tests of silent links. Each test costs a handshake, and many silent
+links usually mean that nodes are overloaded. If a test finds a dead link, all links are tested."""
 CLIENT_DIAL_S = 0.25
 """How long a client's requests wait for a dial before they try another node. The dial continues."""
 QUEUED_MAX = 4096

@@ -100,6 +100,7 @@ class OutgoingLinks(Generic[L]):
         """None unless links are opened on demand."""
         self._far: Collection[str] = ()
         self._idle_check_at = 0.0
+        self._next_test_at = -math.inf
         self._changed = self._event()
         """Set, and replaced by a new event, whenever the state of a destination changes."""
         self._sweep_sooner = self._event()
@@ -368,6 +369,8 @@ class OutgoingLinks(Generic[L]):
             cancel()
 
     def _dial_now(self, destination: Destination[L]) -> None:
+        if self._limits is not None and destination.is_dialing and destination in self._active:
+            return  # Overloaded nodes would keep abandoning each other's slow handshakes.
         if not destination.is_given_up:
             self._stop(destination)
             destination.start_attempt()
@@ -517,7 +520,9 @@ class OutgoingLinks(Generic[L]):
     def _on_silent(self, silent: L) -> None:
         if self._limits is None:
             self._test_all_links(silent)
-        else:  # In a large cluster, the usual cause is a failure of that node.
+        elif self._monotonic() >= self._next_test_at:
+            # In a large cluster, the usual cause is a failure of that node.
+            self._next_test_at = self._monotonic() + on_demand.TEST_INTERVAL_S
             self._start_tests([each for each in self._active if each.link is silent], is_first=True)
 
     def _test_all_links(self, silent: L) -> None:

@@ -33,6 +33,11 @@ LONG_STEP_S = 0.002
 
 QUEUE_S = 0.3
 """New handshakes are rejected if the queued handshakes would take longer than this to process."""
+PEER_QUEUE_S = 3.0
+"""Replaces `QUEUE_S` on the port for other nodes. They cannot use a different node instead, so a
+rejection only makes them compute another handshake."""
+DIAL_ITERATIONS = 8
+"""Approximate number of iterations of the event loop in which a port answers one handshake."""
 SMOOTHING = 8
 """Approximate number of handshakes in the moving average of the time that each one takes."""
 FAILED_S = 0.1
@@ -74,6 +79,7 @@ class HandshakeTurns:
         """``offload`` runs a step in a thread."""
         self._monotonic = monotonic
         self._offload = offload
+        self.queue_s = QUEUE_S
         self._steps = trio.Lock()
         self._first_steps = trio.Lock()
         """Lets only one new handshake at a time compete with the handshakes in progress."""
@@ -105,7 +111,7 @@ class HandshakeTurns:
         """Raise `HandshakeRefused` if the queue is too long, or if ``host`` has failed too
         often."""
         now_s = self._monotonic()
-        if self._new and self._new * max(self._turn_s, now_s - self._turn_start_s) > QUEUE_S:
+        if self._new and self._new * max(self._turn_s, now_s - self._turn_start_s) > self.queue_s:
             raise HandshakeRefused("more TLS handshakes arrive than this node can do in time")
         self._refuse_failing(host, now_s)
 
@@ -168,6 +174,24 @@ class HandshakeTurns:
         finally:
             if is_first:
                 self._step_s = self._monotonic() - started_s
+
+
+class DialTurns:
+    """Spreads the starts of a node's outgoing TLS connections over iterations of the event loop.
+
+    If a busy node dialed hundreds of members at once, it would answer no request or probe for
+    seconds, and all handshakes would time out together. Iterations are short on an idle node.
+    Unlike a limit on concurrent dials, this lets no unreachable member delay the others.
+    """
+
+    def __init__(self) -> None:
+        self._turn = trio.Lock()
+
+    async def wait(self) -> None:
+        """Wait until the next dial may start. Call this before its timeouts begin."""
+        async with self._turn:
+            for _ in range(DIAL_ITERATIONS):
+                await trio.lowlevel.checkpoint()
 
 
 class TlsConnection:

@@ -716,3 +716,46 @@ async def test_a_node_that_is_busy_with_handshakes_is_neither_suspected_nor_hurr
         assert 15 <= len(attempts) <= 35  # The backoff lasts from 2 to 4 s.
         world.links._connect = connect
         await world.links.wait_connected(HOME)
+
+
+async def test_a_slow_handshake_of_a_large_cluster_is_not_started_again(on_demand, autojump_clock):
+    async with on_demand() as world:
+        links, connect = world.links, world.links._connect
+
+        async def connect_slowly(address, endpoint):
+            await trio.sleep(3)
+            return await connect(address, endpoint)
+
+        await world.server.stop()
+        with pytest.raises(NodeUnavailable):
+            await links.wait_connected(HOME)
+        await world.server.start()
+        links._connect = connect_slowly
+        for _ in range(8):
+            links.hurry(HOME)
+            links.dial_again(HOME)
+            await trio.sleep(0.5)
+        assert links.is_connected(HOME)
+
+
+async def test_many_silent_links_of_a_large_cluster_cause_one_handshake(
+    new_world, autojump_clock, network
+):
+    async with new_world(probe=GetRing()) as world:
+        addresses = [f"n{number}:1" for number in range(8)]
+        world.links.keep(addresses, DemandLimits())
+        world.server.is_silent, world.server.answers_probes = True, False
+        for address in addresses:
+            await world.server.start(address)
+            await world.links.wait_connected(address)
+        dials = []
+
+        async def never_connect(address, endpoint):
+            dials.append(address)
+            await trio.sleep_forever()
+
+        world.links._connect = never_connect
+        for address in addresses:
+            world.links.request(address, GetTable(), wait_s=60, on_reply=lambda reply: None)
+        await trio.sleep(SILENT_S - 1)
+        assert len(dials) == 1

@@ -18,6 +18,7 @@ from dynamo_py.net.tls.connection import (
     LONG_STEP_S,
     QUEUE_S,
     SEEN_MAX,
+    DialTurns,
     HandshakeTurns,
 )
 
@@ -214,3 +215,19 @@ def test_a_repeated_handshake_is_refused_and_no_other_one():
     turns.refuse_repeated(hellos[0])  # It was forgotten.
     for _ in range(2):  # The beginning of a record that comes in pieces.
         turns.refuse_repeated(hellos[-1][:20])
+
+
+async def test_other_tasks_run_between_the_starts_of_any_two_dials():
+    turns, iterations, starts = DialTurns(), 0, []
+
+    async def dial() -> None:
+        await turns.wait()
+        starts.append(iterations)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(50):
+            nursery.start_soon(dial)
+        while len(starts) < 50:
+            iterations += 1
+            await trio.lowlevel.checkpoint()
+    assert len(set(starts)) == 50
