@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
+from msgspec import structs
 
 from dynamo_py.maintenance.neighbourhoods.sharing import RosterSharing
 from dynamo_py.replica.commits import Commits
+from dynamo_py.strong.transactions.switch import GOSSIP_S, allow_transactions
 from dynamo_py.testing import Simulation, formation
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.levels import UNKNOWN_LEVEL
 from simulated_regions import eventually
 
 pytestmark = pytest.mark.slow
@@ -83,6 +88,20 @@ def test_a_get_overrules_a_proposal_on_a_node_that_the_coordinator_does_not_list
 
     monkeypatch.setattr(RosterSharing, "_partners_behind", lambda self: [])
     Simulation(nodes=14, partitions=16, is_formed=True).run(main)
+
+
+def test_the_first_transaction_does_not_need_the_release_of_a_dead_member():
+    async def main(sim):
+        membership, dead = sim.nodes[1].membership, sim.nodes[2].view.me
+        view = membership.view
+        # This is the view of a node that has joined long after the member failed.
+        nodes = {**view.nodes, dead: structs.replace(view.nodes[dead], level=UNKNOWN_LEVEL)}
+        membership.view = replace(view, nodes=nodes, up=view.up - {dead}, last_levels={})
+        with trio.fail_after(GOSSIP_S / 2):
+            await allow_transactions(membership)
+        assert membership.view.members.has_transactions
+
+    Simulation(nodes=13, partitions=16, is_formed=True).run(main)
 
 
 @pytest.mark.long

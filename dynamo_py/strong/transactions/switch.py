@@ -9,6 +9,7 @@ An older node would ignore intents, so it could read or overwrite a held key.
 4. From then on, the node has no link to or from an older node.
 
 Safety rests on steps 3 and 4. Step 1 only avoids locking out a member that awaits its upgrade.
+A cluster with neighbourhoods skips it, because older releases are locked out already.
 """
 
 from __future__ import annotations
@@ -25,13 +26,15 @@ GOSSIP_S = 1.0
 
 async def allow_transactions(membership: Membership) -> None:
     """Run steps 1 and 2. Raises the errors of `ClusterView.check_level`, or `StorageError`."""
+    may_have_older = not membership.view.members.has_neighbourhoods
     with trio.move_on_after(GOSSIP_S):
-        while membership.view.names_below(0):
+        while may_have_older and membership.view.names_below(0):
             await membership.changed.wait()
     view = membership.view
     if view.members.has_transactions:
         return
-    view.check_level(LEVEL_WITH_TRANSACTIONS, "transactions")
+    if may_have_older:
+        view.check_level(LEVEL_WITH_TRANSACTIONS, "transactions")
     try:
         await membership.state.decide(has_transactions=True)
     except DynamoError as error:
