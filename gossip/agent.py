@@ -12,11 +12,13 @@ actions in order.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+import msgspec
 import trio
 
 from .config import GossipConfig
@@ -28,6 +30,7 @@ from .events import (
     Leave,
     LinkLost,
     LinkMade,
+    MemberChanged,
     Received,
     Send,
     SetAddress,
@@ -36,7 +39,7 @@ from .events import (
     Tick,
 )
 from .members import Member, Payload, State
-from .messages import decode, encode
+from .messages import Gossip, Message, decode, encode
 from .statistics import SwimStatistics
 from .swim import Swim
 
@@ -85,7 +88,7 @@ class Agent:
         config: GossipConfig | None = None,
     ) -> None:
         self._config = GossipConfig() if config is None else config
-        self._send = send
+        self._cluster, self._send = cluster, send
         self._clock = clock
         self._swim = Swim(
             config=self._config,
@@ -103,6 +106,7 @@ class Agent:
         self._bytes_sent = 0
         self._bytes_received = 0
         self._malformed = 0
+        self._received_at: dict[bytes, dict[int | None, float]] = {}
 
     async def run(self) -> None:
         """Run the protocol until cancelled."""
@@ -124,6 +128,9 @@ class Agent:
         except GossipError:
             self._malformed += 1
             return
+        if message.cluster == self._cluster and self.member(message.sender.node):
+            times = dict.fromkeys((None, *message.sender.payloads), self._clock())
+            self._received_at.setdefault(message.sender.node, {}).update(times)
         self._step(Received(message))
 
     def link_lost(self, address: str) -> None:
@@ -163,6 +170,13 @@ class Agent:
     def payload(self, node: bytes, topic: int) -> Payload | None:
         """Return another member's latest known payload, whether it is direct or not. O(1)."""
         return self._swim.payload(node, topic)
+
+    def received_at(self, node: bytes, topic: int | None) -> float:
+        """Return when a member last sent this direct payload, or with None, any message. O(1).
+
+        The result is minus infinity if the member never has.
+        """
+        return self._received_at.get(node, {}).get(topic, -math.inf)
 
     def is_contact(self, node: bytes) -> bool:
         """Return whether this node currently receives a member's direct payloads. O(1)."""
@@ -208,6 +222,12 @@ class Agent:
         these members within ``gossip_interval_s``. All members must support direct payloads.
         """
         self._step(SetPayload(topic, version, data, is_direct=True, is_urgent=is_urgent))
+
+    def send_direct_payload(self, nodes: Sequence[bytes], topic: int, payload: Payload) -> None:
+        """Send a direct payload once to these members, which need not be contacts."""
+        sender = msgspec.structs.replace(self.me, payloads={topic: payload})
+        for member in filter(None, map(self.member, nodes)):
+            self._perform(Send(member.address, Message(self._cluster, sender, Gossip(), ())))
 
     def set_address(self, address: str) -> None:
         """Announce that other nodes should now use ``address`` to reach this node."""
@@ -277,6 +297,8 @@ class Agent:
             self._bytes_sent += len(payload)
             self._send(action.address, payload)
             return
+        if isinstance(action, MemberChanged) and action.before and not action.after:
+            self._received_at.pop(action.before.node, None)
         for callback in tuple(self._subscribers):
             callback(action)
 

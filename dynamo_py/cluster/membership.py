@@ -35,6 +35,7 @@ from dynamo_py import gossip
 from dynamo_py.cluster.fetch_policy import FetchPolicy
 from dynamo_py.cluster.gossip_inbox import GossipInbox
 from dynamo_py.cluster.maps.members import zone_of
+from dynamo_py.cluster.progress_reports import ProgressReports
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import DOWN, DRAINED, SUSPECT, UP, ClusterView, NodeView, Placement
 from dynamo_py.errors import UNREADABLE, DynamoError, StorageError
@@ -205,6 +206,7 @@ class Membership:
         self.is_placing = False
         """Whether a new placement is still being announced to the other parts of this node."""
         self._changed = trio.Event()
+        config = config or gossip.GossipConfig()
         self._agent = gossip.Agent(
             cluster=state.cluster_id,
             me=gossip.Member(me, name, addresses.peer),
@@ -212,11 +214,10 @@ class Membership:
             send=self._send,
             clock=environment.clock.monotonic,
             generator=random.Random(environment.random.getrandbits(64)),
-            config=replace(
-                config or gossip.GossipConfig(), lazy_topics=LAZY_TOPICS, partners=GOSSIP_PARTNERS
-            ),
+            config=replace(config, lazy_topics=LAZY_TOPICS, partners=GOSSIP_PARTNERS),
         )
         self._inbox, self._fetches = GossipInbox(self._agent.receive), FetchPolicy()
+        self.reports = ProgressReports(self._agent, PROGRESS.number, config, self._monotonic)
         self._agent.subscribe(self._on_gossip)
         self._agent.after_changes(self._rebuild_if_outdated)
         self._publish(ADDRESSES, addresses)
@@ -292,15 +293,18 @@ class Membership:
         """Return the reply to `GetTableDigests`."""
         return TableDigests(_encode(self._own_digest()))
 
+    def regular_partners(self) -> set[bytes]:
+        """Return the partners that this node has in its region while all members are up."""
+        others = [node for node in self.view.local_nodes if node != self._me]
+        return gossip.choose_partners(self._me, others, GOSSIP_PARTNERS)
+
     def progress_keepers(self) -> set[bytes]:
         """Return the members of this region that receive this node's progress directly.
 
         This includes the likely partners of which a starting node has no gossip record yet.
         """
         local = self.view.local_nodes
-        others = [node for node in local if node != self._me]
-        likely = gossip.choose_partners(self._me, others, GOSSIP_PARTNERS)
-        unknown = {node for node in likely if self._agent.member(node) is None}
+        unknown = {node for node in self.regular_partners() if self._agent.member(node) is None}
         return unknown | {each.node for each in self._agent.partners() if each.node in local}
 
     def progress_of(self, node: bytes) -> int:
@@ -308,7 +312,7 @@ class Membership:
 
         The count may come from a process that has since been restarted.
         """
-        return self._latest(PROGRESS, node)
+        return max(self._latest(PROGRESS, node), self.reports.stored.get(node, 0))
 
     def _latest(self, topic: Topic[T], node: bytes) -> T:
         payload = self._agent.payload(node, topic.number)
@@ -411,7 +415,16 @@ class Membership:
 
     def publish_progress(self, sequence: int) -> None:
         """Publish the number of batches that this node's store has committed."""
+        if self.is_gossip_direct and PROGRESS.number not in self._published:
+            self._publish(PROGRESS, sequence)  # Only the second payload is direct.
         self._publish(PROGRESS, sequence)
+
+    def send_progress_if_cut_off(self) -> bool:
+        """Send the last report to substitutes if the partners are silent. Return whether it did."""
+        if substitutes := self.reports.substitutes(self.view):
+            report = gossip.Payload(self._next_version(), self._published[PROGRESS.number])
+            self._agent.send_direct_payload(substitutes, PROGRESS.number, report)
+        return bool(substitutes)
 
     def publish_clock(self, ahead_ms: int) -> None:
         """Publish how far this node's clock is ahead of the cluster time; 0 if it is right."""

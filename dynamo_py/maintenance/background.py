@@ -45,6 +45,7 @@ from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
+from dynamo_py.maintenance.recovery.stored_reports import StoredReports
 from dynamo_py.maintenance.roll_call import DamageTimes
 from dynamo_py.maintenance.scrub.damage import KnownDamage
 from dynamo_py.maintenance.scrub.scrubber import Scrubber
@@ -139,6 +140,7 @@ class Background:
             LocalData(copies, proposals, progress, self.receiver.partitions, is_trusted),
             target_owners=self.target_ring.latest,
             is_starting=lambda: in_sync_replicas.is_suspended,
+            is_cleared=lambda: self.rollback_detection.remote_check.passed.granted.is_set(),
             wall_ms=self.anti_entropy.clock.wall_ms,
         )
         self.rollback_detection: RollbackDetection = RollbackDetection(
@@ -147,6 +149,7 @@ class Background:
             membership,
             peers,
             sponsors=self.neighbourhoods.sponsors,
+            save_reports=StoredReports(copies.store, membership).save,
             restart_bootstrap=self._on_rollback,
             follow_clocks=self._logs.follow_all_clocks,
             discard=partial(discard_all, copies, proposals, membership.state.partitions),

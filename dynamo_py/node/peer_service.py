@@ -130,6 +130,7 @@ def _progress(
         sorted(replicas.voting()),
         sorted(replicas.lost),
         damage.ages_ms(),
+        membership.reports.absentees(asked.node, membership.view),
     )
 
 

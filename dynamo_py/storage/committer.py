@@ -195,6 +195,16 @@ class Committer(VisibleRows):
         if not self._is_in_flight:
             self._schedule()
 
+    def submit_row(self, change: RowChange, on_commit: OnCommit) -> Callable[[], bool]:
+        """Like `submit`. Return a function that tells whether no other row shares the batch."""
+        self._check_accepted([change])
+        self._pending.add([change], on_commit, durable=False)
+        batch = self._pending.newest
+        is_first, size_bytes = len(batch.changes) == 1, batch.size_bytes
+        if not self._is_in_flight:
+            self._schedule()
+        return lambda: is_first and batch.size_bytes == size_bytes
+
     def submit_run(self, changes: Sequence[RowChange], on_commit: OnCommit) -> None:
         """Like a durable `submit`, for sorted changes to many records of one partition.
 

@@ -158,6 +158,11 @@ class PendingChanges:
         """The batch that is in flight, or will be committed next. The queue must not be empty."""
         return self._batches[0]
 
+    @property
+    def newest(self) -> PendingBatch:
+        """The batch that has the latest submission. The queue must not be empty."""
+        return self._batches[-1]
+
     def take(self) -> PendingBatch:
         """Mark the oldest batch as in flight, and return it. Reads see it until it is dropped."""
         batch = self._batches[0]

@@ -42,6 +42,8 @@ class Members:
 
     state = SimpleNamespace(partitions=PARTITIONS)
 
+    reports = SimpleNamespace(stored={})
+
     def __init__(self, home) -> None:
         self._home = home
 

@@ -55,6 +55,7 @@ class NeighbourhoodService:
         *,
         target_owners: Callable[[], tuple[bytes, ...]],
         is_starting: Callable[[], bool],
+        is_cleared: Callable[[], bool],
         wall_ms: Callable[[], int],
     ) -> None:
         """``target_owners`` returns the token owners towards which the ring is moving."""
@@ -65,7 +66,7 @@ class NeighbourhoodService:
             copies.store, gate, view.me, view.ring.partitions, wall_ms
         )
         self._sharing = RosterSharing(
-            stored, copies.watermarks, data.retry_floor, membership, peers, is_starting
+            stored, copies.watermarks, data.retry_floor, membership, peers, is_starting, is_cleared
         )
         self._admissions = PartitionAdmissions(
             stored, self._sharing, peers.in_flight, data, self._view, self.near
@@ -84,6 +85,7 @@ class NeighbourhoodService:
             stored,
             self._sharing,
             self._view,
+            self.near,
             is_blank=self._admissions.is_blank,
             opened=data.opened,
         )

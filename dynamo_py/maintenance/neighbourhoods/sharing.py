@@ -55,12 +55,13 @@ class RosterSharing:
         membership: Membership,
         peers: PeerAsking,
         is_starting: Callable[[], bool],
+        is_cleared: Callable[[], bool],
     ) -> None:
         self._stored, self._roster = stored, stored.roster
         self._watermarks, self._floor = watermarks, floor
         self._membership = membership
         self._peers = peers
-        self._is_starting = is_starting
+        self._is_starting, self._is_cleared = is_starting, is_cleared
         self._shared: dict[bytes, tuple[int, ...]] = {}
         """For each node, the digests of rosters that both nodes included at their last exchange."""
         self._paced_until_s = 0.0
@@ -95,6 +96,7 @@ class RosterSharing:
             self._watermarks_for(asked.node, partitions) if partitions else [],
             self._membership.progress_of(asked.node),
             self._floor.value,
+            self._is_cleared(),
         )
 
     def _watermarks_for(self, sender: bytes, partitions: Mask) -> list[tuple[bytes, int]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 from dynamo_py.replica.roster.masks import Mask, decode_mask
 from dynamo_py.replica.roster.roster import Roster
@@ -14,6 +14,8 @@ STARTING_SPONSORS = 5
 """Replaces `SPONSORS` among starting nodes, because a whole zone may have been rolled back."""
 LISTED_SUBSTITUTES = 7
 """Number of listed nodes that have to answer if too few sponsors are running."""
+ZONES_MIN = 3
+"""Minimum number of zones at which a starting node does not wait for one silent zone."""
 
 
 def covered(masks: Iterable[Mask], times: int) -> Mask:
@@ -91,8 +93,33 @@ class SponsorTally:
         """Return the partitions to which no node is admitted."""
         return self._exhausted(others) & ~covered(self._admitted(counts_starting=True), 1)
 
-    def informed(self, others: set[bytes], *, trusts_starting: bool) -> Mask:
-        """Return the partitions of whose collections the replies must know."""
-        admitted = self._admitted(counts_starting=trusts_starting)
-        by_starting = covered(admitted, min(STARTING_SPONSORS, self._half))
+    @property
+    def cleared(self) -> Mask:
+        """The `confirmed` partitions with a sponsor that another region has checked."""
+        cleared = (reply for reply in self.replies.values() if reply.is_cleared)
+        return self.confirmed & covered((decode_mask(reply.admitted) for reply in cleared), 1)
+
+    def _exhausted_but_for_a_zone(self, zones: Mapping[bytes, str]) -> Mask:
+        """Return the partitions whose silent listed nodes are all in one of several zones."""
+        silent = dict.fromkeys(zones.values(), 0)
+        for node in self.silent(zones, self.partitions):
+            silent[zones[node]] |= self._roster.partitions_of(node)
+        return self.partitions & ~covered(silent.values(), 2) if len(silent) >= ZONES_MIN else 0
+
+    def informed(
+        self, zones: Mapping[bytes, str], keepers: Collection[bytes] = (), *, trusts_starting: bool
+    ) -> Mask:
+        """Return the partitions of whose collections the replies must know.
+
+        ``zones`` has the zone of each other member. ``keepers`` remember this node's progress,
+        which every collection raises. They may lack its last seconds, so they substitute for all
+        starting sponsors but one.
+        """
+        others, by_starting = set(zones), 0
+        if trusts_starting:
+            masks = {node: decode_mask(reply.admitted) for node, reply in self.replies.items()}
+            with_keepers = masks | dict.fromkeys(keepers, self.partitions)
+            enough = covered(with_keepers.values(), min(STARTING_SPONSORS, self._half))
+            enough |= self._exhausted_but_for_a_zone(zones)
+            by_starting = enough & covered(masks.values(), 1)
         return self._vouched_for(others) | by_starting | self._exhausted(others)

@@ -11,6 +11,9 @@ because that may by now include new writes that exist nowhere else.
 A node that starts empty copies the records of its local peers, so it waits for their checks too. A
 snapshot may be older than the second region, so a node that starts without other regions runs the
 check when it first learns of one.
+
+In a large region, the sponsors of the node's partitions normally answer for all members. That holds
+for the watermarks of another region, and for the checks of an empty node's peers.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import Damaged, DynamoError, WrongState
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.progress import OwnProgress
-from dynamo_py.maintenance.recovery.testimony import Sponsors
+from dynamo_py.maintenance.recovery.testimony import Sponsors, Testimony
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits, commit
 from dynamo_py.runtime.lifetimes import for_each
@@ -40,6 +43,8 @@ from dynamo_py.wire.peer.tombstones import AskWatermark
 ASK_S = 2.0
 """Timeout for a remote node's reply."""
 RETRY_S = 0.2
+RETRY_PER_MEMBER_S = 0.005
+"""Replaces `RETRY_S` in a large cluster, because an attempt may ask all members."""
 WARN_ATTEMPTS = 200
 """Number of attempts between two warnings about nodes that hold up the check."""
 _KEY = b"unchecked"
@@ -139,7 +144,7 @@ class RemoteCheck:
                     "nothing is sent to other regions until these nodes have ruled out a rollback",
                     nodes=sorted(map(view.name_of, self._state.suspects)),
                 )
-            await trio.sleep(RETRY_S)
+            await trio.sleep(max(RETRY_S, RETRY_PER_MEMBER_S * len(view.nodes)))
 
     async def wait_for_watermark(self) -> int:
         """Return this node's watermark in the other regions, once enough nodes have answered."""
@@ -157,6 +162,9 @@ class RemoteCheck:
 
     async def _ask_local_peers(self, view: ClusterView) -> None:
         """Update the suspects. A node rejects `GetDelivered` for as long as it `may_be_old`."""
+        if await self._sponsors.are_cleared():
+            self._state = replace(self._state, suspects=frozenset())
+            return
         suspects = view.local_nodes.keys() & self._state.suspects
 
         async def ask_node(node: bytes) -> None:
@@ -172,31 +180,36 @@ class RemoteCheck:
 
     async def _ask(self, view: ClusterView) -> int | None:
         """Return the highest watermark, or None if the answers may have missed a collection."""
-        answers: dict[bytes, int] = {}
+        results: dict[str, tuple[int, bool]] = {}
+
+        async def ask_region(region: str) -> None:
+            results[region] = await self._ask_region(view, region)
+
+        await for_each(sorted(view.remote), ask_region, at_once=len(view.regions))
+        answered = {region for region, (_, is_complete) in results.items() if is_complete}
+        # A region that is newer than the directory may also be newer than the last collection.
+        if answered & self._state.regions or answered == view.remote.keys():
+            return max((watermark for watermark, _ in results.values()), default=0)
+        return None
+
+    async def _ask_region(self, view: ClusterView, region: str) -> tuple[int, bool]:
+        """Return a region's highest watermark, and whether enough of its nodes have answered."""
+        nodes, has_sponsors = view.nodes_in(region), self._sponsors.are_needed
+        up, needed = sorted(view.up.intersection(nodes)), majority(len(nodes))
+        testimony = await self._sponsors.ask(region) if has_sponsors else Testimony()
+        if testimony.is_conclusive or testimony.awaited:
+            return testimony.watermark, testimony.is_conclusive and len(up) >= needed
+        answers: list[int] = []
 
         async def ask_node(node: bytes) -> None:
             with suppress(DynamoError):
                 reply = await ask(self._peers, view, node, AskWatermark(view.me), wait_s=ASK_S)
                 # A directory from before the switch has to learn of it first.
-                if self._sponsors.are_needed or not reply.has_neighbourhoods:
-                    answers[node] = reply.sequence
+                if has_sponsors or not reply.has_neighbourhoods:
+                    answers.append(reply.sequence)
 
-        def has_answered(region: str) -> bool:
-            nodes = view.nodes_in(region).keys()
-            return len(nodes & answers.keys()) >= majority(len(nodes))
-
-        await for_each(sorted(view.up - view.local_up), ask_node, at_once=len(view.up))
-        answered = set(filter(has_answered, view.remote))
-        highest = max(answers.values(), default=0)
-        for region in sorted(answered) if self._sponsors.are_needed else ():
-            testimony = await self._sponsors.ask(region)
-            highest = max(highest, testimony.watermark)
-            if testimony.awaited:
-                answered.remove(region)
-        # A region that is newer than the directory may also be newer than the last collection.
-        if answered & self._state.regions or answered == view.remote.keys():
-            return highest
-        return None
+        await for_each(up, ask_node, at_once=len(view.up))
+        return max((testimony.watermark, *answers)), len(answers) >= needed
 
     async def _save(self, state: _Unchecked | None) -> None:
         if state != self._stored:

@@ -29,8 +29,9 @@ are about to copy this directory. The node then waits briefly for the other regi
 It also waits if step 2 has found a rollback, because it can no longer discard its data later.
 
 In a cluster with neighbourhoods, only the *sponsors* of this node's partitions know of its
-collections, and only its gossip partners receive each report. Both are asked first. If a majority
-is up, and partners and running sponsors know of no rollback, the other members are not asked.
+collections, and only its gossip partners receive and store each report. Both are asked first, as
+are the partners' *absentees* (`dynamo_py.cluster.progress_reports`). If a majority is up, and none
+of these nodes knows of a rollback, the other members are not asked.
 
 Progress is reported at most once a second, so a rollback of only the last few seconds before the
 process ended may go undetected.
@@ -91,6 +92,7 @@ class RollbackDetection:
         peers: Peers,
         *,
         sponsors: Sponsors,
+        save_reports: Callable[[], Awaitable[bool]],
         restart_bootstrap: Callable[[], None],
         follow_clocks: Callable[[], Awaitable[None]],
         discard: Callable[[Collection[int]], Awaitable[int]],
@@ -101,6 +103,7 @@ class RollbackDetection:
         reach the disk no later than the next submitted change. ``discard`` deletes all hints, and
         the records of all partitions except the given partitions, and returns the number deleted.
         Raises `DynamoError`. ``follow_clocks`` advances the clock of the change log.
+        ``save_reports`` is `StoredReports.save`.
         """
         self._progress = progress
         self._in_sync_replicas = in_sync_replicas
@@ -108,7 +111,7 @@ class RollbackDetection:
         self._peers, self._sponsors = peers, sponsors
         self._restart_bootstrap = restart_bootstrap
         self._follow_clocks = follow_clocks
-        self._discard = discard
+        self._discard, self._save_reports = discard, save_reports
         self.confirmed = trio.Event()
         """Set when the check has finished and this node may serve requests."""
         self._answers: dict[tuple[bytes, type[Message]], Message] = {}
@@ -122,6 +125,8 @@ class RollbackDetection:
         """The (member, request type) pairs that are waiting for a reply."""
         self._answered = trio.Event()
         self._reported: int | None = None
+        self._is_with_substitutes = False
+        """Whether the last report has also been sent to substitutes for silent partners."""
         self._remote_watermark = 0
         self._was_blank = not in_sync_replicas.held()
         self.remote_check = RemoteCheck(progress, peers, lambda: membership.view, sponsors)
@@ -139,6 +144,8 @@ class RollbackDetection:
         self.confirmed.set()
         while True:
             self.report()
+            if self._sponsors.are_needed:
+                await self._secure_reports()
             reporters = 1 if self._sponsors.are_needed else len(self._view.nodes)
             await trio.sleep(max(REPORT_S, reporters / REPORTS_PER_S_MAX))
 
@@ -146,8 +153,18 @@ class RollbackDetection:
         """Report the store's progress, if the check has finished and the number has changed."""
         now = self._progress.now
         if not self._in_sync_replicas.is_suspended and now != self._reported:
-            self._reported = now
+            self._reported, self._is_with_substitutes = now, False
             self._membership.publish_progress(now)
+
+    async def _secure_reports(self) -> None:
+        """Keep a split from losing this node's report, and a crash from losing its partners'."""
+        if self._reported is None:
+            return
+        if not self._is_with_substitutes:
+            self._is_with_substitutes = self._membership.send_progress_if_cut_off()
+        if await self._save_reports():
+            # A report of that batch would make the partners write too, and so on forever.
+            self._reported = min(self._reported + 1, self._progress.now)
 
     # --- asking the other members -----------------------------------------------------------------
 
@@ -200,37 +217,68 @@ class RollbackDetection:
         """Return whether running sponsors know of no rollback, so that no others are needed."""
         while 2 * len(self._view.local_up) <= len(self._view.local_nodes):
             await self._membership.changed.wait()
+        if self._is_without_replicas():  # A new node has no reports to ask for.
+            is_conclusive = (await self._wait_for_sponsors()).is_conclusive
+            if is_conclusive and self._is_without_replicas() and not any(self._sequences.values()):
+                return True
         have_partners_answered = await self._ask_partners()
         testimony = await self._ask_sponsors()
         is_current = max(self._sequences.values()) <= self._progress.opened
         is_conclusive = have_partners_answered and testimony.is_conclusive
-        return is_conclusive and is_current and not self._was_blank
+        return is_conclusive and is_current and (self._is_without_replicas() or not self._was_blank)
+
+    def _is_without_replicas(self) -> bool:
+        return self._was_blank and not self._view.placement.partitions_of(self._view.me)
 
     async def _ask_partners(self) -> bool:
-        """Ask the receivers of this node's reports. Return whether most of them are running."""
+        """Ask the receivers of this node's reports. Return whether that has reached them all."""
         keepers = self._membership.progress_keepers
+        await self._ask_briefly(keepers)
+        answers = self._reports_of(keepers()).values()
+        lists = [set(each.absentees) for each in answers if each.absentees is not None]
+        running = sum(not each.is_starting for each in answers)
+        if not lists or 2 * running <= len(keepers()) or self._awaited_partners():
+            return False
+        absentees = min(lists, key=len) - {self._view.me}  # Each list is complete.
+        await self._ask_briefly(lambda: absentees & self._view.local_up)
+        return True
+
+    async def _ask_briefly(self, nodes: Callable[[], Collection[bytes]]) -> None:
         with trio.move_on_after(STRAGGLERS_S):
-            while awaited := set(filter(self._may_answer, keepers())):
+            while awaited := set(filter(self._may_answer, nodes())):
                 await self._ask(awaited)
-        answers = [self._answers.get((node, AskProgress)) for node in keepers()]
-        running = sum(isinstance(each, Progress) and not each.is_starting for each in answers)
-        return 2 * running > len(answers)
+
+    def _reports_of(self, nodes: Collection[bytes]) -> dict[bytes, Progress]:
+        answers = {node: self._answers.get((node, AskProgress)) for node in sorted(nodes)}
+        return {node: each for node, each in answers.items() if isinstance(each, Progress)}
+
+    def _awaited_partners(self) -> set[bytes]:
+        """Return the regular partners if none has answered. They may have the only reports."""
+        partners = self._membership.regular_partners()
+        return set() if self._was_blank or self._reports_of(partners) else partners
 
     async def _ask_sponsors(self) -> Testimony:
         self._progress.mark_unconfirmed()
-        testimony = await self._sponsors.ask(self._view.region, self._highest(Progress))
+        reports = self._reports_of(self._membership.regular_partners())
+        keepers = [node for node, report in reports.items() if report.sequence]
+        testimony = await self._sponsors.ask(self._view.region, self._highest(Progress), keepers)
         for kind, sequence in ((Watermark, testimony.watermark), (Progress, testimony.progress)):
             self._sequences[kind] = max(self._sequences[kind], sequence)
         return testimony
 
-    async def _wait_for_sponsors(self) -> None:
+    async def _wait_for_sponsors(self) -> Testimony:
         reported: list[str] = []
-        while awaited := (await self._ask_sponsors()).awaited:
+        while True:
+            testimony = await self._ask_sponsors()
+            if not (awaited := self._awaited_partners().union(testimony.awaited)):
+                return testimony
             down = sorted(self._view.name_of(node) for node in awaited if node not in self._view.up)
             if down and down != reported:
                 reported = down
-                log.warning("too few neighbours are up to rule out a rollback", nodes=down)
+                log.warning("too few nodes are up to rule out a rollback", nodes=down)
             await trio.sleep(SPONSORS_RETRY_S)
+            self._unconnected.clear()
+            await self._ask_briefly(lambda: self._membership.regular_partners() & self._view.up)
 
     async def _ask_members(self) -> None:
         await self._ask_majority()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol
 
 
@@ -25,8 +25,18 @@ class Sponsors(Protocol):
         """Whether a majority of the members may have missed a collection."""
         ...
 
-    async def ask(self, region: str, recorded: int = 0) -> Testimony:
-        """Ask the live sponsors in a region once. ``recorded`` is any progress reported so far."""
+    async def ask(
+        self, region: str, recorded: int = 0, keepers: Collection[bytes] = ()
+    ) -> Testimony:
+        """Ask the live sponsors in a region once.
+
+        ``recorded`` is any progress reported so far, and ``keepers`` are the regular gossip
+        partners that have answered with a report.
+        """
+        ...
+
+    async def are_cleared(self) -> bool:
+        """Return whether each partition of this node has a sponsor that passed `remote_check`."""
         ...
 
     async def on_rollback(self, *, discards: bool) -> None:

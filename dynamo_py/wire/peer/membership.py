@@ -256,6 +256,9 @@ class Progress(Message, frozen=True):
     damaged: list[tuple[Counter, Counter]] = msgspec.field(default_factory=list)
     """The partitions in which the replying process has found damage, each with the milliseconds
     since it last did."""
+    absentees: list[NodeId] | None = None
+    """The members of the region that may have a later report, because they have been unreachable
+    at some time since. Nil if the replying process has received no report directly."""
 
 
 @node_request(76, changes_state=False)

@@ -58,6 +58,8 @@ class RosterShared(Message, frozen=True):
     """The progress that the sender has last reported by gossip."""
     retry_floor: Counter
     """The node's retry floor for strong writes."""
+    is_cleared: bool = False
+    """Whether the node may send records to other regions, because they have checked it."""
 
 
 @node_request(234, changes_state=True, since=4)

@@ -1,0 +1,87 @@
+"""Tracks which members have a node's latest progress, when reports reach only a few of them.
+
+A report normally reaches the sender's gossip partners. During a network split it reaches other
+members instead, and the partners cannot know which. But they have seen each of those members fail,
+so they can name these *absentees* when the sender next starts (docs/design/recovery.md).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from dynamo_py import gossip
+from dynamo_py.cluster.view import ClusterView
+
+CUT_OFF_PERIODS = 3
+"""Number of probe periods in which a node expects messages from `HEARD_MIN` partners."""
+HEARD_MIN = 2
+
+
+class ProgressReports:
+    """This node's knowledge of where the reports under the gossip topic ``topic`` have gone."""
+
+    def __init__(
+        self,
+        agent: gossip.Agent,
+        topic: int,
+        config: gossip.GossipConfig,
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._agent, self._topic, self._monotonic = agent, topic, monotonic
+        self._cut_off_s = CUT_OFF_PERIODS * config.period_s
+        self._changed_at: dict[bytes, float] = {}
+        """The time at which each member last failed, returned or refuted a suspicion."""
+        self._senders: set[bytes] = set()
+        self._reporting_since = math.inf
+        self.stored: dict[bytes, int] = {}
+        """The reports that this node keeps on disk, least recently changed first."""
+        agent.subscribe(self._on_gossip)
+
+    def _on_gossip(self, event: gossip.MemberChanged | gossip.PayloadChanged) -> None:
+        match event:
+            case gossip.MemberChanged(after=gossip.Member(node=node)):
+                self._changed_at[node] = self._monotonic()
+            case gossip.MemberChanged(before=gossip.Member(node=node)):
+                self._changed_at.pop(node, None)
+            case gossip.PayloadChanged(node, self._topic) if self._heard_at(node) > -math.inf:
+                self._senders.add(node)
+
+    def _heard_at(self, node: bytes) -> float:
+        return self._agent.received_at(node, self._topic)
+
+    def take_senders(self) -> list[bytes]:
+        """Return the members that have sent a new report since the previous call."""
+        senders, self._senders = self._senders, set()
+        return sorted(senders)
+
+    def absentees(self, sender: bytes, view: ClusterView) -> list[bytes] | None:
+        """Return the local members that have not been alive ever since the sender's last report.
+
+        Return None if this process has received no report from the sender itself.
+        """
+        heard_at = self._heard_at(sender)
+        if heard_at == -math.inf:
+            return None
+        return [
+            node
+            for node in view.local_nodes
+            if (member := self._agent.member(node)) is None
+            or member.state is not gossip.State.ALIVE
+            or self._changed_at.get(node, -math.inf) >= heard_at
+        ]
+
+    def substitutes(self, view: ClusterView) -> tuple[bytes, ...]:
+        """Return the members that need this node's report because its partners are silent.
+
+        These are the other primaries of its partitions, without which it reaches no strict quorum.
+        """
+        now = self._monotonic()
+        self._reporting_since, since = min(self._reporting_since, now), now - self._cut_off_s
+        partners = [each.node for each in self._agent.partners() if each.node in view.local_nodes]
+        heard = sum(self._agent.received_at(node, None) >= since for node in partners)
+        if heard >= min(HEARD_MIN, len(partners)) or since < self._reporting_since:
+            return ()
+        lists = map(view.preference_list, view.placement.partitions_of(view.me))
+        primaries = {node for each in lists for node in each.primaries if node in view.up}
+        return tuple(sorted(primaries - {view.me}))

@@ -1,0 +1,65 @@
+"""Keeps the progress reports of this node's gossip partners on disk.
+
+In a cluster with neighbourhoods, only a few members receive each report, and all of them may crash
+together with its sender.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.errors import Damaged, DynamoError
+from dynamo_py.replica.commits import Commits
+from dynamo_py.storage.committer import Committer
+from dynamo_py.storage.engine import RowChange, Space
+
+STORED_MAX = 128
+"""Maximum number of members whose report is stored. Former partners are dropped first."""
+_KEY = b"reports"
+
+
+class StoredReports:
+    """Loads and saves `ProgressReports.stored`. A damaged row counts as empty."""
+
+    def __init__(self, store: Committer, membership: Membership) -> None:
+        self._store, self._membership = store, membership
+        self._stored = membership.reports.stored
+        self._waiting: dict[bytes, int] = {}
+        self._is_saved = True
+        with suppress(Damaged, msgspec.MsgspecError):
+            if row := store.get(Space.META, 0, _KEY):
+                self._stored.update(msgspec.msgpack.decode(row, type=dict[bytes, int]))
+
+    async def save(self) -> bool:
+        """Store the reports that had arrived by the previous call. The next call retries a failure.
+
+        Return whether this took a batch that had no other rows. The delay lets the senders sync
+        their logs. Otherwise, a power failure under ``durability=interval`` would count as a
+        rollback of every node, and leave no sponsors.
+        """
+        membership, due = self._membership, self._waiting
+        local = filter(membership.view.local_nodes.__contains__, membership.reports.take_senders())
+        self._waiting = {node: membership.progress_of(node) for node in local}
+        for node, progress in due.items():
+            self._is_saved &= self._stored.pop(node, None) == progress
+            self._stored[node] = progress
+        if self._is_saved:
+            return False
+        self._evict()
+        row, commits = msgspec.msgpack.encode(self._stored), Commits()
+        try:
+            was_alone = self._store.submit_row(RowChange(Space.META, 0, _KEY, row), commits.add())
+            await commits.wait()
+        except DynamoError:
+            return False
+        self._is_saved = True
+        return was_alone()
+
+    def _evict(self) -> None:
+        if len(self._stored) > STORED_MAX:
+            partners = self._membership.regular_partners()
+            for node in sorted(self._stored, key=partners.__contains__)[:-STORED_MAX]:
+                del self._stored[node]
