@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from dynamo_py.net.links.on_demand import IDLE_CHECK_S
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.hosts import Host
-from dynamo_py.testing.simulation import USER
+from dynamo_py.testing.simulation import USER, seed_of
 from dynamo_py.testing.small_bounds import small_bounds
 
 NODES = 16
@@ -45,6 +45,17 @@ async def check_that_a_slow_dial_is_used(sim: Simulation) -> None:
     sim.heal()
 
 
+async def check_that_a_named_seed_is_contacted_only_while_it_is_down(sim: Simulation) -> None:
+    sim.crash(NODES)
+    sim.restart(NODES)
+    await trio.sleep(5 * IDLE_CHECK_S)
+    links = sim.nodes[NODES].links
+    assert not any(map(links.is_connected, sim.host(NODES).config.seeds))
+    sim.crash(1)
+    await trio.sleep(3 * IDLE_CHECK_S)
+    assert links.has_failed(seed_of(sim.host(1).config))
+
+
 @pytest.mark.slow
 def test_a_missing_link_is_not_taken_for_a_failure():
     async def main(sim: Simulation) -> None:
@@ -58,6 +69,7 @@ def test_a_missing_link_is_not_taken_for_a_failure():
         sim.crash(2)
         await trio.sleep(5)
         assert {len(node.view.up) for node in sim.nodes.values()} == {NODES - 1}
+        await check_that_a_named_seed_is_contacted_only_while_it_is_down(sim)
 
     with small_bounds(FEW_LINKS):
         Simulation(nodes=NODES, partitions=16, is_formed=True, exchange_interval_s=600).run(main)

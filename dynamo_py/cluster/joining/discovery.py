@@ -46,6 +46,16 @@ class Discovery:
         """The addresses at which gossip looks for members when no other member is up."""
         return tuple(self._others((*self._seeds.addresses, *self._book.addresses.values())))
 
+    def _without_aliases(self, view: ClusterView) -> tuple[str, ...]:
+        """Return the `addresses`, except for the seeds at which a live member has answered.
+
+        Gossip contacts a seed every second unless a member advertises exactly that address. If the
+        seed is another name of a member, all nodes would keep a busy link to that member.
+        """
+        found_at = self._handshakes.last_found_at
+        seeds = [each for each in self._seeds.addresses if found_at(each) not in view.up]
+        return tuple(self._others((*seeds, *self._book.addresses.values())))
+
     def _others(self, addresses: Iterable[str]) -> dict[str, None]:
         """Return the addresses that are not this node's own, as an ordered set."""
         own = self._ports.own_peer_addresses
@@ -74,7 +84,10 @@ class Discovery:
         The seeds are resolved while any seed fails to resolve or any member is down. This node's
         own host name is resolved if another node has reached it at an IP address instead, to check
         whether the name stands for several nodes.
+
+        Once links are opened on demand, gossip no longer gets the aliases of live members.
         """
+        narrowed: tuple[str, ...] | None = None
         while True:
             if name := self._ports.unverified_name:
                 with suppress(NodeUnavailable):
@@ -87,4 +100,9 @@ class Discovery:
                 if self._seeds.addresses != before:
                     membership.set_seeds(self.addresses)
                     self._keep_links(membership.view)
+                    narrowed = None
+            if narrowed is not None or limits_of_node(len(membership.view.nodes)):
+                earlier, narrowed = narrowed, self._without_aliases(membership.view)
+                if narrowed != earlier:
+                    membership.set_seeds(narrowed)
             await trio.sleep(LOOK_UP_S)

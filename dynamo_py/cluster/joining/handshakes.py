@@ -168,8 +168,12 @@ class Handshakes:
 
     def answering_at(self, address: str) -> bytes | None:
         """Return the node that this node is currently connected to at ``address``, or None."""
+        return self.last_found_at(address) if self._links.is_connected(address) else None
+
+    def last_found_at(self, address: str) -> bytes | None:
+        """Return the node that answered the latest handshake at ``address``, or None."""
         node, _ = self._processes.get(address, (None, ""))
-        return node if self._links.is_connected(address) else None
+        return node
 
     # --- the other side -------------------------------------------------------------------------
 
