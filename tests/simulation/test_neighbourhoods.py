@@ -11,6 +11,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.maintenance.neighbourhoods import admissions
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.server.admin.member_requests import ALONE_AFTER_S
+from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation, formation
 from dynamo_py.testing.convergence import have_settled_rosters
 from dynamo_py.wire.client.regions import ConfirmEverywhere
@@ -214,6 +215,23 @@ async def test_entering_waits_for_running_work_and_rejects_records_from_before(s
     delayed = await own.links.ask(own.view.address_of(at.ids[k]), puts, wait_s=1)
     assert isinstance(delayed, LinkChallenge)
     assert not at.record(k)
+
+
+@simulated()
+async def test_a_sponsor_enters_again_after_its_disk_has_lost_a_write_of_the_roster(sim, at):
+    k, stranger, row = at.primaries[0], at.outsiders[0], (Space.META, 0, b"roster")
+    host = sim.host(k)
+    earlier = host.rows.synced[row]
+    await at.gate(stranger).enter(at.partition)
+    await until(lambda: at.is_asked(stranger))
+    sim.crash(k)
+    host.has_pages, host.rows.synced[row], host.rows.outdated = True, earlier, frozenset([row[:2]])
+    at.isolate(k)
+    sim.restart(k)
+    await trio.sleep(1)
+    assert not at.gate(k).admitted
+    sim.heal()
+    await until(lambda: at.gate(k).admits(at.partition))
 
 
 @simulated()

@@ -110,6 +110,11 @@ class KnownDamage:
         """Whether the store has damage that no write can repair."""
         return Integrity.MALFORMED in self.parts.values()
 
+    @property
+    def affects_node_state(self) -> bool:
+        """Whether rows about the whole node, such as its roster, may be missing or outdated."""
+        return StorePart(Space.META, 0) in self.parts or self.parts.get(WHOLE) is Integrity.DIFFERS
+
     def set(self, part: StorePart, verdict: Integrity, run: int) -> None:
         """Record the latest verdict about a part. The scrub ``run`` will report a repair."""
         before = self.parts.pop(part, Integrity.INTACT)
