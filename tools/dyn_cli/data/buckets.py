@@ -157,7 +157,10 @@ async def _check_exists(store: Store, bucket: str) -> None:
     known = {name for name, each in properties.items() if any(asdict(each).values())}
     if bucket in known:
         return
-    async for _ in store.bucket(bucket).scan():
+    scan = store.bucket(bucket).scan()
+    async for _ in scan:
+        return
+    if scan.degraded:  # The drop waits for the replicas, or reports that keys may be left.
         return
     inherited = properties.get(bucket[: bucket.find("/") + 1])
     if inherited and inherited.w == "everywhere":  # A failed drop may have emptied only one region.

@@ -363,12 +363,21 @@ def count_keys(settings: Settings, bucket: str, prefix: str) -> Answer:
       dyn-cli count ann/ --bucket sorted/orders
     """
     start, timeout_s = os.fsencode(prefix), settings.timeout_s
-    number = with_store(
-        settings,
-        lambda store: store.bucket(bucket).count(start, timeout=timeout_s),
-        timeout_s=timeout_s,
-    )
+
+    async def count(store: Store) -> int:
+        scan, number = store.bucket(bucket).scan(start, timeout=timeout_s), 0
+        async for _ in scan:
+            number += 1
+        _note_if_degraded(scan)
+        return number
+
+    number = with_store(settings, count, timeout_s=timeout_s)
     return Answer({"bucket": bucket, "prefix": shown(start), "count": number}, (str(number),))
+
+
+def _note_if_degraded(scan: Scanned) -> None:
+    if scan.degraded:
+        note("keys may be missing: too few replicas in sync have answered")
 
 
 async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bool = True) -> None:
@@ -391,6 +400,7 @@ async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bo
             else:
                 print_bytes(b"".join(value_lines(name, found)))
         count += 1
+    _note_if_degraded(scan)
     if not count and is_terminal(sys.stdout):
         note(f"no such keys in bucket {bucket}")
     if scan.cursor is not None and not is_json:

@@ -127,6 +127,8 @@ def test_a_missing_argument_is_a_usage_error(arguments):
 
 
 class Scanned:
+    degraded = False
+
     def __init__(self, keys) -> None:
         self._keys = iter(keys)
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import io
 import json
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 import trio
 
+from dyn_cli.data.buckets import _check_exists
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.main import error_document, run
 from dynamo_py import BucketProperties
@@ -52,7 +54,7 @@ class FakeBucket:
     async def overwrite(self, key, value, **named):
         return await self._answer(self.done, "overwrite", key, value, named)
 
-    def scan(self, prefix, *, limit, values, **named):
+    def scan(self, prefix="", *, limit=None, values=False, **named):
         self.asked.append(("scan", prefix, named))
         found = [msgspec.structs.replace(self.found, key=key) for key in self.keys]
         return FakeScan(found if values else self.keys, limit)
@@ -64,6 +66,7 @@ class FakeBucket:
 
 class FakeScan:
     warning = ""
+    degraded = False
 
     def __init__(self, found, limit):
         self._found = found
@@ -170,6 +173,20 @@ def test_get_notes_that_newer_writes_may_be_missing(bucket, capsys):
     bucket.found = fetched(b"one", degraded=True)
     assert run(["get", "k"]) == 0
     assert "newer writes may be missing" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["scan", "count", "find city Paris"])
+@pytest.mark.parametrize("degraded", [False, True])
+def test_a_degraded_listing_notes_missing_keys(bucket, capsys, monkeypatch, command, degraded):
+    monkeypatch.setattr(FakeScan, "degraded", degraded)
+    assert run(command.split()) == 0
+    assert ("keys may be missing" in capsys.readouterr().err) == degraded
+
+
+async def test_a_drop_does_not_take_a_degraded_scan_for_an_empty_bucket(monkeypatch):
+    monkeypatch.setattr(FakeScan, "degraded", True)
+    admin = AsyncMock(**{"buckets.return_value": {}, "bucket_names.return_value": []})
+    await _check_exists(SimpleNamespace(admin=admin, bucket=FakeBucket().open), "b")
 
 
 def test_get_passes_its_options_on(bucket):
