@@ -12,7 +12,7 @@ divided evenly among the nodes.
 
 from __future__ import annotations
 
-from .claim import Claimant, claim
+from .claim import Claimant, claim, tokens_min
 from .hashing import (
     SORTED,
     check_partitions,
@@ -54,4 +54,5 @@ __all__ = [
     "position",
     "position_of",
     "preference_list",
+    "tokens_min",
 ]

@@ -20,7 +20,8 @@ moves. If none achieves that, the best result is used.
    and then apply step 3 to the result.
 
 If there are exactly N zones, the owners of moved tokens are then swapped so that each node holds
-its fair share of replicas (`ring.replica_balance`).
+its fair share of replicas (`ring.replica_balance`). In a large ring with zones, the tokens that
+would copy the most replicas are finally replaced with cheaper ones (`ring.copy_budget`).
 
 Zones are spaced apart only if there are at least N zones. The algorithm makes extra moves for zones
 only if it can remove all their clashes, which requires more than N zones that each own at most 1/N
@@ -46,6 +47,7 @@ Guarantees:
   compute it independently.
 - Every claimant owns its share, rounded up or down, and nodes with weight 0 own nothing. If
   machines run several nodes, this holds for each machine, and only approximately for each node.
+  In a large ring with zones, a node may own up to 5 % more or fewer tokens (`ring.zone_quotas`).
 - Running `claim` on its own result with the same claimants changes nothing.
 
 Measurements with Q = 1024, N = 3, and equal nodes that join or leave one at a time
@@ -65,18 +67,20 @@ Measurements with Q = 1024, N = 3, and equal nodes that join or leave one at a t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import ne
 from typing import Final
 
 from .assignment import Assignment, Domains, tokens_in
+from .copy_budget import limit_copies
 from .hashing import check_partitions, position_of
 from .reordering import reorder
 from .replica_balance import balance_replicas
 from .ring import Node
 from .round_robin import round_robin
 from .shortest_path import cheapest_owners
+from .zone_quotas import allowed_tokens, kept_within_zones
 
 SEGMENT_LENGTHS: Final = (8, 12, 16, 20)
 """Lengths of the ring segments that are reordered to remove a clash, in the order they are
@@ -130,7 +134,8 @@ def claim(
     claimant has a positive weight.
 
     With ``prefers_own_zone``, a node that joins a large ring takes its tokens from its own zone, as
-    far as the rounding of shares allows. Release 0.4 and earlier do not have this rule.
+    far as `ring.zone_quotas` allows, and avoids tokens whose move would copy many replicas.
+    Release 0.4 and earlier do not have these rules.
 
     Takes O(moves * nodes) operations on sets of Q tokens, which is about 3 ms for Q = 1024. It can
     take seconds if it is hard to keep each node's or zone's tokens apart, so cache the result for
@@ -154,6 +159,17 @@ def claim(
         if target == owners:
             return target
         owners = target
+
+
+def tokens_min(partitions: int, weight: int, total_weight: int, nodes: int) -> int:
+    """Return the fewest tokens that `claim` gives one of ``nodes`` nodes on separate machines.
+
+    >>> tokens_min(256, 1, 4, nodes=4), tokens_min(16384, 1, 256, nodes=256)
+    (64, 61)
+    """
+    if nodes < OWN_ZONE_NODES_MIN:
+        return partitions * weight // total_weight
+    return allowed_tokens(partitions, weight, total_weight).start
 
 
 def _nodes_by_machine(claimants: Mapping[Node, Claimant]) -> dict[str | Node, list[Node]]:
@@ -201,15 +217,13 @@ def _claim_by_machine(
     return tuple(owners)
 
 
-def quotas_of(
-    present: Sequence[Node], weights: Mapping[Node, int], givers: Container[Node] = ()
-) -> dict[Node, int]:
+def quotas_of(present: Sequence[Node], weights: Mapping[Node, int]) -> dict[Node, int]:
     """Return the number of tokens that each node should own: its share by weight, rounded.
 
     Shares are rounded up first for nodes that already own more than their rounded-down share,
-    because that saves moves. Ties go to nodes that are not among the ``givers``, then to the
-    largest remainders, and then to the smallest ids. Nodes with a quota of 0 are omitted. Raises
-    `ValueError` if no node has a positive weight. O(Q + nodes * log(nodes)).
+    because that saves moves. Ties go to the largest remainders, and then to the smallest ids. Nodes
+    with a quota of 0 are omitted. Raises `ValueError` if no node has a positive weight.
+    O(Q + nodes * log(nodes)).
 
     >>> quotas_of([b"a"] * 8, {b"a": 1, b"b": 1, b"c": 1})
     {b'a': 3, b'b': 3, b'c': 2}
@@ -222,29 +236,11 @@ def quotas_of(
     quotas = {node: floor for node, (floor, _) in shares.items()}
     round_up_first = sorted(
         (node for node, (_, remainder) in shares.items() if remainder),
-        key=lambda node: (counts[node] <= quotas[node], node in givers, -shares[node][1], node),
+        key=lambda node: (counts[node] <= quotas[node], -shares[node][1], node),
     )
     for node in round_up_first[: len(present) - sum(quotas.values())]:
         quotas[node] += 1
     return {node: quota for node, quota in quotas.items() if quota}
-
-
-def _givers_within_zones(present: Sequence[Node], claimants: Mapping[Node, Claimant]) -> set[Node]:
-    """Return nodes whose shares should be rounded down, so that their zones keep their tokens.
-
-    A token that moves within a zone changes no third node's replicas.
-    """
-    counts, total = Counter(present), sum(each.weight for each in claimants.values()) or 1
-    missing: Counter[str] = Counter()
-    able: dict[str, list[Node]] = {}
-    for node in sorted(claimants):
-        claimant = claimants[node]
-        floor, remainder = divmod(len(present) * claimant.weight, total)
-        is_rounded_up = remainder > 0 and counts[node] > floor
-        missing[claimant.zone] += floor + is_rounded_up - counts[node]
-        if is_rounded_up:
-            able.setdefault(claimant.zone, []).append(node)
-    return {node for zone, nodes in able.items() for node in nodes[: max(0, missing[zone])]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,8 +290,10 @@ def _claim_once(
 ) -> tuple[Node, ...]:
     weights = {node: claimant.weight for node, claimant in claimants.items()}
     is_by_zone = prefers_own_zone and len(claimants) >= OWN_ZONE_NODES_MIN
-    givers = _givers_within_zones(present, claimants) if is_by_zone else ()
-    quotas = quotas_of(present, weights, givers)
+    quotas = quotas_of(present, weights)
+    if is_by_zone:
+        labels = {node: claimant.zone for node, claimant in claimants.items()}
+        quotas = kept_within_zones(quotas, present, weights, labels)
     forced_moves = (Counter(present) - Counter(quotas)).total()
     if len(quotas) <= replicas:
         if not forced_moves:
@@ -324,7 +322,16 @@ def _claim_once(
     zones = task.separations[0].domains
     if 1 < len(set(zones)) == replicas < len(nodes):
         balance_replicas(best, zones)
+    if is_by_zone and forced_moves:
+        _limit_copies(task, best, [claimants[node].zone for node in nodes])
     return tuple(nodes[number] for number in best.complete_owners())
+
+
+def _limit_copies(task: _Task, assignment: Assignment, zones: list[str]) -> None:
+    numbers = {zone: number for number, zone in enumerate(dict.fromkeys(zones))}
+    if 1 < len(numbers) < len(zones):
+        apart = [each.domains for each in task.separations if any(each.enforced)]
+        limit_copies(assignment, [numbers[zone] for zone in zones], apart, task.forced_moves)
 
 
 def _is_cheap(moves: int, forced_moves: int) -> bool:

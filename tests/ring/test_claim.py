@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
+from random import Random
 
 import pytest
 from hypothesis import example, given, settings
@@ -18,6 +19,7 @@ from hypothesis import strategies as st
 import ring
 from ring import Claimant, Node, PreferenceLists, Ring, claim
 from ring.claim import quotas_of
+from ring.zone_quotas import allowed_tokens
 
 
 @cache
@@ -458,6 +460,64 @@ def test_the_third_node_of_a_large_ring_gets_well_spread_tokens_from_each_owner(
             new if old == giver else old for old, new in zip(two, three, strict=True)
         )
         assert max(map(len, halfway.split(c))) < 16
+
+
+def copies_per_share(size: int, zones: int, joins: list[int], *, is_shuffled: bool) -> list[float]:
+    """Let nodes join 300 others in the zones ``joins``, and return the cost of each join."""
+    labels = [number % zones for number in range(300)] + joins
+    zone_of = {node(number): str(label) for number, label in enumerate(labels)}
+    claimants = [(each, Claimant(1, zone)) for each, zone in zone_of.items()]
+    dealt = (list(zone_of)[:300] * (size // 300 + 1))[:size]
+    if is_shuffled:
+        Random(1).shuffle(dealt)
+    owners, costs = claim(dealt, dict(claimants[:300]), 3), []
+    for count in range(301, len(claimants) + 1):
+        target = claim(owners, dict(claimants[:count]), 3)
+        assert all(each in allowed_tokens(size, 1, count) for each in Counter(target).values())
+        before, after = (
+            PreferenceLists(Ring(each, 3, zone_of, spreads_over_zones=True))
+            for each in (owners, target)
+        )
+        copies = sum(
+            len({*after.of_partition(at).primaries} - {*before.of_partition(at).primaries})
+            for at in before.may_differ(after)
+        )
+        owners = target
+        costs.append(copies / (3 * size / count))
+    return costs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "zones", "joins", "is_shuffled"),
+    [
+        (16384, 3, [0, 0, 0], False),
+        (16384, 3, [0, 1, 2, 0], True),
+        (16384, 5, [0, 1], False),
+        (4096, 2, [0, 1] * 3, True),
+        (4096, 3, [0] * 8, True),
+    ],
+)
+def test_a_join_among_300_nodes_copies_little_more_than_its_share(size, zones, joins, is_shuffled):
+    assert max(copies_per_share(size, zones, joins, is_shuffled=is_shuffled)) <= 1.2
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_large_ring_with_zones_and_weights_settles_within_its_slack(seed: int) -> None:
+    random = Random(seed)
+    claimants = {node(at): Claimant(random.choice([1, 2, 9]), str(at % 3)) for at in range(70)}
+    owners = claim((list(claimants) * 15)[:1024], claimants, 3, prefers_own_zone=False)
+    assert claim(owners, claimants, 3) == owners, "an upgrade moves no token"
+    for at in range(4):
+        claimants[node(70 + at)] = Claimant(9, "0")
+        claimants[node(at)] = Claimant(0, str(at % 3))
+        claimants.pop(node(10 + at // 2), None)
+        target = claim(owners, claimants, 3)
+        assert target == claim(owners, dict(reversed(claimants.items())), 3)
+        owners, total = target, sum(each.weight for each in claimants.values())
+        assert set(owners) <= claimants.keys()
+        for each, claimant in claimants.items():
+            assert owners.count(each) in allowed_tokens(1024, claimant.weight, total)
 
 
 @pytest.mark.parametrize("zones", [3, 5])

@@ -8,6 +8,7 @@ from dynamo_py.cluster.changes.staging import STAGED_ADVICE
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING, counted, listed, named, span
+from dynamo_py.ring import tokens_min
 
 BLOCKED_MS = 60_000
 """A change is stuck if it has met an obstacle, and has made no progress for this long."""
@@ -48,7 +49,10 @@ def _change(found: Situation) -> tuple[str, list[str]]:
         return f"the leave of {listed(leaving)}", leaving
     members = [node for node in found.local if node.membership == "member" and node.weight]
     weight = sum(node.weight for node in members)
-    joining = [n.name for n in members if n.tokens < found.status.partitions * n.weight // weight]
+    size = found.status.partitions
+    joining = [
+        n.name for n in members if n.tokens < tokens_min(size, n.weight, weight, len(members))
+    ]
     if joining and (found.transfers.left or found.down):
         return f"the join of {listed(joining)}", joining
     return "the rebalancing" if found.transfers.left else "", []
