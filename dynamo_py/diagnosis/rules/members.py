@@ -23,8 +23,8 @@ EVEN_TOKENS_MIN = 8
 shares can then differ by more than an eighth."""
 TOKENS_MIN = 2
 """The same for a warning. Some nodes then own twice as much as others, or nothing."""
-ADVISED_TOKENS = 20
-"""Partitions per node that are advised for a new cluster, so that it can still double in size."""
+ADVISED_TOKENS = 10
+"""Partitions per node that the manual advises for the largest size that a cluster will reach."""
 
 
 def findings(found: Situation) -> Iterator[Finding]:
@@ -73,7 +73,8 @@ def _too_few_partitions(found: Situation) -> Iterator[Finding]:
         "cluster",
         f"{nodes:,} nodes share only {counted(partitions, 'partition')}, so {effect}",
         f"before you add nodes, move to a new cluster with `--partitions {advised}`,"
-        " by restoring a backup there",
+        f" by restoring a backup there; allow {ADVISED_TOKENS} partitions for each node"
+        " that it will ever have",
     )
 
 
