@@ -24,6 +24,7 @@ import msgspec
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
+from dynamo_py.maintenance.ownership_transfer.widths import widening
 from dynamo_py.maintenance.recovery.copier import PartitionCopier
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
@@ -34,7 +35,7 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 
 COPIES_MAX = 3
-"""Maximum number of partitions that are copied concurrently."""
+"""Maximum number of partitions that are copied concurrently, unless they are small."""
 KEEP_S = 10.0
 """How long a copied partition is kept after the sender's last request for it, and after that
 sender's last request for any partition. After that, `Cleanup` may delete it.
@@ -44,7 +45,7 @@ other receivers must still have their data when the token changes owner.
 """
 CHECK_S = 1.0
 """Interval between checks of how long ago the sender last asked about each incoming partition."""
-PROMPT_COPIES_MAX = 256
+PROMPT_COPIES_MAX = 32
 """Number of incoming partitions up to which that check also follows every request."""
 ANSWER_WITHIN_S = 2.0
 """Approximate time after which `CopyPartition` is answered even if the copy is not finished.
@@ -72,6 +73,8 @@ class _IncomingPartition(msgspec.Struct):
     started_s: float
     requested_s: float
     """The time of the sender's last request for this partition."""
+    widening: int = 1
+    """The factor by which `COPIES_MAX` may be exceeded for partitions of this size."""
     is_copied: bool = False
     is_in_flight: bool = False
     problem: str = ""
@@ -134,6 +137,7 @@ class TransferReceiver:
         copy.keys, copy.bytes, copy.requested_s = request.keys, request.bytes, now_s
         if request.placement_digest:  # Otherwise it comes from `prefetch`.
             self._busy_s[request.giver] = now_s
+            copy.widening = widening(view.ring.partitions, request.keys, request.bytes)
         self._uncopied.add(request.partition)
         copy.replies.append(reply)
         if copy.is_copied or (copy.problem and not copy.is_problem_reported):
@@ -288,7 +292,8 @@ class TransferReceiver:
         known = ((each, self._copies.get(each)) for each in self._uncopied)
         copies = {each: copy for each, copy in known if copy and not copy.is_copied}
         self._uncopied = set(copies)
-        free_slots = COPIES_MAX - sum(copy.is_in_flight for copy in copies.values())
+        slots = COPIES_MAX * min([copy.widening for copy in copies.values()], default=1)
+        free_slots = slots - sum(copy.is_in_flight for copy in copies.values())
         waiting = [
             partition
             for partition, copy in sorted(copies.items())

@@ -39,8 +39,10 @@ from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.joint_moves import joint_moves
+from dynamo_py.maintenance.ownership_transfer.receiver import CONFIRMATIONS_MAX as RECEIVED_MAX
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
-from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.maintenance.ownership_transfer.widths import widening
+from dynamo_py.maintenance.peer_calls import ANSWER_S, ask, checked_reply, send
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.voting import InSyncReplicas
@@ -48,7 +50,7 @@ from dynamo_py.runtime.lifetimes import for_each, in_parallel
 from dynamo_py.wire.levels import LEVEL_WITH_MANY_PARTITIONS
 from dynamo_py.wire.peer.membership import AskProgress, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaPut, ReplicaPuts
-from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition
+from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, CopyProgress
 
 COPYING_TOKENS_MAX = 4
 """Maximum number of tokens whose partitions are copied concurrently."""
@@ -133,6 +135,8 @@ class TransferSender:
         self._transfer_lock = trio.Lock()
         self._copied: dict[int, _Copied] = {}
         self._blocked: dict[int, str] = {}
+        self._unavailable: dict[bytes, str] = {}
+        """The receivers that were down or have not answered in this round, with the reasons."""
         self.tokens_left = 0
         """Number of tokens that this node still has to give away."""
         self._checked_state: tuple[int, int] | None = None
@@ -190,6 +194,7 @@ class TransferSender:
             return
         tokens = await self._move_jointly({token: target[token] for token in tokens})
         self._copied.clear()
+        self._unavailable.clear()
         all_copied = trio.Event()
         jobs = iter(
             (self._copy_tokens(tokens, target, all_copied), self._transfer_until(all_copied))
@@ -250,18 +255,26 @@ class TransferSender:
         self, tokens: Sequence[int], target: Sequence[bytes], all_copied: trio.Event
     ) -> None:
         """Have the tokens' partitions copied, a few tokens at a time, then set ``all_copied``."""
-        members = self._state.members
+        members, factor = self._state.members, self._widening(tokens)
 
         async def copy(token: int) -> None:
             if self._state.members is not members:
                 # The members, and so the target owners, have changed. Leave it to the next round.
                 return
             await self._copy_token(token, target[token])
-            if len(self._copied) >= max(BATCH_TOKENS_MAX, BATCH_SHARE * len(target)):
+            if len(self._copied) >= max(BATCH_TOKENS_MAX * factor, BATCH_SHARE * len(target)):
                 await self._transfer_copied()
 
-        await for_each(tokens, copy, at_once=COPYING_TOKENS_MAX)
+        await for_each(tokens, copy, at_once=COPYING_TOKENS_MAX * factor)
         all_copied.set()
+
+    def _widening(self, partitions: Iterable[int]) -> int:
+        """Return the factor by which the limits may be exceeded for these partitions."""
+        trees, count = self._tree_builder.trees, self._state.partitions
+        factors = (
+            widening(count, *trees.size(at)) if trees.is_built(at) else 1 for at in partitions
+        )
+        return min(factors, default=1)
 
     async def _copy_token(self, token: int, new_owner: bytes) -> None:
         """Have all partitions copied that the token's transfer needs, or record why that failed."""
@@ -282,6 +295,9 @@ class TransferSender:
         state = self._state
         if state.table.entries[token].owner != view.me:
             raise NodeUnavailable("another member has taken the token over")
+        if new_owner in self._unavailable and not view.is_primary(token, new_owner):
+            # The attempt would fail too, and takes time in proportion to the size of the ring.
+            raise NodeUnavailable(self._unavailable[new_owner])
         copies = _new_primaries(state.placement.changes_of_move(token, new_owner))
         await self._copy_all([([partition], receiver) for partition, receiver in copies])
         return copies
@@ -318,12 +334,19 @@ class TransferSender:
             if view.is_primary(partition, receiver):
                 return  # The transfer of another token has already moved this partition there.
             if not view.is_up(receiver):
-                raise NodeUnavailable(f"{view.name_of(receiver)} is down")
+                self._unavailable[receiver] = f"{view.name_of(receiver)} is down"
+                raise NodeUnavailable(self._unavailable[receiver])
             await self._tree_builder.wait_built(partition)
             keys, size = self._tree_builder.trees.size(partition)
             placement_digest = view.placement.digest(partition)
             request = CopyPartition(partition, placement_digest, view.me, keys, size)
-            progress = await ask(self._peers, view, receiver, request)
+            try:
+                reply = await send(self._peers, view, receiver, request, wait_s=ANSWER_S).wait()
+            except NodeUnavailable as error:
+                self._unavailable[receiver] = error.message
+                raise
+            if isinstance(progress := checked_reply(reply, CopyProgress), DynamoError):
+                raise progress
             if progress.is_copied:
                 return
             if progress.problem:
@@ -456,7 +479,10 @@ class TransferSender:
         async def confirm(asked: tuple[bytes, ConfirmCopy]) -> None:
             await ask(self._peers, view, *asked, wait_s=CONFIRM_S)
 
-        await for_each(requests, confirm, at_once=CONFIRMATIONS_MAX)
+        factor = self._widening(request.partition for _, request in requests)
+        # All nodes may be confirming copies at the same receiver.
+        at_once = min(CONFIRMATIONS_MAX * factor, RECEIVED_MAX // (2 * len(view.ring.nodes)))
+        await for_each(requests, confirm, at_once=max(CONFIRMATIONS_MAX, at_once))
 
     async def _store(self, entries: Sequence[TableEntry]) -> None:
         """Write the new table entries to disk, and announce them."""

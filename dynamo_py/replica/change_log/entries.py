@@ -262,7 +262,10 @@ class EntryStore:
 
     def drop_unpacked(self, partition: int, *, until: int | None = None) -> None:
         """Discard a partition's unpacked entries, or only those up to the time ``until``."""
-        entries = self._unpacked.pop(partition, [])
+        entries = self._unpacked.get(partition)
+        if not entries or (until is not None and entries[0][0] > until):
+            return
+        del self._unpacked[partition]
         if until is not None and (later := _between(entries, until, math.inf)):
             kept = [*self._unpacked.items(), (partition, later)]
             self._unpacked = defaultdict(list, sorted(kept, key=lambda each: each[1][0]))

@@ -11,6 +11,7 @@ import trio.testing
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, StorageError
 from dynamo_py.maintenance.anti_entropy.exchange import ExchangeOutcome
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
+from dynamo_py.maintenance.ownership_transfer import widths
 from dynamo_py.maintenance.ownership_transfer.receiver import (
     ANSWER_WITHIN_S,
     CONFIRMATIONS_MAX,
@@ -166,12 +167,16 @@ async def test_a_partition_is_copied_once_and_every_request_for_it_is_answered(
     assert not receiver.is_confirmed()
 
 
-async def test_a_few_partitions_are_copied_at_once(receiver, autojump_clock):
+@pytest.mark.parametrize(("usual", "at_once"), [(256, COPIES_MAX), (1, 4)])
+async def test_a_few_partitions_are_copied_at_once(
+    receiver, autojump_clock, monkeypatch, usual, at_once
+):
+    monkeypatch.setattr(widths, "USUAL_PARTITIONS", usual)
     for partition in range(4):
         receiver.request(partition)
     await trio.testing.wait_all_tasks_blocked()
     assert receiver.answers == [COPIED] * 4
-    assert receiver.anti_entropy.in_flight_max == COPIES_MAX
+    assert receiver.anti_entropy.in_flight_max == at_once
 
 
 async def test_an_error_is_reported_once_and_the_next_request_tries_again(receiver, autojump_clock):

@@ -10,6 +10,7 @@ import trio.testing
 
 import ring
 from dynamo_py.errors import NodeUnavailable, StorageError
+from dynamo_py.maintenance.ownership_transfer import widths
 from dynamo_py.maintenance.ownership_transfer.sender import (
     BATCH_WAIT_S,
     COPYING_TOKENS_MAX,
@@ -234,6 +235,27 @@ async def test_a_few_tokens_are_copied_at_once_and_all_transferred_together(
     await trio.sleep(1)
     assert large_owner.changes == [8]
     assert large_owner.sender.tokens_left == 0
+
+
+async def test_an_unavailable_receiver_is_not_asked_for_every_token(large_owner, autojump_clock):
+    large_owner.receivers.failing[CopyPartition] = GONE
+    await large_owner.run_round()
+    assert len(large_owner.receivers.of(CopyPartition)) <= 2 * COPYING_TOKENS_MAX
+    assert large_owner.sender.blocked() == dict.fromkeys(range(0, 16, 2), GONE.message)
+    large_owner.receivers.failing.clear()
+    await large_owner.run_round()
+    assert large_owner.changes == [8]
+
+
+async def test_more_small_partitions_are_copied_at_once_in_a_large_ring(
+    large_owner, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(widths, "USUAL_PARTITIONS", 8)
+    for partition in range(16):
+        await large_owner.sender._tree_builder.wait_built(partition)
+    large_owner.receivers.held = {CopyPartition}
+    await large_owner.start_round()
+    assert len(large_owner.receivers.of(CopyPartition)) == 4 * COPYING_TOKENS_MAX
 
 
 async def test_a_batch_that_fails_is_retried_in_halves(large_owner, autojump_clock):
