@@ -2,6 +2,8 @@
 
 Each count gets its own cluster with the same keys. The clusters take turns at each activity, and
 the nodes' CPU time is added up. The first count is the reference for the ratios.
+
+The calls on a bucket of ten keys run in the simulator, which also counts bytes and messages.
 """
 
 from __future__ import annotations
@@ -19,13 +21,16 @@ import click
 import trio
 
 from bench.filling import BUCKET, key_of, value_of
+from bench.fleet.meters import Interval
 from bench.joins import used_s
+from bench.partition_requests import CALLS, measure_calls
 from dyn_cli.bench.servers import named_numbers
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import free_base_port, temporary_cluster, until_signal
 from dynamo_py import Store, connect
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.event_loop import run_alone
+from dynamo_py.testing.logs import silence_logs
 
 BATCH_KEYS = 1000
 TURN_REQUESTS = 2000
@@ -33,6 +38,14 @@ IN_FLIGHT = 64
 SETTLE_S = 5.0
 """Time after a start that still counts towards it, because the nodes build and compare trees."""
 WAIT_S = 1800.0
+SIMULATED_TURNS_MAX = 3
+COUNT_RATIO_MAX = 2.0
+"""Maximum cost of counting ten keys, relative to the first cluster."""
+UNITS: dict[str, Callable[[Interval], float]] = {
+    "KB": lambda work: work.bytes.total() / 1000,
+    "messages": lambda work: work.messages.total(),
+    "CPU ms": lambda work: work.cpu_s * 1000,
+}
 
 
 @dataclass
@@ -88,12 +101,31 @@ class _Contender:
 _Activity = Callable[[_Contender], Awaitable[None]]
 
 
-def _print_row(name: str, turns: Sequence[Sequence[float]]) -> None:
-    """Print each cluster's median, and the median of its ratios to the first cluster."""
+def _print_row(name: str, turns: Sequence[Sequence[float]]) -> float:
+    """Print each cluster's median, and the median of its ratios to the first cluster.
+
+    Return the largest of these ratios.
+    """
     values = map(median, zip(*turns, strict=True))
-    ratios = map(median, zip(*([each / turn[0] for each in turn] for turn in turns), strict=True))
+    by_turn = ([each / turn[0] for each in turn] for turn in turns)
+    ratios: list[float] = list(map(median, zip(*by_turn, strict=True)))
     cells = (f"{value:9.3f} {ratio:5.2f}x" for value, ratio in zip(values, ratios, strict=True))
     click.echo(f"{name:28}{''.join(cells)}")
+    return max(ratios)
+
+
+def _compare_calls(nodes: int, partitions: Sequence[int], turns: int) -> bool:
+    """Print the simulated rows, and return whether counting stays within its limit."""
+    silence_logs()
+    runs = [[measure_calls(nodes, count, seed) for count in partitions] for seed in range(turns)]
+    ratios = {}
+    for name in CALLS:
+        for unit, figure in UNITS.items():
+            costs = [[median(map(figure, each[name])) for each in turn] for turn in runs]
+            ratios[name, unit] = _print_row(f"{name}, {unit}", costs)
+    worst = max(ratios["count", unit] for unit in UNITS)
+    click.echo(f"counting ten keys: at most {worst:.2f}x, and the limit is {COUNT_RATIO_MAX:g}x")
+    return worst <= COUNT_RATIO_MAX
 
 
 async def _compare(contenders: Sequence[_Contender], turns: int, idle_s: int, joins: bool) -> None:
@@ -120,7 +152,6 @@ async def _compare(contenders: Sequence[_Contender], turns: int, idle_s: int, jo
 async def _measure(
     partitions: tuple[int, ...], keys: int, port: int | None, source: Path | None, **options: Any
 ) -> None:
-    click.echo(f"{'partitions':28}{''.join(f'{count:16,}' for count in partitions)}")
     async with AsyncExitStack() as stack:
         contenders, formed_s = [], []
         for count in partitions:
@@ -142,10 +173,21 @@ async def _measure(
 @click.option("--idle", "idle_s", type=click.IntRange(1), default=60, help="Seconds at rest.")
 @click.option("--join/--no-join", "joins", default=True, help="Add a fourth node at the end.")
 @click.option("--port", type=int, help="First port to try.")
-@click.option("--source", type=Path, help="A checkout of another version for the nodes to run.")
-def main(**options: Any) -> None:
+@click.option(
+    "--source", type=Path, help="A checkout of another version for the real nodes to run."
+)
+@click.option("--only", type=click.Choice(["simulated", "real"]), help="Run only these clusters.")
+@click.option("--simulated-nodes", type=click.IntRange(1), default=3, help="Nodes per simulation.")
+def main(only: str | None, simulated_nodes: int, **options: Any) -> None:
     """Measure how the number of partitions affects a cluster of three nodes."""
-    run_alone(until_signal, partial(_measure, **options))
+    partitions, is_within_limit = options["partitions"], True
+    click.echo(f"{'partitions':28}{''.join(f'{count:16,}' for count in partitions)}")
+    if only != "real":
+        turns = min(options["turns"], SIMULATED_TURNS_MAX)
+        is_within_limit = _compare_calls(simulated_nodes, partitions, turns)
+    if only != "simulated":
+        run_alone(until_signal, partial(_measure, **options))
+    raise SystemExit(not is_within_limit)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,99 @@
+"""The simulated part of `bench.partitions`: calls that cover all partitions but find little."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import trio
+
+from bench.fleet.meters import Interval, TrafficMeter, WorkClock
+from dyn_cli.framework.failures import Failed
+from dynamo_py import Store
+from dynamo_py.backup.format import SavedSettings, Scope
+from dynamo_py.backup.places import Folder
+from dynamo_py.backup.restore.settings import saved_settings
+from dynamo_py.backup.taking import BackupRun, take_full
+from dynamo_py.testing.formation import finish_gossip
+from dynamo_py.testing.simulation import Simulation
+
+SMALL, SMALL_KEYS = "small", 10
+LARGE, LARGE_KEYS = "large", 2000
+"""A second bucket, so that many partitions have keys that the calls must skip."""
+VALUE = bytes(100)
+REPEATS = 5
+WAIT_S = 60.0
+SETTLE_S = 13.0
+"""Time in which the nodes build and compare their Merkle trees, before the first call."""
+
+
+async def _count(store: Store) -> bool:
+    return await store.bucket(SMALL).count() == SMALL_KEYS
+
+
+async def _scan(store: Store) -> bool:
+    return len([each async for each in store.bucket(SMALL).scan(values=True)]) == SMALL_KEYS
+
+
+async def _list_buckets(store: Store) -> bool:
+    return await store.admin.bucket_names() == [LARGE, SMALL]
+
+
+async def _back_up(store: Store) -> bool:
+    requests, scope = store.low_level.requests, Scope((SMALL,))
+
+    async def read_settings() -> SavedSettings:
+        return (await saved_settings(requests, scope))[0]
+
+    run = BackupRun(requests, scope, "", lambda: "", WAIT_S, lambda _: None)
+    with TemporaryDirectory() as folder:
+        return (await take_full(run, Folder(Path(folder)), read_settings)).keys[SMALL] == SMALL_KEYS
+
+
+async def _start_feed(store: Store) -> bool:
+    feed = store.bucket(SMALL).changes(follow=False)
+    return len({change.key async for change in feed}) == SMALL_KEYS
+
+
+async def _drop(store: Store) -> bool:
+    return await store.admin.drop_bucket(SMALL) == SMALL_KEYS
+
+
+CALLS: dict[str, Callable[[Store], Awaitable[bool]]] = {
+    "count": _count,
+    "scan": _scan,
+    "bucket list": _list_buckets,
+    "backup": _back_up,
+    "feed start": _start_feed,
+    "drop": _drop,
+}
+"""Each call returns whether its result was right."""
+
+
+def measure_calls(nodes: int, partitions: int, seed: int) -> dict[str, list[Interval]]:
+    """Return the work of all nodes and the client for `REPEATS` repetitions of each call."""
+    clock, found = WorkClock(), dict[str, list[Interval]]()
+    meter = TrafficMeter(clock)
+
+    async def fill(sim: Simulation, bucket: str, keys: int) -> None:
+        values = {f"k{number}": VALUE for number in range(keys)}
+        await sim.store.bucket(bucket).overwrite_many(values, timeout=WAIT_S)
+        await trio.sleep(0.1)
+        finish_gossip(sim.nodes.values())
+
+    async def run(sim: Simulation) -> None:
+        sim.network.on_send = meter.on_send
+        await trio.sleep(SETTLE_S)
+        await fill(sim, LARGE, LARGE_KEYS)
+        for _ in range(REPEATS):
+            await fill(sim, SMALL, SMALL_KEYS)
+            for name, call in CALLS.items():
+                with meter.measuring() as work:
+                    if not await call(sim.store):
+                        raise Failed(f"the {name} has a wrong result")
+                found.setdefault(name, []).append(work)
+
+    with clock.running():
+        Simulation(seed, nodes, partitions=partitions, is_formed=True).run(run)
+    return found
