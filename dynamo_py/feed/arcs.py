@@ -9,9 +9,11 @@ from __future__ import annotations
 from itertools import islice
 
 from dynamo_py.coordinator.raw_records import covers_strong_keys
+from dynamo_py.feed.listing import SCAN_WORK, WORK_MAX
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.bitmaps import bitmap_of, members_of
+from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.change_log import ListChanges, ListedArc
 
 LISTED_MAX = 1024
@@ -26,8 +28,21 @@ def with_possible_keys(
         found = own & copies.replica.occupancy.candidates(asked.prefix)
     else:
         found = own & copies.change_log.entries.changed_since(arc.since)
-    stop = next(islice(members_of(found), LISTED_MAX, None), arc.stop)
+    count = min(LISTED_MAX, WORK_MAX // SCAN_WORK) if arc.is_unscanned else LISTED_MAX
+    stop = next(islice(members_of(found), count, None), arc.stop)
     return found & bitmap_of(range(stop)), stop
+
+
+def skip_in_future(copies: StoredCopies, asked: ListChanges, empty: list[int]) -> None:
+    """Let later feeds and scans skip the ``empty`` partitions, if whole buckets were listed."""
+    # A snapshot may still have a record that the store has purged.
+    if not empty or copies.snapshots.by_cut:
+        return
+    bucket, separator, rest = asked.prefix.partition(SEPARATOR)
+    if not asked.prefix:
+        copies.replica.occupancy.remove_all(bitmap_of(empty))
+    for partition in empty if separator and not rest else ():
+        copies.replica.occupancy.remove(bucket, partition)
 
 
 def irregular(copies: StoredCopies, proposals: Proposals, asked: ListChanges, since: int) -> int:

@@ -47,6 +47,8 @@ class Listing:
         self.end: ListingEnd | None = None
         self.damaged: list[int] = []
         """The partitions whose log has a damaged row in the period."""
+        self.empty: list[int] = []
+        """The partitions in which a scan has found no row with the prefix."""
 
     def add(self, partition: int, since: int) -> None:
         """List the next partition, unless the listing has ended."""
@@ -99,6 +101,8 @@ class Listing:
             self._work += SCAN_WORK
             self._scanned_bytes += sum(len(key) + len(record) for key, record in page.rows)
             if page.next_start is None:
+                if not (start or page.rows or page.damaged_keys):
+                    self.empty.append(partition)
                 return
             start = page.next_start
         self.end = ListingEnd(partition, 0, start)

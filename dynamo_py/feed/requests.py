@@ -16,7 +16,7 @@ from dynamo_py.errors import (
     NodeUnavailable,
     only_replica_damaged,
 )
-from dynamo_py.feed.arcs import irregular, with_possible_keys
+from dynamo_py.feed.arcs import irregular, skip_in_future, with_possible_keys
 from dynamo_py.feed.listing import SORTED_ENTRIES, Listing
 from dynamo_py.feed.sweep import is_before
 from dynamo_py.feed.watches import LogWatches
@@ -194,6 +194,7 @@ class LogRequests:
                 listing.add(partition, wanted)
                 gaps += ((partition, start, end) for start, end in coverage.gaps if end > since)
         late += listing.damaged
+        skip_in_future(self._copies, asked, listing.empty)
         if reach and (listing.end is None or listing.end.partition >= reach.partition):
             listing.end = reach
         undecided = [at for at in self._undecided(asked, snapshots) if is_before(listing.end, *at)]

@@ -2,7 +2,7 @@
 
 The answer may name too many partitions, but never too few. Every stored record adds its partition,
 and only a read that finds no row of the bucket removes it. Nothing is saved, so after a restart the
-first scan of each bucket looks into every partition.
+first scan of each bucket looks into every partition, until a list of buckets has surveyed them.
 """
 
 from __future__ import annotations
@@ -23,15 +23,22 @@ class Occupancy:
         """The partitions in which each bucket has had a record. Callers may set further bits."""
         self._unknown: dict[bytes, int] = {}
         """For the same buckets, the partitions that may have records from before."""
-        self._untracked = 0 if is_empty else _EVERYWHERE
+        self.untracked = 0 if is_empty else _EVERYWHERE
         """The partitions that may have records of any other bucket."""
+        self.surveyed: dict[int, bytes] = {}
+        """For some of those partitions, the key up to which all buckets have been added."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a further bucket would displace another. It stays true until `forget`."""
+        return len(self.seen) >= TRACKED_BUCKETS_MAX
 
     def candidates(self, prefix: bytes) -> int:
         """Return the partitions that may have a key with ``prefix``. The set can be infinite."""
         name, is_one_bucket, _ = prefix.partition(SEPARATOR)
         if is_one_bucket:
-            return self.seen.get(name, 0) | self._unknown.get(name, self._untracked)
-        found = self._untracked
+            return self.seen.get(name, 0) | self._unknown.get(name, self.untracked)
+        found = self.untracked
         for bucket, seen in self.seen.items():
             if bucket.startswith(name):
                 found |= seen | self._unknown[bucket]
@@ -54,18 +61,25 @@ class Occupancy:
 
     def remove_all(self, partitions: int) -> None:
         """Record that these partitions have no rows at all."""
-        self._untracked &= ~partitions
+        self.untracked &= ~partitions
         for bucket in self.seen:
             self.seen[bucket] &= ~partitions
             self._unknown[bucket] &= ~partitions
 
+    def finish_survey(self, partitions: int) -> None:
+        """Record that all buckets with rows in these partitions have been added."""
+        self.untracked &= ~partitions
+        for bucket in self.seen if partitions else ():
+            self._unknown[bucket] &= ~partitions
+
     def forget(self) -> None:
         """Make every partition a candidate, because rows may have appeared without a write."""
-        self.seen, self._unknown, self._untracked = {}, {}, _EVERYWHERE
+        self.seen, self._unknown, self.untracked = {}, {}, _EVERYWHERE
+        self.surveyed.clear()
 
     def _track(self, bucket: bytes) -> None:
         if bucket not in self.seen:
-            self.seen[bucket], self._unknown[bucket] = 0, self._untracked
+            self.seen[bucket], self._unknown[bucket] = 0, self.untracked
             if len(self.seen) > TRACKED_BUCKETS_MAX:
                 oldest = next(iter(self.seen))
-                self._untracked |= self.seen.pop(oldest) | self._unknown.pop(oldest)
+                self.untracked |= self.seen.pop(oldest) | self._unknown.pop(oldest)

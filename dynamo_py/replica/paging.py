@@ -12,7 +12,6 @@ from collections.abc import Callable
 import msgspec
 
 from dynamo_py.causality import decode_record, encode_record
-from dynamo_py.causality.siblings import Record
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.runs import (
@@ -97,7 +96,7 @@ def count_keys(
             bucket, _, key = routing.partition(SEPARATOR)
             if asked.names_only and bucket in counts:
                 continue
-            size = _live_bytes(decode_record(data), asked.now_ms, has_one_winner(routing))
+            size = live_bytes(data, asked.now_ms, has_one_winner(routing))
             if size is not None:
                 keys, total = counts.get(bucket, (0, 0))
                 counts[bucket] = (keys + 1, total + len(key) + size)
@@ -112,7 +111,7 @@ def count_keys(
     return KeyCounts(found, start)
 
 
-def _live_bytes(record: Record, now_ms: int, has_one_winner: bool) -> int | None:
+def live_bytes(record: bytes, now_ms: int, has_one_winner: bool) -> int | None:
     """Return the total size of the values that readers see, or None if they see no value."""
-    values = visible_values(record, now_ms, has_one_winner)
+    values = visible_values(decode_record(record), now_ms, has_one_winner)
     return sum(len(each.value or b"") for each in values) if values else None

@@ -1,16 +1,19 @@
-"""Handles requests to count the keys in buckets, by forwarding each page to one replica."""
+"""Handles requests to count the keys in buckets, by asking one replica of each partition."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.maintenance.peer_calls import ask
-from dynamo_py.wire.client.buckets import CountKeys, KeyCounts
+from dynamo_py.maintenance.peer_calls import ask, send, wait_reply
+from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, encode_bitmap, lowest_of
+from dynamo_py.wire.client.buckets import BucketKeys, CountKeys, KeyCounts
+from dynamo_py.wire.levels import LEVEL_WITH_ARCS
+from dynamo_py.wire.peer.replicas import CountShare, ShareCounts
 
 COUNT_S = 2.0
 """How long a replica may take to count one page. It does that as low-priority background work."""
@@ -36,11 +39,13 @@ class KeyCounting:
         view.check_open()
         if asked.partition >= view.ring.partitions:
             raise InvalidRequest(f"there is no partition {asked.partition}")
-        asked = msgspec.structs.replace(asked, now_ms=self._wall_ms())
+        further = min(asked.further, view.ring.partitions - asked.partition - 1)
+        asked = msgspec.structs.replace(asked, now_ms=self._wall_ms(), further=further)
+        if further and view.level >= LEVEL_WITH_ARCS and (page := await self._arc(view, asked)):
+            return page
+        asked = msgspec.structs.replace(asked, further=0)
         failure: DynamoError | None = None
-        for node in view.route(asked.partition).nearest_first:
-            if not view.is_up(node):
-                continue
+        for node in _in_order(view, view.route(asked.partition).nearest_first):
             try:
                 counted = await ask(self._peers, view, node, asked, wait_s=COUNT_S)
             except DynamoError as error:
@@ -51,3 +56,53 @@ class KeyCounting:
         if failure is not None:
             raise failure
         return KeyCounts([], None, complete=False)
+
+    async def _arc(self, view: ClusterView, asked: CountKeys) -> KeyCounts | None:
+        """Count several partitions, or return None if the first one has to be counted alone."""
+        first, stop = asked.partition, asked.partition + 1 + asked.further
+        left, replies = bitmap_of(range(first, stop)), list[ShareCounts]()
+        nodes = *view.route(first).nearest_first, *view.ring.nodes
+        usable = dict.fromkeys(_in_order(view, nodes), left)
+        while shares := _shares(view, usable, left & bitmap_of(range(stop))):
+            sent = {}
+            for node, share in shares.items():
+                usable[node] &= ~share
+                request = CountShare(asked, encode_bitmap(share >> first))
+                sent[node] = send(self._peers, view, node, request, wait_s=COUNT_S)
+            for node, awaited in sent.items():
+                try:
+                    reply = await wait_reply(awaited, ShareCounts)
+                except DynamoError:
+                    del usable[node]
+                    continue
+                left &= ~shares[node] | decode_bitmap(reply.unfit) << first
+                stop = min(stop, reply.stop)
+                replies.append(reply)
+        stop = min(stop, lowest_of(left, stop))
+        return _added_up(replies, range(first, stop)) if stop > first else None
+
+
+def _in_order(view: ClusterView, nodes: Iterable[bytes]) -> list[bytes]:
+    """Return the nodes that are up. A node with waiting hints lacks keys, so it comes last."""
+    return sorted(filter(view.is_up, nodes), key=view.hinted.__contains__)
+
+
+def _shares(view: ClusterView, usable: dict[bytes, int], left: int) -> dict[bytes, int]:
+    """Assign each partition in ``left`` to the first of its primaries that may be asked for it."""
+    shares = {}
+    for node, partitions in usable.items():
+        if share := left & partitions & view.placement.bitmaps.get(node, 0):
+            shares[node] = share
+            left &= ~share
+    return shares
+
+
+def _added_up(replies: list[ShareCounts], arc: range) -> KeyCounts:
+    totals: dict[str, BucketKeys] = {}
+    for reply in replies:
+        for partition, bucket, keys, size_bytes in reply.counts:
+            if partition in arc:
+                _, keys_before, bytes_before = totals.get(bucket, (bucket, 0, 0))
+                totals[bucket] = BucketKeys(bucket, keys_before + keys, bytes_before + size_bytes)
+    next_start = min((each.next_start for each in replies if each.next_start), default=None)
+    return KeyCounts(list(totals.values()), next_start, further=len(arc) - 1)

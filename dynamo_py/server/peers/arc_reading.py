@@ -12,20 +12,21 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.raw_records import covers_strong_keys
 from dynamo_py.cuts.requests import SnapshotRequests
 from dynamo_py.errors import Damaged, InvalidRequest
-from dynamo_py.replica.paging import COUNTED_ROWS, ROWS_MAX, keys_of, limit_of
+from dynamo_py.replica.paging import ROWS_MAX, keys_of, limit_of
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.server.peers.share_counting import ShareCounter
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, RowPage, Space, with_prefix
 from dynamo_py.storage.prefetch import PageRead
 from dynamo_py.strong.proposals import Proposals
-from dynamo_py.wire.bitmaps import bitmap_of, encode_bitmap, lowest_of, members_of
-from dynamo_py.wire.client.buckets import BucketKeys, CountKeys, KeyCounts
+from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, encode_bitmap, lowest_of, members_of
 from dynamo_py.wire.keys import SEPARATOR
-from dynamo_py.wire.peer.replicas import ArcPages, GetArc, GetPage, Page
+from dynamo_py.wire.peer.replicas import ArcPages, CountShare, GetArc, GetPage, Page, ShareCounts
 
 READ_PARTITIONS_MAX = 200
 """Maximum number of partitions that one request reads from the store."""
@@ -129,32 +130,22 @@ class ArcReader:
                     is_empty = self._replica.scan(partition, b"", 1, whole) == RowPage(())
                     (occupancy.remove if is_empty else occupancy.add)(bucket, partition)
 
-    def counts(
-        self, view: ClusterView, asked: CountKeys, count: Callable[[CountKeys], KeyCounts]
-    ) -> KeyCounts:
-        """Count the first partition with ``count``, and add further small ones that are in sync."""
-        page, first = count(asked), asked.partition
-        if not (asked.further and page.complete and page.next_start is None):
-            return page
-        stop = min(first + 1 + asked.further, view.placement.partitions)
-        fit = self._in_sync_replicas.voting_bitmap() & view.placement.bitmap(view.me)
-        stop = lowest_of(bitmap_of(range(first + 1, stop)) & ~fit, stop)
-        wanted = bitmap_of(range(first + 1, stop)) & self._replica.occupancy.candidates(b"")
-        totals = {each.bucket: each for each in page.counts}
-        rows_end = self._replica.scanned_rows + COUNTED_ROWS
-        for partition in members_of(wanted):
-            rows_end -= 1  # An empty partition takes time too.
-            page = KeyCounts([], None, complete=False)
-            if self._replica.scanned_rows < rows_end and not self._replica.prefetch.loads_pages:
-                with suppress(Damaged, DamagedStore):
-                    page = count(replace(asked, partition=partition))
-            if not page.complete or page.next_start is not None:
-                stop = partition
-                break
-            for bucket, keys, size_bytes in page.counts:
-                _, keys_before, bytes_before = totals.get(bucket, (bucket, 0, 0))
-                totals[bucket] = BucketKeys(bucket, keys_before + keys, bytes_before + size_bytes)
-        return KeyCounts(list(totals.values()), None, further=stop - first - 1)
+    def counts(self, view: ClusterView, asked: CountShare) -> ShareCounts:
+        """Count the keys in the first of the requested partitions that are in sync."""
+        first = asked.count.partition
+        stop = first + 1 + asked.count.further
+        if stop > view.placement.partitions:
+            raise InvalidRequest(f"there are no partitions from {first} to {stop}")
+        share = decode_bitmap(asked.partitions) << first & bitmap_of(range(stop))
+        fit = share & self._in_sync_replicas.voting_bitmap() & view.placement.bitmap(view.me)
+        counted = ShareCounter(
+            self._replica,
+            asked.count,
+            lambda key: is_last_write_wins(view.buckets.properties_of_key(key)),
+        ).count(fit, holds_cut=bool(self._snapshots and self._snapshots.holds_any))
+        # The reads may have found damage.
+        stop = min(counted.stop, lowest_of(fit & ~self._in_sync_replicas.voting_bitmap(), stop))
+        return replace(counted, stop=stop, unfit=encode_bitmap((share & ~fit) >> first))
 
 
 def _is_empty(page: Page) -> bool:

@@ -23,7 +23,14 @@ from dynamo_py.wire.peer.ballots import Chosen
 from dynamo_py.wire.peer.change_log import GetLogEntries, ListChanges, ReadStates
 from dynamo_py.wire.peer.index import GetEntries
 from dynamo_py.wire.peer.regions import RegionPuts
-from dynamo_py.wire.peer.replicas import GetArc, GetPage, HandOff, ReplicaGets, ReplicaPuts
+from dynamo_py.wire.peer.replicas import (
+    CountShare,
+    GetArc,
+    GetPage,
+    HandOff,
+    ReplicaGets,
+    ReplicaPuts,
+)
 from dynamo_py.wire.peer.roster import OfferRecords
 from dynamo_py.wire.peer.tombstones import Collect, CollectBatch, InspectBatch, InspectKeys
 
@@ -97,7 +104,7 @@ def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
             pages = log.pages_after(asked.partition, asked.after)
         case ListChanges():
             pages = list(islice(_listed_pages(asked, log), LISTED_PARTITIONS_MAX))
-        case GetEntries() | GetArc():
+        case GetEntries() | GetArc() | CountShare():
             pages = []  # Each of its reads depends on the previous read.
         case _:
             return ReadNeeds(RequestOrder.FENCE)

@@ -47,13 +47,14 @@ from dynamo_py.storage.engine import DamagedStore, KeyRange, with_prefix
 from dynamo_py.strong.ballots import Proposal
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.bitmaps import bitmap_of
-from dynamo_py.wire.client.buckets import CountKeys, KeyCounts
+from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.anti_entropy import GetLeaves, GetRoots, GetRootSums
 from dynamo_py.wire.peer.ballots import AskPromises, GetBallots
 from dynamo_py.wire.peer.index import Entries, GetEntries
 from dynamo_py.wire.peer.replicas import (
     BATCH_BYTES_MAX,
+    CountShare,
     GetArc,
     GetPage,
     HandOff,
@@ -128,6 +129,7 @@ class ReplicaRequests:
             GetPage: self._get_page,
             GetArc: self._get_arc,
             CountKeys: self._count_keys,
+            CountShare: self._count_keys,
         }
         if index is not None:
             own[GetEntries] = self._get_entries
@@ -259,8 +261,9 @@ class ReplicaRequests:
         pages = self._arcs.pages(self._view(), asked, self._stored_page)
         reply(msgspec.structs.replace(pages, has_transactions=self._has_transactions()))
 
-    def _count_keys(self, asked: CountKeys, reply: OnReply) -> None:
-        if asked.names_only or not self._exchanges:
+    def _count_keys(self, asked: CountKeys | CountShare, reply: OnReply) -> None:
+        count = asked.count if isinstance(asked, CountShare) else asked
+        if count.names_only or not self._exchanges:
             reply(self._count(asked))  # This costs no more than reading a page of keys.
         else:
             self._exchanges.answer_later(partial(self._count, asked), reply)
@@ -354,10 +357,9 @@ class ReplicaRequests:
                 records[key[len(bucket) :]] = record
         return records
 
-    def _count(self, asked: CountKeys) -> Message:
-        return self._arcs.counts(self._view(), asked, self._count_partition)
-
-    def _count_partition(self, asked: CountKeys) -> KeyCounts:
+    def _count(self, asked: CountKeys | CountShare) -> Message:
+        if isinstance(asked, CountShare):
+            return self._arcs.counts(self._view(), asked)
         self._is_current(asked.partition, ANY_PLACEMENT)  # Raises if the partition is unknown.
         buckets = self._view().buckets
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.messages import (
     Counter,
     Done,
@@ -246,6 +247,31 @@ class GetArc(Request[ArcPages], frozen=True):
     """The number of rows after which the node starts no further partition."""
     size_bytes: Counter
     """The maximum size of all records, unless the reply covers only the first partition."""
+
+
+@message(223, since=4)
+class ShareCounts(Message, frozen=True):
+    """The reply to `CountShare`."""
+
+    counts: list[tuple[Counter, str, Counter, Counter]]
+    """Tuples of a partition, a bucket, and the number and size of its keys. With ``names_only``, a
+    bucket may be listed only for the first partition that has one of its keys."""
+    stop: Counter
+    """The first partition that the reply does not cover."""
+    next_start: bytes | None = None
+    """With ``names_only``, the key after which all covered partitions continue, if any."""
+    unfit: bytes = b""
+    """A bitmap of the partitions that were left out, because the node has no replica in sync."""
+
+
+@node_request(222, changes_state=False, since=4)
+class CountShare(Request[ShareCounts], frozen=True):
+    """Count the keys in some of the partitions that a client's request covers."""
+
+    count: CountKeys
+    """The client's request."""
+    partitions: bytes
+    """A little-endian bitmap of the partitions. In both messages, bit 0 is ``count.partition``."""
 
 
 @node_request(61, changes_state=True)

@@ -1,0 +1,128 @@
+"""Counts the keys, or finds the bucket names, in this node's share of an arc.
+
+To list a bucket, one live key is enough, and `Occupancy` says where to look. After a restart,
+each partition is first *surveyed* once for the buckets that it has. See docs/design/scans.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from dynamo_py.errors import Damaged
+from dynamo_py.replica.paging import (
+    AFTER_BUCKET,
+    COUNTED_ROWS,
+    ROWS_PER_SEEK,
+    SEEKS_MAX,
+    count_keys,
+    live_bytes,
+)
+from dynamo_py.replica.replica import Replica
+from dynamo_py.storage.engine import ALL_KEYS, DamagedStore, KeyRange, RowPage, with_prefix
+from dynamo_py.wire.bitmaps import bitmap_of, lowest_of, members_of
+from dynamo_py.wire.client.buckets import CountKeys
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.peer.replicas import ShareCounts
+
+WORK_MAX = 500
+"""Number of scans and rows after which a survey, or a search for names, ends its page."""
+WORK_BYTES = 4096
+"""Size of records that counts as one more row."""
+
+
+class ShareCounter:
+    """Builds the reply to one `CountShare`."""
+
+    def __init__(
+        self, replica: Replica, asked: CountKeys, has_one_winner: Callable[[bytes], bool]
+    ) -> None:
+        self._replica, self._occupancy = replica, replica.occupancy
+        self._asked = asked
+        self._has_one_winner = has_one_winner
+        self._stop = asked.partition + 1 + asked.further
+        self._work = 0
+
+    def count(self, share: int, *, holds_cut: bool) -> ShareCounts:
+        """Return the counts of the first partitions in ``share``."""
+        # A snapshot may still have a record that the store has purged, so a survey would miss it.
+        may_survey = not (holds_cut or self._occupancy.is_full)
+        if self._asked.names_only and (may_survey or not share & self._occupancy.untracked):
+            with suppress(Damaged, DamagedStore):
+                self._survey(share)
+                stop = lowest_of(share & self._occupancy.untracked, self._stop)
+                return self._by_bucket(share & bitmap_of(range(stop)), stop)
+        return self._by_partition(share)
+
+    def _by_partition(self, share: int) -> ShareCounts:
+        """Count whole partitions, up to the first one that needs several pages."""
+        replica, counts = self._replica, list[tuple[int, str, int, int]]()
+        rows_end = replica.scanned_rows + COUNTED_ROWS
+        for done, partition in enumerate(members_of(share & self._occupancy.candidates(b""))):
+            page, asked = None, replace(self._asked, partition=partition)
+            if replica.scanned_rows + done < rows_end and not replica.prefetch.loads_pages:
+                with suppress(DamagedStore):
+                    page = count_keys(replica, asked, has_one_winner=self._has_one_winner)
+            if page is None or page.next_start is not None:
+                return ShareCounts(counts, partition)
+            counts += ((partition, *each) for each in page.counts)
+        return ShareCounts(counts, self._stop)
+
+    def _survey(self, share: int) -> None:
+        occupancy, finished = self._occupancy, []
+        for partition in members_of(share & occupancy.untracked):
+            start: bytes | None = occupancy.surveyed.pop(partition, b"")
+            while start is not None and self._work < WORK_MAX and not occupancy.is_full:
+                page = self._scan(partition, start, 1, ALL_KEYS)
+                start = page.next_start
+                for key, _ in page.rows:
+                    occupancy.add(bucket := key.partition(SEPARATOR)[0], partition)
+                    start = start and bucket + AFTER_BUCKET
+            if start is not None:
+                occupancy.surveyed[partition] = start
+                break
+            finished.append(partition)
+        occupancy.finish_survey(bitmap_of(finished))
+
+    def _by_bucket(self, share: int, stop: int) -> ShareCounts:
+        """Find one live key of each bucket, in the order of their names."""
+        self._work, counts = 0, list[tuple[int, str, int, int]]()
+        finished = None
+        for bucket in sorted(self._occupancy.seen):
+            prefix, end = bucket + SEPARATOR, bucket + AFTER_BUCKET
+            candidates = share & self._occupancy.candidates(prefix)
+            if not candidates or end <= self._asked.start:
+                continue
+            for partition in members_of(candidates):
+                has_key = self._has_live_key(partition, prefix)
+                if has_key is None:
+                    return ShareCounts(counts, stop if finished else partition, finished or end)
+                if has_key:
+                    counts.append((partition, bucket.decode(errors="replace"), 1, 0))
+                    break
+            finished = end
+        return ShareCounts(counts, stop)
+
+    def _has_live_key(self, partition: int, prefix: bytes) -> bool | None:
+        """Return None if the page's work is used up before the answer is known."""
+        start, rows, now_ms = self._asked.start, 1, self._asked.now_ms
+        while self._work < WORK_MAX:
+            page = self._scan(partition, start, rows, with_prefix(prefix))
+            for key, record in page.rows:
+                if live_bytes(record, now_ms, self._has_one_winner(key)) is not None:
+                    return True
+            if page.next_start is None:
+                return False
+            start, rows = page.next_start, ROWS_PER_SEEK
+        return None
+
+    def _scan(self, partition: int, start: bytes, rows: int, within: KeyRange) -> RowPage:
+        page = self._replica.scan(partition, start, rows, within)
+        if page.damaged_keys:
+            raise Damaged(f"partition {partition} has a damaged record")
+        self._work += 1 + sum(1 + len(record) // WORK_BYTES for _, record in page.rows)
+        if self._replica.prefetch.loads_pages:  # The event loop is waiting for the disk.
+            self._work += WORK_MAX // SEEKS_MAX
+        return page
