@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import trio
 
@@ -40,6 +41,11 @@ async def _list_buckets(store: Store) -> bool:
     return await store.admin.bucket_names() == [LARGE, SMALL]
 
 
+async def _without_thread(function: Callable[..., object], *arguments: object) -> object:
+    """Replace a thread, during which virtual time would run ahead and add the work at rest."""
+    return function(*arguments)
+
+
 async def _back_up(store: Store) -> bool:
     requests, scope = store.low_level.requests, Scope((SMALL,))
 
@@ -47,7 +53,7 @@ async def _back_up(store: Store) -> bool:
         return (await saved_settings(requests, scope))[0]
 
     run = BackupRun(requests, scope, "", lambda: "", WAIT_S, lambda _: None)
-    with TemporaryDirectory() as folder:
+    with TemporaryDirectory() as folder, patch("trio.to_thread.run_sync", _without_thread):
         return (await take_full(run, Folder(Path(folder)), read_settings)).keys[SMALL] == SMALL_KEYS
 
 

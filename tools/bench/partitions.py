@@ -37,6 +37,8 @@ TURN_REQUESTS = 2000
 IN_FLIGHT = 64
 SETTLE_S = 5.0
 """Time after a start that still counts towards it, because the nodes build and compare trees."""
+REST_S = 10
+"""Length of one turn at rest, which covers one round of anti-entropy."""
 WAIT_S = 1800.0
 SIMULATED_TURNS_MAX = 3
 COUNT_RATIO_MAX = 2.0
@@ -135,9 +137,12 @@ async def _compare(contenders: Sequence[_Contender], turns: int, idle_s: int, jo
 
     await measure("bulk load", _Contender.load)
     await trio.sleep(SETTLE_S)
-    before = [(each.cluster, used_s(each.cluster)) for each in contenders]
-    await trio.sleep(idle_s)
-    _print_row(f"{idle_s} s at rest, CPU s", [[used_s(each) - was_s for each, was_s in before]])
+    rests = []
+    for _ in range(max(1, idle_s // REST_S)):
+        before = [(each.cluster, used_s(each.cluster)) for each in contenders]
+        await trio.sleep(REST_S)
+        rests.append([used_s(each) - was_s for each, was_s in before])
+    _print_row(f"{REST_S} s at rest, CPU s", rests)
     _print_row("memory of a node, MB", [[each.memory_mb() for each in contenders]])
     await measure(f"{TURN_REQUESTS} puts", _Contender.put, turns)
     await measure(f"{TURN_REQUESTS} gets", _Contender.get, turns)
