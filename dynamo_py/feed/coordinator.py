@@ -57,7 +57,7 @@ from dynamo_py.replica.change_log.rows import is_within
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.loop.turnstile import Turnstile
 from dynamo_py.storage.engine import KeyAddress
-from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, members_of
+from dynamo_py.wire.bitmaps import bitmap_of, in_at_least, members_of
 from dynamo_py.wire.client.changes import (
     PAGE_BYTES_MAX,
     PAGE_KEYS_MAX,
@@ -197,8 +197,7 @@ class FeedCoordinator:
 
     def _allow_deferring(self, rounds: Rounds, prefix: bytes, position: FeedPosition) -> None:
         if len(partitions_with(rounds.view, prefix)) > 1:
-            deferred = (decode_bitmap(each) for _, each in position.backlog.partitions)
-            rounds.allow_deferring(self._late, in_at_least(1, deferred))
+            rounds.allow_deferring(self._late, is_retry=bool(position.backlog.partitions))
 
     async def _read(
         self, asked: ReadChanges, deadline: float, end: SweepEnd | None, wanted: tuple[bytes, ...]
@@ -457,7 +456,7 @@ class _PageReader:
         late = (node for node, log in logs.items() if log is LogState.LATE)
         since = max((self._needed_from(partition, node) for node in late), default=0)
         # Some member is always down, and must not keep every expired cursor waiting.
-        awaited = self._view.holders(partition) if counts_silent else ()
+        awaited = self._view.holders(partition) | self._view.up if counts_silent else ()
         return any(
             node in awaited if starts is None else starts.get(partition, math.inf) <= since
             for node, starts in self._former_starts.items()
@@ -615,13 +614,15 @@ class _PageReader:
         ]
         if covers_strong_keys(self._asked.prefix) and not self._asked.for_backup:
             shown = [(offset, record) for offset, record in shown if not _is_reserved(record)]
+        # A problem starts the reader's timeout, which may expire before the next sweep can retry.
+        is_unavailable = bitmap_of(self._deferred) & ~self._rounds.hurried
         return ChangePage(
             [offset for offset, _ in shown],
             public_records(self._asked.prefix, [record for _, record in shown]),
             sweep.position_at(SweepOffset()),
             sweep.position_at(following),
             now_ms,
-            self._no_majority().message if self._deferred else "",
+            self._no_majority().message if is_unavailable else "",
             sorted(at for at in self._expired if at in visited),
             is_cut=bool(cut),
         )

@@ -2,7 +2,7 @@
 
 If a primary is down, its partitions need both other primaries. One slow node would then hold up all
 partitions, so a sweep may give up on it, and defer those partitions (`Rounds.allow_deferring`). The
-next sweep waits for that node, unless the node seems to hang (`LateReplies`).
+next sweep waits for each such node, unless it seems to hang (`LateReplies`).
 """
 
 from __future__ import annotations
@@ -70,25 +70,28 @@ class Rounds:
         self.silent: set[bytes] = set()
         """The nodes that were needed, but are down or have not answered."""
         self._late = LateReplies()
-        self._deferrable = self._deferred = 0
+        self._deferrable = 0
+        self.hurried = 0
+        """A bitmap of the partitions that may be deferred although their majority is only late."""
 
-    def allow_deferring(self, late: LateReplies, deferred: int) -> None:
+    def allow_deferring(self, late: LateReplies, *, is_retry: bool) -> None:
         """Wait only briefly for the partitions that have a primary that is down.
 
-        ``deferred`` is a bitmap of the partitions that the previous sweep has already deferred.
+        ``is_retry`` means that the previous sweep has deferred a partition. All partitions then
+        wait, because two slow nodes could otherwise take turns, and no sweep would be complete.
         """
         view, bitmaps = self.view, self.view.placement.bitmaps
         # In a smaller cluster, any two nodes share a large part of the partitions.
         if len(bitmaps) > 2 * view.ring.replicas_in_force:
             self._deferrable = in_at_least(1, (bitmaps[node] for node in bitmaps.keys() - view.up))
-            self._late, self._deferred = late, deferred
+            self._late, self.hurried = late, 0 if is_retry else self._deferrable
 
     def _patience_s(self, node: bytes, kind: type[Message], with_majority: int) -> float:
         """Return the time from the start of a round until ``node`` counts as a straggler."""
         needing = self.view.placement.bitmaps.get(node, 0) & ~with_majority
         if needing & ~self._deferrable:
             return math.inf
-        return self._late.patience_s(node, kind) if needing & self._deferred else 0.0
+        return self._late.patience_s(node, kind) if needing & ~self.hurried else 0.0
 
     def fork(self) -> Rounds:
         """Return rounds that skip the silent nodes, but whose own failures do not count here."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+from itertools import chain, repeat
 from types import SimpleNamespace
 
 import pytest
 import trio
 
+from dynamo_py.client.changes.reader import FeedReader, ReaderLimits
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.feed.rounds import ROUND_SHARE, STRAGGLER_S, Rounds
 from dynamo_py.testing import Simulation
@@ -67,5 +70,73 @@ def test_a_slow_node_beside_a_dead_node_delays_only_their_common_partitions(monk
         delay_s = 1.0
         with trio.fail_after(20):
             assert (await anext(changes)).key == "k0"
+
+    Simulation(1, 8, partitions=8, is_formed=True).run(main)
+
+
+def delay_requests(sim, monkeypatch, delay_s):
+    """Delay each request between nodes by ``delay_s(node, message)``."""
+    real_ask, timers = Peers.ask, next(iter(sim.nodes.values())).timers
+
+    def ask(peers, view, node, message, **options):
+        send = partial(real_ask, peers, view, node, message, **options)
+        if seconds := delay_s(node, message):
+            timers.set(seconds, send)
+        else:
+            send()
+
+    monkeypatch.setattr(Peers, "ask", ask)
+
+
+async def crash_beside(sim):
+    """Crash a node, and return two nodes that each share a different partition with it."""
+    view = sim.nodes[1].view
+    dead, bitmaps = view.route(0).primaries[-1], view.placement.bitmaps
+    sim.crash(next(k for k, node in sim.nodes.items() if node.view.me == dead))
+    await sim.wait_converged()
+    return [node for node in bitmaps if (bitmaps[node] & bitmaps[dead]).bit_count() == 1]
+
+
+async def keys_until_caught_up(sim, cursor, timeout_s):
+    requests, limits = sim.store.low_level.requests, ReaderLimits(page_keys=1)
+    reader = FeedReader(
+        requests, routing_key("b", "k"), cursor, follow=False, timeout_s=timeout_s, limits=limits
+    )
+    keys = set()
+    while not reader.is_caught_up:
+        await reader.fill()
+        keys.update(change.key for change in iter(reader.take, None))
+    return keys
+
+
+@pytest.mark.slow
+def test_one_late_reply_beside_a_dead_node_does_not_fail_a_long_sweep(monkeypatch):
+    async def main(sim):
+        for n in range(30):
+            await sim.store.bucket("b").put(f"k{n}", b"v")
+        late_s = dict.fromkeys(await crash_beside(sim), 0.5)
+
+        def delay_s(node, message):
+            return late_s.pop(node, 0.2) if isinstance(message, ListChanges) else 0
+
+        delay_requests(sim, monkeypatch, delay_s)
+        assert len(await keys_until_caught_up(sim, None, timeout_s=4)) == 30
+
+    Simulation(1, 8, partitions=8, is_formed=True).run(main)
+
+
+@pytest.mark.slow
+def test_two_slow_nodes_beside_a_dead_node_do_not_take_turns_in_being_deferred(monkeypatch):
+    async def main(sim):
+        await sim.store.bucket("b").put("k", b"v")
+        (change,) = [each async for each in sim.store.bucket("b").changes(None, "k", follow=False)]
+        first, second = await crash_beside(sim)
+        delays_s = {
+            (first, GetLogTime): repeat(0.4),
+            (second, ListChanges): chain([0], repeat(0.4)),
+        }
+        delay_requests(sim, monkeypatch, lambda n, m: next(delays_s.get((n, type(m)), repeat(0))))
+        with trio.fail_after(20):
+            assert not await keys_until_caught_up(sim, change.cursor, timeout_s=10)
 
     Simulation(1, 8, partitions=8, is_formed=True).run(main)
