@@ -8,6 +8,7 @@ import pytest
 import trio
 from msgspec import structs
 
+from dynamo_py.causality.codec import number_of
 from dynamo_py.maintenance.neighbourhoods.sharing import RosterSharing
 from dynamo_py.replica.commits import Commits
 from dynamo_py.strong.transactions.switch import GOSSIP_S, allow_transactions
@@ -121,3 +122,25 @@ def test_a_dead_outsider_in_the_former_home_does_not_make_gets_write():
         assert not heir.proposals.newest(partition, KEY)
 
     Simulation(regions={"eu": 13, "us": 1}, partitions=16).run(main)
+
+
+def test_a_crash_after_a_withdrawal_brings_no_chosen_proposal_back(monkeypatch):
+    async def main(sim):
+        partition, near, (k,) = roles(sim)
+        former = sim.nodes[k]
+        await sim.store.bucket(ORDERS).put("k", b"paid")
+        record = sim.nodes[near[0]].proposals.newest(partition, KEY)
+        former.replica.gate.on_needed(1 << partition)
+        await eventually(lambda: former.replica.gate.admits(partition), poll_s=0.1)
+        await inherit(former, partition, record)
+        former.proposals.choose([(partition, KEY, number_of(record))])
+        former.background.cleanup.notify()
+        await eventually(lambda: former.view.me not in former.view.holders(partition))
+        sim.crash(k)
+        sim.restart(k)
+        await eventually(lambda: k in sim.nodes, poll_s=0.01)
+        assert not sim.nodes[k].proposals.undecided()
+
+    # The periodic deletion waits behind the gets of other proposals, which may all time out.
+    monkeypatch.setattr("dynamo_py.strong.coordinator.SETTLE_S", 1000)
+    Simulation(nodes=13, partitions=16, is_formed=True).run(main)

@@ -56,6 +56,8 @@ class LocalData:
 
     async def flush(self) -> None:
         """Commit the deletions of proposals that have been put off. Raises `StorageError`."""
+        # Without its regular record, a leftover row would be a proposal again after a restart.
+        self._proposals.tidy()
         commits = Commits()
         self._proposals.flush(commits.add())
         await commits.wait()
