@@ -23,11 +23,8 @@ class InSync:
     polling stops. Differences in writes from the last 5 s are ignored.
     """
 
-    def __init__(
-        self, partitions: Collection[int] | None = None, *, ignored: Collection[str] = ()
-    ) -> None:
-        """Check only ``partitions``, or all if it is None. Leave out the ``ignored`` nodes."""
-        self._ignored = frozenset(ignored)
+    def __init__(self, partitions: Collection[int] | None = None) -> None:
+        """Check only ``partitions``, or all if it is None."""
         self._partitions = partitions
         self._asked_s: float | None = None
         self.report: Sync | None = None
@@ -37,8 +34,10 @@ class InSync:
         self.left: list[PairSync] = []
         """The replica pairs that are not yet known to be equal."""
 
-    async def pending(self, store: Store, status: Status) -> list[str]:
-        """Poll the cluster and return the reasons why the condition does not hold yet, if any."""
+    async def pending(
+        self, store: Store, status: Status, ignored: Collection[str] = ()
+    ) -> list[str]:
+        """Poll the cluster and return the unmet conditions, leaving out the ``ignored`` nodes."""
         import trio
         from msgspec.structs import replace
 
@@ -53,8 +52,8 @@ class InSync:
         report = await store.admin.sync(compare=is_due)
         self.report = replace(
             report,
-            pairs=[p for p in report.pairs if self._ignored.isdisjoint((p.node, p.peer))],
-            silent=[name for name in report.silent if name not in self._ignored],
+            pairs=[p for p in report.pairs if p.node not in ignored and p.peer not in ignored],
+            silent=[name for name in report.silent if name not in ignored],
         )
         only = self._partitions
         wanted = [p for p in self.report.pairs if only is None or p.partition in only]

@@ -102,10 +102,10 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     # Quorums count within a region, so other regions neither need the node nor cover for it.
     region = "" if node is None else _region_of(node, status)
     remote = {seen.name for seen in status.nodes if region and seen.region != region}
-    ignored = [] if node is None else await _down_elsewhere(store, node, status)
-    condition = InSync(ignored=remote.union(ignored))
+    condition = InSync()
     while True:
-        pending = await condition.pending(store, status)
+        ignored = [] if node is None else await _down_elsewhere(store, node, status)
+        pending = await condition.pending(store, status, remote.union(ignored))
         if not pending or trio.current_time() >= deadline_s:
             break
         await trio.sleep(POLL_S)
@@ -134,7 +134,7 @@ async def _down_elsewhere(store: Store, node: str, status: Status) -> list[str]:
     from dynamo_py.client.routing.router import Routing
     from dynamo_py.ring import NEIGHBOURS_MIN
 
-    if len(status.nodes) <= NEIGHBOURS_MIN:
+    if len(status.nodes) <= NEIGHBOURS_MIN or all(seen.state != "down" for seen in status.nodes):
         return []
     ring = await store.admin.ring()
     own = [seen.node for seen in ring.nodes if seen.name == node]

@@ -36,6 +36,18 @@ async def _pending_agreement(store: Store, found: Status) -> list[str]:
     return [] if found.converged else list(found.waiting_for) or ["the members do not agree yet"]
 
 
+def _ignoring(
+    check: Callable[[Store, Status, set[str]], Awaitable[list[str]]], names: Sequence[str]
+) -> Pending:
+    """Make ``check`` ignore the named nodes, but only while they are down."""
+
+    async def pending(store: Store, found: Status) -> list[str]:
+        running = (seen.name for seen in found.nodes if seen.state != "down")
+        return await check(store, found, set(names).difference(running))
+
+    return pending
+
+
 class _Condition(NamedTuple):
     meaning: str
     new_check: Callable[[Sequence[str]], Pending]
@@ -51,17 +63,17 @@ CONDITIONS = {
     ),
     TRANSFERS: _Condition(
         "all membership changes are complete",
-        lambda ignored: partial(pending_changes, ignored=ignored),
+        partial(_ignoring, pending_changes),
         "no transfers are running",
     ),
     HINTS: _Condition(
         "no node holds hints for another",
-        lambda ignored: partial(pending_hints, ignored=ignored),
+        partial(_ignoring, pending_hints),
         "no node holds hints",
     ),
     SYNC: _Condition(
         "all replicas are equal",
-        lambda ignored: InSync(ignored=ignored).pending,
+        lambda ignored: _ignoring(InSync().pending, ignored),
         "all replicas are equal",
     ),
     REGIONS: _Condition(

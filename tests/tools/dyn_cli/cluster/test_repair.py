@@ -216,12 +216,11 @@ def test_check_of_an_unknown_node_is_status_1(cluster):
     assert run(["check", "n9"]) == 1
 
 
-@pytest.mark.parametrize(("dead", "status"), [("n7", 0), ("n12", 1)])
-def test_a_large_cluster_can_be_restarted_around_a_dead_node(cluster, capsys, dead, status):
+def enlarge(cluster, dead, owners=lambda: range(13)):
     async def ring():
         states = cluster.states.items()
         nodes = [RingNode(name.encode().ljust(16), name, "", "", state) for name, state in states]
-        return Ring("dev", bytes(16), 3, 1, nodes, [*range(13), 12, 12, 12])
+        return Ring("dev", bytes(16), 3, 1, nodes, [*owners(), 12, 12, 12])
 
     async def hints():
         kept = SimpleNamespace(holder="n1", target=dead, hints=1, eta_s=-1)
@@ -232,6 +231,26 @@ def test_a_large_cluster_can_be_restarted_around_a_dead_node(cluster, capsys, de
     cluster.hint_counts = cluster.incomplete | {"n1": 1}
     cluster.ring, cluster.hints, cluster.silent = ring, hints, [dead]
     cluster.compared_at[5, "n6", dead], cluster.problems[5, "n6", dead] = -5.0, "is down"
+
+
+def test_check_notices_that_a_transfer_has_put_the_node_beside_a_dead_node(cluster, capsys):
+    enlarge(
+        cluster, "n7", lambda: range(13) if cluster.hurried_at is None else [0, 6, *range(2, 13)]
+    )
+    assert run(["check", "n1"]) == 1
+    assert "n7 is already down" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("condition", ["hints", "sync"])
+def test_wait_ignores_a_node_only_while_it_is_down(cluster, condition):
+    enlarge(cluster, "n7")
+    cluster.states["n7"] = "up"
+    assert run(["cluster", "wait", "--for", condition, "--timeout", "5", "--ignore", "n7"]) == 4
+
+
+@pytest.mark.parametrize(("dead", "status"), [("n7", 0), ("n12", 1)])
+def test_a_large_cluster_can_be_restarted_around_a_dead_node(cluster, capsys, dead, status):
+    enlarge(cluster, dead)
     assert run(["check", "n1"]) == status
     assert (f"{dead} is already down" in capsys.readouterr().out) == bool(status)
     assert run(["cluster", "wait", "--for", "hints,sync", "--timeout", "5"]) != 0
