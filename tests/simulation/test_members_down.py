@@ -9,11 +9,14 @@ import trio
 
 from dyn_cli.cluster.repair import _check
 from dynamo_py.cluster.joining.joining import admit
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
-from dynamo_py.errors import CursorExpired, WrongState
+from dynamo_py.errors import CursorExpired, QuorumNotMet, WrongState
 from dynamo_py.gossip import GossipConfig
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.levels import LEVEL
+from dynamo_py.wire.peer.change_log import GetLogStarts
 from dynamo_py.wire.peer.membership import Join
 
 
@@ -113,7 +116,7 @@ def test_a_node_that_dies_right_after_the_cluster_has_grown_blocks_only_some_par
 
 
 @pytest.mark.slow
-def test_a_dead_outsider_neither_fails_a_check_nor_keeps_a_lost_cursor_waiting():
+def test_a_dead_outsider_neither_fails_a_check_nor_keeps_a_lost_cursor_waiting(monkeypatch):
     async def main(sim):
         bucket, view = sim.store.bucket("sorted/b"), sim.nodes[1].view
         numbers = {node.view.me: k for k, node in sim.nodes.items()}
@@ -131,7 +134,34 @@ def test_a_dead_outsider_neither_fails_a_check_nor_keeps_a_lost_cursor_waiting()
         await trio.sleep(15)
         warnings = (await sim.store.admin.status()).warnings
         assert any(each.endswith(f"copying: start or remove n{dead}") for each in warnings)
+        # A member that is only slow may still have the log.
+        slow, real_ask = max(numbers.keys() - near), Peers.ask
+
+        def ask(peers, view, node, message, **options):
+            if (node, message) != (slow, GetLogStarts()):
+                real_ask(peers, view, node, message, **options)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Peers, "ask", ask)
+            with pytest.raises(QuorumNotMet):
+                await anext(aiter(bucket.changes(change.cursor, "g/", follow=False, timeout=2)))
         with pytest.raises(CursorExpired):
             await anext(aiter(bucket.changes(change.cursor, "g/", follow=False)))
 
     Simulation(nodes=14, partitions=16, is_formed=True).run(main)
+
+
+@pytest.mark.slow
+def test_the_release_that_regions_imply_does_not_replace_a_stored_release(monkeypatch):
+    async def main(sim):
+        dead = sim.nodes[3].view.me
+        sim.crash(3)
+        await until(lambda: sim.nodes[1].view.nodes[dead].level < LEVEL)
+        await trio.sleep(2)
+        sim.crash(1)
+        sim.restart(1)
+        await sim.wait_converged()
+        sim.nodes[1].view.check_level(LEVEL, "new features")
+
+    monkeypatch.setattr("dynamo_py.node.node.GossipConfig", partial(GossipConfig, forget_after_s=5))
+    Simulation(regions={"eu": 3}, partitions=8).run(main)

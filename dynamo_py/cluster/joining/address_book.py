@@ -16,7 +16,6 @@ import msgspec
 from dynamo_py.errors import Damaged, DynamoError
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import RowChange, Space
-from dynamo_py.wire.levels import UNKNOWN_LEVEL
 
 _KEY, _LEVELS_KEY = b"addresses", b"levels"
 _encode = msgspec.msgpack.Encoder().encode
@@ -44,14 +43,12 @@ class AddressBook:
                 self.addresses = dict(addresses)
 
     def keep_levels(self, levels: Mapping[bytes, int]) -> None:
-        """Store the other members' levels. An unknown level does not replace a known level."""
-        known = {node: level for node, level in self.levels.items() if node in levels}
-        known |= {node: level for node, level in levels.items() if level != UNKNOWN_LEVEL}
-        if known != self.levels:
-            change = RowChange(Space.META, 0, _LEVELS_KEY, _encode(known))
+        """Replace the stored levels with ``levels``."""
+        if levels != self.levels:
+            change = RowChange(Space.META, 0, _LEVELS_KEY, _encode(levels))
             with suppress(DynamoError):
                 self._store.submit((change,), _ignore)
-                self.levels = known
+                self.levels = dict(levels)
 
 
 def stored_addresses(get: Callable[[Space, int, bytes], bytes | None]) -> dict[bytes, str]:

@@ -65,7 +65,8 @@ class Discovery:
         """Allow links to the members of a view, and store their addresses for the next start."""
         self._keep_links(view)
         self._book.keep(view.peer_addresses)
-        self._book.keep_levels({n.node: n.level for n in view.nodes.values() if n.node != view.me})
+        # The level of a `NodeView` may only be the minimum that the cluster's features imply.
+        self._book.keep_levels({n: at for n, at in view.last_levels.items() if n in view.nodes})
 
     def _keep_links(self, view: ClusterView) -> None:
         book, is_removed = self._book.addresses, self._removal.is_removed
