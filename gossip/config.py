@@ -6,7 +6,7 @@ seconds.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from .errors import GossipError
 
@@ -129,16 +129,6 @@ class GossipConfig:
                 f"ack_timeout_s is {self.ack_timeout_s}; it must be at most half of period_s, "
                 f"which is {self.period_s}"
             )
-
-    def with_period(self, period_s: float) -> GossipConfig:
-        """Return a copy with this period, and with probes and gossip paced in proportion."""
-        factor = period_s / self.period_s
-        return replace(
-            self,
-            period_s=period_s,
-            ack_timeout_s=self.ack_timeout_s * factor,
-            gossip_interval_s=self.gossip_interval_s * factor,
-        )
 
 
 _RANGES: tuple[tuple[str, float, float], ...] = (

@@ -238,10 +238,6 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = 10.0
     """Seconds before anti-entropy compares two replicas again after it has found them equal.
     Increase it if many idle nodes share one machine."""
-    probe_interval_s: Annotated[float, Bounds(0.5, 5), "--probe-interval"] = 0.5
-    """Seconds between two probes of the failure detector. Its timeouts and the pauses of gossip
-    grow in proportion, so failures are noticed later. Increase it on all nodes if many nodes share
-    a core and keep reporting each other as down."""
     background_budget_ms: Annotated[float, Bounds(0, 60_000), AT_RUNTIME] = BACKGROUND_BUDGET_MS
     """Milliseconds that background work, such as transfers, repairs and backups, may add to the p99
     latency of client requests. Increase it to finish such work sooner on a busy node. With 0, the

@@ -42,13 +42,12 @@ LOAD = Size(clients=8, own_keys=32, shared_keys=32, think_s=0.5)
 ESTABLISHED = "01"
 
 
-async def _start(scene: Scene, nodes: range, probe_interval_s: float) -> None:
+async def _start(scene: Scene, nodes: range) -> None:
     scene.use_network(near=nodes)
     scene.partitions = 2 ** round(math.log2(TOKENS_PER_NODE * len(nodes)))
     staged = nodes[3:]
     for node in nodes:
         scene.options[node] += ["--forget-after", str(FORGET_AFTER_S)]
-        scene.options[node] += ["--probe-interval", str(probe_interval_s)]
         scene.options[node] += ["--stage"] if node in staged else []
     await scene.start()
     for first in range(0, len(staged), STARTING_MAX):
@@ -107,11 +106,11 @@ async def _unpurged(servers: Sequence[Server]) -> float:
     return max(0, left)
 
 
-async def study(count: int, calm_s: float, probe_interval_s: float) -> list[Objective]:
+async def study(count: int, calm_s: float) -> list[Objective]:
     """Run all steps with ``count`` nodes."""
     nodes, keys = range(1, count + 1), [f"k{number}" for number in range(DELETES)]
     async with new_scene(PORT) as scene:
-        await _start(scene, nodes, probe_interval_s)
+        await _start(scene, nodes)
         store, load = await scene.connect("ann"), CheckedLoad(LOAD)
         doomed = store.bucket("doomed")
         await doomed.overwrite_many(dict.fromkeys(keys, bytes(100)), timeout=SETTLE_S)
@@ -148,17 +147,10 @@ async def study(count: int, calm_s: float, probe_interval_s: float) -> list[Obje
     default=150.0,
     help="Time for idle connections to close, before the nodes are measured at rest.",
 )
-@click.option(
-    "--probe-interval",
-    type=float,
-    metavar="SECONDS",
-    default=3.0,
-    help="The nodes' probe_interval_s. With their own default, 50 nodes overload two cores.",
-)
-def main(*, nodes: int, calm: float, probe_interval: float) -> None:
+def main(*, nodes: int, calm: float) -> None:
     """Check writes and purging with many real nodes. This needs Linux, root and iproute2."""
     isolate()
-    raise SystemExit(run_study(partial(study, nodes, calm, probe_interval)))
+    raise SystemExit(run_study(partial(study, nodes, calm)))
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ _GUARANTEES = (
 COMPARED_SETTINGS = (
     *_GUARANTEES,
     *("hint_bytes", "change_log_bytes", "backup_age_s_max", "security.failed_logins_max"),
-    *("http.writable", "http.read_only", "http.open_health", "probe_interval_s"),
+    *("http.writable", "http.read_only", "http.open_health"),
     *(name for name in SETTINGS if name.startswith(("coordinator.", "server."))),
 )
 """The settings that nodes report in their vitals."""
