@@ -5,10 +5,12 @@ that work delays more acks and causes more suspicions, so the overload outlasts 
 health does not break this cycle, because each timely ack restores it.
 
 Like TCP, a node therefore derives its timeouts from measured round trips. A dead or unreachable
-member sends no acks, so failures and network partitions do not count as congestion.
+member sends no acks, so it does not count as congestion. Acks that a short outage has delayed do.
 """
 
 from __future__ import annotations
+
+from collections import deque
 
 from .config import GossipConfig
 
@@ -31,6 +33,9 @@ class Congestion:
         self._sent_at: dict[tuple[bytes, int], float] = {}
         self._round_trips_s: dict[bytes, float] = {}
         """The latest round trip of each member that has answered recently, oldest first."""
+        self._senders: deque[bytes] = deque(maxlen=2 * config.partners)
+        """The senders of the latest acks. Only their round trips count, because a small site has
+        too few members to displace the round trips of former partners."""
         self._peak = 1.0
         self._peak_at = 0.0
 
@@ -58,8 +63,10 @@ class Congestion:
         known[node] = now - sent_at
         if len(known) > 2 * partners:
             del known[next(iter(known))]
+        self._senders.append(node)
+        current = [seconds for each, seconds in known.items() if each in self._senders]
         # Half of the partners are enough, and former partners then drop out quickly.
-        recent = sorted(list(known.values())[-(partners // 2 + OUTLIERS) :], reverse=True)
+        recent = sorted(current[-(partners // 2 + OUTLIERS) :], reverse=True)
         if len(recent) > OUTLIERS:
             wanted = recent[OUTLIERS] * ROUND_TRIPS_PER_TIMEOUT / self._config.ack_timeout_s
             self._peak = min(FACTOR_MAX, max(wanted, self.factor(now)))

@@ -141,12 +141,26 @@ class Membership:
         known = self.table.get(member.node)
         if known is None and not self._try_admit(now, member):
             return
-        if from_push_pull and known is not None and known.is_live and member.state is State.DOWN:
+        is_newly_down = member.state is State.DOWN and known is not None and known.is_live
+        if is_newly_down and (from_push_pull or self._may_still_refute(now, member)):
             member = msgspec.structs.replace(member, state=State.SUSPECT)
         merged = member if known is None else merge(known, member)
         self._store(now, known, merged, from_push_pull=from_push_pull)
         if member.state is State.SUSPECT and merged.precedence() == member.precedence():
             self._confirm(merged.node, update.accusers)
+
+    def _may_still_refute(self, now: float, member: Member) -> bool:
+        """Return whether it is too early to believe a report that ``member`` is down.
+
+        A node that is cut off from a large cluster declares one partner after another down, and is
+        still gossiping about them when it returns. They have never heard of its suspicion.
+        """
+        if not self.is_sparse:
+            return False
+        known, suspicion = self.table.get(member.node), self._suspicions.get(member.node)
+        if known is None or suspicion is None or known.incarnation != member.incarnation:
+            return True
+        return now < suspicion.started_at + self._config.suspicion_periods * self._config.period_s
 
     def apply_hearsay(self, now: float, update: Update) -> None:
         """Handle an update that may only help to find a member (see `Sites.is_hearsay`)."""

@@ -30,6 +30,15 @@ def test_only_several_slow_members_stretch_the_timeouts_and_only_for_a_while(slo
     assert congestion.factor(47 + 3 * HALF_LIFE_S) == 1
 
 
+def test_former_partners_do_not_keep_a_small_site_congested():
+    congestion = Congestion(GossipConfig(partners=12))
+    for turn in range(120):
+        number, round_trip_s = (turn, 0.2) if turn < 12 else (turn % 4, 0.001)
+        congestion.record_ping(turn - round_trip_s, bytes([number]), turn)
+        congestion.record_ack(turn, bytes([number]), turn)
+    assert congestion.factor(120) == 1
+
+
 @pytest.mark.slow
 def test_an_overload_ends_after_its_cause(cluster):
     cluster.cpu_s = 0.1 / NODES  # Probes alone use 40 % of the processor.

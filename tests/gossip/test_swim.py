@@ -548,3 +548,14 @@ def test_an_unanswered_probe_does_not_accuse_a_later_incarnation():
     harness.run_for(GossipConfig().period_s)
     assert harness.core.statistics().probes_failed == 1
     assert harness.state(1) is State.ALIVE
+
+
+@pytest.mark.parametrize(("incarnation", "state"), [(0, State.DOWN), (1, State.SUSPECT)])
+def test_a_member_of_a_large_cluster_has_time_to_refute_that_it_is_down(incarnation, state):
+    harness = Harness(peers=30, partners=4)
+    for _ in range(2):
+        harness.receive(other(1), None, Update(other(2, state=State.DOWN)))
+        harness.run_for(1.0)
+        assert harness.state(2) is State.SUSPECT
+    harness.receive(other(1), None, Update(other(2, incarnation, State.DOWN)))
+    assert harness.state(2) is state
