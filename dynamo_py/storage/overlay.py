@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import accumulate
 from operator import itemgetter
 from typing import Final, NamedTuple
 
 from dynamo_py.storage.engine import ALL_KEYS, SCAN_BYTES_MAX, KeyRange, RowPage
+
+SKIPPED_ROWS = 256
+"""Size of the pages in which `has_rows` skips removed rows."""
 
 
 class Newer(NamedTuple):
@@ -75,3 +78,17 @@ def _damaged_until(end: bytes | None, page: RowPage, within: KeyRange) -> tuple[
         return ()
     seen, whole = within.until(end), within.until(page.next_start)
     return tuple(key for key in page.damaged_keys if key in seen or key not in whole)
+
+
+def has_rows(scan: Callable[[bytes, int], RowPage]) -> bool:
+    """Return whether ``scan(start, limit)`` finds any row, even a damaged row. O(removed rows).
+
+    The first page cannot tell, because a removal takes up room in it until the commit log is moved
+    into the tables.
+    """
+    page = scan(b"", 1)
+    while not (page.rows or page.damaged_keys):
+        if page.next_start is None:
+            return False
+        page = scan(page.next_start, SKIPPED_ROWS)
+    return True

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.roster.masks import Mask, mask_of
 from dynamo_py.replica.stored_copies import StoredCopies
-from dynamo_py.storage.engine import RowPage, Space
+from dynamo_py.storage.engine import Space
+from dynamo_py.storage.overlay import has_rows
 from dynamo_py.strong.proposals import Proposals
 
 _SPACES = (Space.RECORDS, Space.HINTS)
@@ -48,7 +50,7 @@ class LocalData:
         """Return whether this node has data of the partition, even if that is damaged."""
         if self._proposals.holds_any(partition):
             return True
-        return any(self._store.scan(at, partition, b"", 1) != RowPage(()) for at in _SPACES)
+        return any(has_rows(partial(self._store.scan, at, partition)) for at in _SPACES)
 
     def may_withdraw(self) -> bool:
         """Return whether `holds` is reliable. Misplaced keys may belong to any partition."""

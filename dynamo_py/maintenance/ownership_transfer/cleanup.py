@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from functools import partial
 
 import trio
 
@@ -31,6 +32,7 @@ from dynamo_py.replica.eraser import Eraser
 from dynamo_py.replica.runs import rows_per_page
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import RowPage, Space
+from dynamo_py.storage.overlay import has_rows
 from dynamo_py.wire.keys import SEPARATOR
 
 REMOVED_ROWS = 200
@@ -177,9 +179,8 @@ class Cleanup:
         return not is_needed
 
     def _holds_any(self, partition: int) -> bool:
-        page = self._replica.scan(partition, b"", 1)
         return (
-            bool(page.rows or page.damaged_keys)
+            has_rows(partial(self._replica.scan, partition))
             or self._proposals.holds_any(partition)
             or self._eraser.has_due_entries(partition)
         )

@@ -19,7 +19,7 @@ from dynamo_py.maintenance.ownership_transfer.cleanup import CHECK_S, REMOVED_RO
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.subscribers import Subscribers
-from dynamo_py.storage.engine import RowPage, Space
+from dynamo_py.storage.engine import RowChange, RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from proposals import NO_PROPOSALS
 from replica_pair import key_of
@@ -333,3 +333,11 @@ async def test_partitions_are_checked_in_permits(holder, monkeypatch, autojump_c
     permits = holder.throttle.permits
     assert await holder.cleanup._unneeded_partitions() == [0, 2]
     assert holder.throttle.permits - permits == 4
+
+
+async def test_a_recent_removal_does_not_hide_the_rest_of_a_copy(holder):
+    store = holder.home.committer
+    await store.drain()
+    ((first, _),) = store.scan(Space.RECORDS, P, b"", 1).rows
+    store.submit([RowChange(Space.RECORDS, P, first, None)], None)
+    assert await holder.cleanup.has_surplus()
