@@ -507,6 +507,9 @@ class SqliteTables:
         outside = [key for key in page.damaged_keys if key not in left]
         if page.damaged_keys:
             page = self._scan_with_damage(space, partition, left, left, limit)
+        elif page.rows and (max if left.is_reversed else min)(page.rows)[0] not in left:
+            # SQLite tests only the end of a range, and an outdated page has intact rows.
+            raise DamagedStore(f"{self._path} is damaged: its rows are out of order")
         if page.next_start is None and left != (searched := _without_end(left)):
             # SQLite stops at the first key beyond the range, even if damage has put it there.
             rest = searched.after(page.rows[-1][0]) if page.rows else searched

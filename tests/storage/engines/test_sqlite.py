@@ -695,3 +695,24 @@ def test_a_damaged_sum_does_not_make_a_partition_look_empty(tmp_path: Path):
     edit(path, "UPDATE sums SET partition = 5 WHERE partition = 4")
     with closing(SqliteTables(path)) as tables, pytest.raises(DamagedStore):
         tables.occupied(Space.RECORDS)
+
+
+def test_an_outdated_page_never_adds_rows_from_outside_the_range(tmp_path):
+    path, versions, errors = tmp_path / "store", [], 0
+    for numbers in (range(0, 400, 4), range(1, 400, 2)):
+        with closing(SqliteTables(path)) as engine:
+            engine.apply([put(b"%03d" % number, bytes(400)) for number in numbers])
+        versions.append(path.read_bytes())
+    old, new = versions
+    for at in range(PAGE_BYTES, len(old), PAGE_BYTES):
+        path.write_bytes(new[:at] + old[at : at + PAGE_BYTES] + new[at + PAGE_BYTES :])
+        with closing(SqliteTables(path)) as engine:
+            for bound in (b"%03d" % number for number in range(10, 400, 20)):
+                for within in (KeyRange(bound, b"z"), KeyRange(b"", bound, True)):
+                    try:
+                        page = engine.scan(Space.RECORDS, 1, b"", 200, within)
+                    except DamagedStore:
+                        errors += 1
+                    else:
+                        assert all(key in within for key, _ in page.rows)
+    assert errors
