@@ -295,3 +295,20 @@ def test_a_staged_node_says_that_it_waits_for_the_commit():
         assert "staged to join" in sim.nodes[staged].why_not_serving()
 
     Simulation(nodes=3).run(main)
+
+
+def test_a_join_beside_a_dead_node_leaves_every_partition_its_majority():
+    async def main(sim: Simulation) -> None:
+        await put_all(sim)
+        sim.crash(2)
+        await trio.sleep(3)
+        sim.add()
+        await trio.sleep(10)
+        assert "n2 is down" in str([n.background.sender.blocked() for n in sim.nodes.values()])
+        scan = sim.store.bucket("b").scan()
+        assert (len([key async for key in scan]), scan.degraded) == (20, False)
+        sim.restart(2)
+        await trio.sleep(1)
+        await sim.wait_converged()
+
+    Simulation(seed=3, nodes=3, is_formed=True).run(main)

@@ -298,7 +298,9 @@ class TransferSender:
         if new_owner in self._unavailable and not view.is_primary(token, new_owner):
             # The attempt would fail too, and takes time in proportion to the size of the ring.
             raise NodeUnavailable(self._unavailable[new_owner])
-        copies = _new_primaries(state.placement.changes_of_move(token, new_owner))
+        changes = state.placement.changes_of_move(token, new_owner)
+        _check_keeps_majorities(view, state.placement, changes)
+        copies = _new_primaries(changes)
         await self._copy_all([([partition], receiver) for partition, receiver in copies])
         return copies
 
@@ -400,6 +402,7 @@ class TransferSender:
             return
         after = state.placement_with(entries)
         changes = state.placement.changes_to(after)
+        _check_keeps_majorities(view, state.placement, changes)
         if view.remote:
             await self._check_keeps_votes(view, [each.partition for each in changes], after)
         copies = {pair for pairs in {each.copies for each in batch.values()} for pair in pairs}
@@ -489,6 +492,22 @@ class TransferSender:
         await self._state.decide(entries)
         self.tokens_left -= len(entries)
         log.info("tokens transferred", count=len(entries), left=self.tokens_left)
+
+
+def _check_keeps_majorities(
+    view: ClusterView, before: Placement, changes: Iterable[ring.Change]
+) -> None:
+    """Raise `NodeUnavailable` if a partition would lose a vote while one of its primaries is down.
+
+    A new primary that does not replace this node has to bootstrap from all others. With N = 3, the
+    partition would have no majority in sync until the missing primary returns.
+    """
+    for change in changes:
+        was = before.preference_list(change.partition).primaries
+        now = [node for node in (*was, *change.gainers) if node not in change.losers]
+        down = [node for node in was if node in now and not view.is_up(node)]
+        if down and change.gainers and change.losers and not is_replacement(was, now, view.me):
+            raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
 
 
 def _confirm_request(view: ClusterView, partition: int, after: Placement) -> ConfirmCopy:
