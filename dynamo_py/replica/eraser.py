@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.replica.commits import Commits
@@ -19,6 +20,7 @@ from dynamo_py.replica.tombstones.inspections import Inspections
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.overlay import has_rows
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 
 ERASED_ROWS = 3000
@@ -52,8 +54,7 @@ class Eraser:
 
     def has_due_entries(self, partition: int) -> bool:
         """Return whether the partition has entries in the due index, as after a crash."""
-        page = self._store.scan(Space.META, FIRST_PARTITION - partition, b"", 1)
-        return bool(page.rows)
+        return has_rows(partial(self._store.scan, Space.META, FIRST_PARTITION - partition))
 
     async def erase(
         self, partition: int, permit: Callable[[], Awaitable[None]], check: Callable[[], None]

@@ -17,6 +17,8 @@ from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.ownership_transfer import cleanup
 from dynamo_py.maintenance.ownership_transfer.cleanup import CHECK_S, REMOVED_ROWS, RETRY_S, Cleanup
 from dynamo_py.maintenance.throttle import Throttle
+from dynamo_py.replica.eraser import Eraser
+from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, RowPage, Space
@@ -341,3 +343,11 @@ async def test_a_recent_removal_does_not_hide_the_rest_of_a_copy(holder):
     ((first, _),) = store.scan(Space.RECORDS, P, b"", 1).rows
     store.submit([RowChange(Space.RECORDS, P, first, None)], None)
     assert await holder.cleanup.has_surplus()
+
+
+async def test_a_recent_removal_does_not_hide_the_other_due_entries(holder):
+    store, part = holder.home.committer, FIRST_PARTITION - P
+    store.submit([RowChange(Space.META, part, key, b"") for key in (b"a", b"b")], None)
+    await store.drain()
+    store.submit([RowChange(Space.META, part, b"a", None)], None)
+    assert Eraser(store, *[None] * 5).has_due_entries(P)
