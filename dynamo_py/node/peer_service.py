@@ -21,7 +21,6 @@ from dynamo_py.feed.watches import LogWatches
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.refill import refilling
-from dynamo_py.maintenance.roll_call import DamageTimes
 from dynamo_py.maintenance.scrub.other_replicas import own_states
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.net.links.link import one_by_one
@@ -120,7 +119,7 @@ def replica_requests(
 
 
 def _progress(
-    membership: Membership, replicas: InSyncReplicas, damage: DamageTimes, asked: AskProgress
+    membership: Membership, replicas: InSyncReplicas, background: Background, asked: AskProgress
 ) -> Progress:
     return Progress(
         membership.progress_of(asked.node),
@@ -129,8 +128,9 @@ def _progress(
         replicas.is_suspended,
         sorted(replicas.voting()),
         sorted(replicas.lost),
-        damage.ages_ms(),
+        background.damage_times.ages_ms(),
         membership.reports.absentees(asked.node, membership.view),
+        background.rollback_detection.was_too_old,
     )
 
 
@@ -186,7 +186,7 @@ class PeerService:
             config=settings.answer,
             admit=self._admit,
             forwarded=on_forwarded,
-            progress=partial(_progress, membership, in_sync_replicas, background.damage_times),
+            progress=partial(_progress, membership, in_sync_replicas, background),
             monotonic=clock.monotonic,
             on_latency=background.throttle.record_latency,
             incoming_links=connections.incoming_links,

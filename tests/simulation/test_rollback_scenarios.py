@@ -8,6 +8,7 @@ import trio
 from dynamo_py.cluster import membership
 from dynamo_py.maintenance.neighbourhoods.sponsors import RosterSponsors
 from dynamo_py.maintenance.recovery import remote_check
+from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation, formation
 
 pytestmark = pytest.mark.slow
@@ -176,6 +177,8 @@ def test_starts_and_joins_need_only_sponsors_in_a_large_region(monkeypatch):
             return sim.nodes[k].background.rollback_detection.remote_check.passed.is_set()
 
         async def prepare_with_dead_peer(self, local_peers):
+            local_peers = list(local_peers)
+            assert local_peers or len(self._view().local_nodes) == 1, "its sources may be old"
             await prepare(self, [*local_peers, dead] if dead in self._view().local_nodes else [])
 
         await sim.store.bucket("b").put("k", b"v")
@@ -190,3 +193,77 @@ def test_starts_and_joins_need_only_sponsors_in_a_large_region(monkeypatch):
         assert large.isdisjoint(asked)
 
     run(main, is_formed=False, regions={"eu": 13, "us": 1})
+
+
+async def snapshots_before_a_withdrawal(sim, numbers):
+    """Return snapshots that are too old although no key was ever deleted, as after any join."""
+    snapshots = {k: sim.host(k).disk.snapshot() for k in numbers}
+    for node in map(sim.nodes.get, numbers):
+        await node.membership.state.save()
+        await node.background.neighbourhoods.stored.relist(withdrawn_at=node.progress.now)
+    await trio.sleep(2)
+    return snapshots
+
+
+async def start_bootstrapping(sim, numbers):
+    """Like `start`, but do not wait for the replicas, of which a source may be down."""
+
+    def accepts_writes(node):
+        parts = node.background
+        return parts.rollback_detection.confirmed.is_set() and parts.neighbourhoods.is_ready
+
+    for k in numbers:
+        sim.restart(k)
+    await until(lambda: all(k in sim.nodes and accepts_writes(sim.nodes[k]) for k in numbers))
+
+
+async def put_everywhere(sim):
+    """Write the key k, and return the numbers of its primaries."""
+    await sim.store.bucket("b").put("k", b"v")
+    await trio.sleep(1)
+    return [k for k, node in sim.nodes.items() if not node.progress.store.is_empty(Space.RECORDS)]
+
+
+def test_primaries_that_are_too_old_together_keep_their_partition():
+    async def main(sim):
+        snapshots = await snapshots_before_a_withdrawal(sim, await put_everywhere(sim))
+        crash(sim, snapshots)
+        for k, snapshot in snapshots.items():
+            sim.host(k).disk.roll_back(snapshot)
+        await start(sim, snapshots)
+        assert (await sim.store.bucket("b").get("k")).one() == b"v"
+
+    run(main)
+
+
+def test_wiped_primaries_start_while_the_third_is_down():
+    async def main(sim):
+        dead, *wiped = await snapshots_before_a_withdrawal(sim, await put_everywhere(sim))
+        crash(sim, [dead, *wiped])
+        for k in wiped:
+            sim.host(k).disk.wipe()
+            await start_bootstrapping(sim, [k])
+
+    run(main)
+
+
+@pytest.mark.parametrize("is_wiped", [True, False])
+def test_a_region_without_sponsors_starts_while_a_member_is_down(is_wiped):
+    async def main(sim):
+        # The other region need not be large any more.
+        await sim.nodes[1].membership.state.decide(has_neighbourhoods=True)
+        await trio.sleep(3)
+        await put_everywhere(sim)
+        *lost, dead = sim.numbers_in("us")
+        snapshots = {k: sim.host(k).disk.snapshot() for k in lost}
+        for k in lost * 20:
+            await sim.nodes[k].membership.state.save()
+        await trio.sleep(5)
+        crash(sim, lost)
+        await trio.sleep(5)  # Gossip takes their last reports to the other region.
+        sim.crash(dead)
+        for k, snapshot in snapshots.items():
+            sim.host(k).disk.wipe() if is_wiped else sim.host(k).disk.roll_back(snapshot)
+        await start_bootstrapping(sim, lost)
+
+    run(main, is_formed=False, regions={"eu": 2, "us": 3})

@@ -93,6 +93,8 @@ class RosterSponsors:
             (self._had_listing or needs_no_history)
             and len(nodes) > NEIGHBOURS_MIN
             and tally.confirmed == tally.partitions,
+            not tally.partitions & ~(informed | tally.with_majority),
+            tuple(tally.replies),
         )
 
     async def are_cleared(self) -> bool:

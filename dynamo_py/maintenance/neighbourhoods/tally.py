@@ -78,6 +78,12 @@ class SponsorTally:
         """The partitions for which enough running, admitted nodes have answered."""
         return covered(self._admitted(), self._needed)
 
+    @property
+    def with_majority(self) -> Mask:
+        """The partitions for which most of a neighbourhood has answered, admitted or not."""
+        listed = map(self._roster.partitions_of, self.replies)
+        return covered(listed, min(LISTED_SUBSTITUTES, self._half))
+
     def sponsored(self, others: set[bytes]) -> Mask:
         """Return the partitions that this node may enter. ``others`` are all other members."""
         if others <= self.replies.keys():

@@ -18,7 +18,8 @@ for the number that they have recorded:
 
 Step 3 keeps the records of partitions for which no other member has a complete replica. A member
 that is down may be lost for good. The node therefore waits until a member with a complete replica
-has answered, or until each of the partition's other holders has answered or been removed. The
+has answered, or until each of the partition's other holders has answered or been removed. A holder
+that is starting may be about to discard its replica too, so it is asked until it has decided. The
 directory's ownership table is out of date too, so the node first asks a majority for their tables.
 With the old table, it might consider itself the only holder of partitions that it has since given
 away, and keep them.
@@ -41,6 +42,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -49,6 +51,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.refill import overlap_every_majority, remote_sources
 from dynamo_py.maintenance.recovery.remote_check import RemoteCheck
@@ -56,6 +59,8 @@ from dynamo_py.maintenance.recovery.testimony import Sponsors, Testimony
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.storage.engine import Space
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
@@ -114,10 +119,15 @@ class RollbackDetection:
         self._discard, self._save_reports = discard, save_reports
         self.confirmed = trio.Event()
         """Set when the check has finished and this node may serve requests."""
+        self.was_too_old = False
+        """Whether this process has decided to discard its data, and has restarted its bootstrap."""
+        self._undecided: set[bytes] = set()
+        """Members that have answered while starting, and may yet discard their replicas."""
         self._answers: dict[tuple[bytes, type[Message]], Message] = {}
         """The replies received so far, by member and request type."""
         self._sequences: dict[type[Message], int] = {Progress: 0, Watermark: 0}
         """The highest progress in these replies, by reply type."""
+        self._answered_sponsors: set[bytes] = set()
         self._tries: Counter[bytes] = Counter()
         self._unconnected: set[bytes] = set()
         """Members that had no connection to this node when they were last asked."""
@@ -127,7 +137,6 @@ class RollbackDetection:
         self._reported: int | None = None
         self._is_with_substitutes = False
         """Whether the last report has also been sent to substitutes for silent partners."""
-        self._remote_watermark = 0
         self._was_blank = not in_sync_replicas.held()
         self.remote_check = RemoteCheck(progress, peers, lambda: membership.view, sponsors)
         # If the last start did not finish its check, the check is needed even if the other members
@@ -191,7 +200,7 @@ class RollbackDetection:
 
     def _highest(self, kind: type[Progress | Watermark]) -> int:
         """Return the highest progress of this node that any reply of type ``kind`` reports."""
-        return max(self._sequences[kind], self._remote_watermark if kind is Watermark else 0)
+        return self._sequences[kind]
 
     def _questions(self) -> list[Message]:
         """Return the requests that each member has to answer."""
@@ -262,6 +271,7 @@ class RollbackDetection:
         reports = self._reports_of(self._membership.regular_partners())
         keepers = [node for node, report in reports.items() if report.sequence]
         testimony = await self._sponsors.ask(self._view.region, self._highest(Progress), keepers)
+        self._answered_sponsors.update(testimony.answered)
         for kind, sequence in ((Watermark, testimony.watermark), (Progress, testimony.progress)):
             self._sequences[kind] = max(self._sequences[kind], sequence)
         return testimony
@@ -270,7 +280,10 @@ class RollbackDetection:
         reported: list[str] = []
         while True:
             testimony = await self._ask_sponsors()
-            if not (awaited := self._awaited_partners().union(testimony.awaited)):
+            awaited = self._awaited_partners()
+            if testimony.awaited and not (testimony.has_majorities and await self._ask_regions()):
+                awaited.update(testimony.awaited)
+            if not awaited:
                 return testimony
             down = sorted(self._view.name_of(node) for node in awaited if node not in self._view.up)
             if down and down != reported:
@@ -280,15 +293,23 @@ class RollbackDetection:
             self._unconnected.clear()
             await self._ask_briefly(lambda: self._membership.regular_partners() & self._view.up)
 
+    async def _ask_regions(self) -> bool:
+        """Return whether other regions have reported this node's watermark within `REMOTE_S`."""
+        if self._view.remote:
+            with trio.move_on_after(REMOTE_S):
+                watermark = await self.remote_check.wait_for_watermark()
+                self._sequences[Watermark] = max(self._sequences[Watermark], watermark)
+                return True
+        return False
+
     async def _ask_members(self) -> None:
         await self._ask_majority()
         # During a network split, this node's last report may have reached only a minority.
         with trio.move_on_after(STRAGGLERS_S):
             while any(self._may_answer(seen.node) for seen in self._local_peers):
                 await self._ask()
-        if self._view.remote and not self._was_blank and self._may_lack_watermark():
-            with trio.move_on_after(REMOTE_S):
-                self._remote_watermark = await self.remote_check.wait_for_watermark()
+        if not self._was_blank and self._may_lack_watermark():
+            await self._ask_regions()
         # The last replies may have shown that the ownership tables are needed too.
         await self._ask_majority()
 
@@ -349,6 +370,8 @@ class RollbackDetection:
             and not self._sponsors.are_needed
         ):
             self._membership.state.merge((), (), has_neighbourhoods=True)
+        if isinstance(reply, Progress) and reply.is_starting and not reply.was_too_old:
+            self._undecided.add(node)
         if isinstance(reply, Progress | Watermark | Table):
             self._answers[asked] = reply
         elif isinstance(reply, NodeUnavailable) and reply.outcome == "not_applied":
@@ -374,28 +397,43 @@ class RollbackDetection:
 
         Waits until enough members have answered or been removed to be sure.
         """
+        if self._was_blank and self._progress.store.is_empty(Space.RECORDS):
+            return []
         copies, is_reported = self._in_sync_replicas, False
         # Use the sources as they are now. A node that later takes over a removed member's token
         # starts without any data.
         left = {partition: copies.sources(partition) for partition in copies.held()}
         while True:
-            left = {
-                partition: holders
+            complete = {
+                partition: {node for node in holders if self._has_complete_replica(node, partition)}
                 for partition, holders in left.items()
-                if not any(self._has_complete_replica(node, partition) for node in holders)
             }
+            left = {at: holders for at, holders in left.items() if complete[at] <= self._undecided}
+            undecided = {n for at in left for n in complete[at] if n in self._view.local_nodes}
             silent = {n for holders in left.values() for n in holders if not self._has_answered(n)}
-            awaited = silent & self._view.local_nodes.keys()
+            awaited = (silent & self._view.local_nodes.keys()) | undecided
             if not awaited:
                 return [partition for partition in left if copies.is_held(partition)]
-            if not is_reported:
+            if not is_reported and (down := awaited - {seen.node for seen in self._local_peers}):
                 is_reported = True
                 log.error(
                     "this directory is too old, and the other nodes that have its data are down:"
                     " start them",
-                    nodes=sorted(self._view.nodes[node].name for node in awaited),
+                    nodes=sorted(self._view.nodes[node].name for node in down),
                 )
+            await for_each(sorted(undecided), self._ask_for_decision, at_once=IN_FLIGHT_MAX)
             await self._ask()
+
+    async def _ask_for_decision(self, node: bytes) -> None:
+        """Ask a member that was starting whether it has kept the replicas that it had then."""
+        view = self._view
+        with suppress(DynamoError):
+            reply = await ask(self._peers, view, node, AskProgress(view.me), wait_s=ASK_S)
+            # After a shorter rollback it bootstraps too, but it keeps its records.
+            if reply.was_too_old:
+                self._answers[node, AskProgress] = reply
+            if reply.was_too_old or not reply.is_starting:
+                self._undecided.discard(node)
 
     # --- deciding -----------------------------------------------------------------------------
 
@@ -422,6 +460,7 @@ class RollbackDetection:
             if recorded > found or (self._view.remote and self._in_sync_replicas.held()):
                 self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
         if self._is_too_old:
+            self.was_too_old = True
             discarded = await self._discard(self._fill_remotely(await self._sole_replicas()))
             log.error(
                 "rolled back past a tombstone collection: records and hints discarded",
@@ -429,7 +468,8 @@ class RollbackDetection:
             )
         if recorded > found:
             await self._follow_clocks()
-        await self.remote_check.prepare(node for node, _ in self._answers)
+        peers = {node for node, _ in self._answers}
+        await self.remote_check.prepare(peers | self._answered_sponsors)
         commits = Commits()
         # This is submitted after the replicas' new states, so they reach the disk no later.
         self._progress.confirm(recorded if recorded > found else 0, commits.add())

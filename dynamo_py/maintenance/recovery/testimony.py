@@ -15,6 +15,9 @@ class Testimony(NamedTuple):
     """The silent nodes that may be the only ones to know of a collection."""
     is_conclusive: bool = False
     """Whether enough running nodes have answered that the other members need not be asked."""
+    has_majorities: bool = False
+    """Whether most listed nodes have answered for each partition that lacks sponsors."""
+    answered: Collection[bytes] = ()
 
 
 class Sponsors(Protocol):

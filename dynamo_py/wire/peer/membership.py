@@ -259,6 +259,9 @@ class Progress(Message, frozen=True):
     absentees: list[NodeId] | None = None
     """The members of the region that may have a later report, because they have been unreachable
     at some time since. Nil if the replying process has received no report directly."""
+    was_too_old: bool = False
+    """Whether the replying process has found its own directory older than a collection, so that it
+    discards each replica that another node has."""
 
 
 @node_request(76, changes_state=False)

@@ -135,6 +135,7 @@ def start(make_home, nursery, autojump_clock):
             begun.append(in_sync_replicas.is_suspended)
             in_sync_replicas.hold(0, [members.ids[1]])
 
+        in_sync_replicas.hold(0, ())
         rollback_detection = RollbackDetection(
             progress,
             in_sync_replicas,
@@ -146,7 +147,6 @@ def start(make_home, nursery, autojump_clock):
             follow_clocks=trio.lowlevel.checkpoint,
             discard=discard,
         )
-        in_sync_replicas.hold(0, ())
         if runs:
             nursery.start_soon(rollback_detection.run)
         return SimpleNamespace(
@@ -466,3 +466,22 @@ async def test_nothing_is_reported_before_it_is_confirmed(start, autojump_clock)
     found = start(3, ups=())
     found.rollback_detection.report()
     assert found.members.reports == []
+
+
+@pytest.mark.parametrize(
+    ("decision", "kept"),
+    [
+        (Progress(0), []),
+        (Progress(0, filling=[0]), []),
+        (Progress(0, filling=[0], is_starting=True, was_too_old=True), [0]),
+    ],
+)
+async def test_a_starting_holder_counts_only_once_it_has_kept_its_data(start, decision, kept):
+    found = start(3, watermarks={2: RECORDED})
+    holder = found.members.ids[1]
+    found.members.recorded[holder] = Progress(0, is_starting=True)
+    await trio.sleep(10)
+    assert not found.discarded
+    found.members.recorded[holder] = decision
+    await found.rollback_detection.confirmed.wait()
+    assert found.kept == kept
