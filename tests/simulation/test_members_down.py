@@ -62,7 +62,7 @@ def test_the_release_and_address_of_a_member_outlive_its_gossip_record(monkeypat
         await sim.store.admin.set_bucket("b", codec="json", index="x.y")
         assert {node.view.address_of(dead) for node in sim.nodes.values()} == {address}
 
-    monkeypatch.setattr("dynamo_py.node.node.GossipConfig", partial(GossipConfig, forget_after_s=5))
+    monkeypatch.setattr("dynamo_py.gossip.GossipConfig", partial(GossipConfig, forget_after_s=5))
     Simulation(partitions=8).run(main)
 
 
@@ -163,5 +163,5 @@ def test_the_release_that_regions_imply_does_not_replace_a_stored_release(monkey
         await sim.wait_converged()
         sim.nodes[1].view.check_level(LEVEL, "new features")
 
-    monkeypatch.setattr("dynamo_py.node.node.GossipConfig", partial(GossipConfig, forget_after_s=5))
+    monkeypatch.setattr("dynamo_py.gossip.GossipConfig", partial(GossipConfig, forget_after_s=5))
     Simulation(regions={"eu": 3}, partitions=8).run(main)
