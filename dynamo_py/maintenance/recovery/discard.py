@@ -32,7 +32,7 @@ async def discard_all(
 ) -> int:
     """Delete all records and hints, even damaged ones. Return their number after the commit.
 
-    The records of the partitions in ``kept`` are not deleted. Raises `DynamoError` if the store
+    The ``kept`` partitions retain their records and proposals. Raises `DynamoError` if the store
     rejects a deletion. In that case some rows are already gone, and the next call deletes the rest.
     """
     if kept:
@@ -42,8 +42,9 @@ async def discard_all(
         for space in (Space.RECORDS, Space.HINTS):
             stored = copies.store.occupied(space, range(partitions))
             for partition in sorted({*stored, *proposals.partitions_in_use()}):
-                if space is Space.HINTS or partition not in kept:
+                if partition not in kept:  # An acknowledged write may be only a proposal so far.
                     proposals.drop(partition)
+                if space is Space.HINTS or partition not in kept:
                     discarded += await _discard(copies, space, partition)
     finally:
         copies.index.parts.mark_stale()

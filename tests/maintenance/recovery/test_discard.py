@@ -41,7 +41,7 @@ async def fill(home, space: Space, partition: int, keys: Iterable[bytes]) -> Non
     await home.committer.drain()
 
 
-async def discard(home, kept, store=None) -> int:
+async def discard(home, kept, store=None, proposals=NO_PROPOSALS) -> int:
     trees = Trees(home.committer, on_damage=lambda partition: None, wall_ms=int)
     copies = SimpleNamespace(
         store=store or home.committer,
@@ -50,7 +50,7 @@ async def discard(home, kept, store=None) -> int:
         index=empty_index(home.committer),
         due=SimpleNamespace(rebuild=lambda: None),
     )
-    return await discard_all(cast(Any, copies), NO_PROPOSALS, PARTITIONS, kept)
+    return await discard_all(cast(Any, copies), proposals, PARTITIONS, kept)
 
 
 def is_empty(home) -> bool:
@@ -118,3 +118,10 @@ async def test_the_next_call_removes_what_a_refusing_store_has_kept(home):
     committer.disk.refusal = None
     assert await discard(home, ()) == len(keys)
     assert is_empty(home)
+
+
+async def test_the_last_replica_keeps_its_proposals(home):
+    dropped = set()
+    proposals = SimpleNamespace(partitions_in_use=lambda: [1, 2], drop=dropped.add)
+    await discard(home, [1], proposals=proposals)
+    assert dropped == {2}
