@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from dynamo_py.cuts.requests import SnapshotRequests
 from dynamo_py.replica import occupancy
 from dynamo_py.replica.replica import Replica
 from dynamo_py.server.admin.key_counting import KeyCounting
@@ -124,3 +125,40 @@ def test_a_replica_for_which_hints_are_waiting_is_asked_last(partitions):
         assert [each.bucket for each in page.counts] == ["b"]
 
     Simulation(nodes=3, partitions=16).run(main)
+
+
+@pytest.mark.parametrize("holds_cut", [False, True])
+def test_lists_stop_reading_purged_buckets_unless_a_cut_is_held(holds_cut, monkeypatch):
+    async def main(sim):
+        replica = sim.nodes[1].replica
+        for name in "abcdefgh":
+            await sim.store.bucket(name).overwrite_many({f"k{at}": b"v" for at in range(30)})
+        for partition in range(16):
+            replica.drop(partition, replica.scan(partition, b"", 999))
+        await sim.store.bucket("live").put("k", b"v")
+        await trio.sleep(1)
+        before = replica.occupancy.candidates(b"a\0")
+        monkeypatch.setattr(SnapshotRequests, "holds_any", holds_cut)
+        for _ in range(2):
+            with counting(Replica, "scan") as scans:
+                assert await sim.store.admin.bucket_names() == ["live"]
+        assert holds_cut or scans.call_count == 1
+        assert replica.occupancy.candidates(b"a\0") == (before if holds_cut else 0)
+
+    Simulation(nodes=1, partitions=16).run(main)
+
+
+def test_a_list_does_not_hide_tombstones_or_the_keys_before_its_start():
+    async def main(sim):
+        node, bucket = sim.nodes[1], sim.store.bucket("b")
+        await bucket.put("k", b"v")
+        for start in (b"b\0z", b""):
+            asked = CountKeys(0, start, names_only=True, further=15)
+            counter = share_counting.ShareCounter(
+                node.replica, asked, lambda key: False, holds_cut=False
+            )
+            assert not counter.count(2**16 - 1).counts
+            assert node.replica.occupancy.candidates(b"b\0")
+            await bucket.delete("k")
+
+    Simulation(nodes=1, partitions=16).run(main)

@@ -142,7 +142,8 @@ class ArcReader:
             self._replica,
             asked.count,
             lambda key: is_last_write_wins(view.buckets.properties_of_key(key)),
-        ).count(fit, holds_cut=bool(self._snapshots and self._snapshots.holds_any))
+            holds_cut=bool(self._snapshots and self._snapshots.holds_any),
+        ).count(fit)
         # The reads may have found damage.
         stop = min(counted.stop, lowest_of(fit & ~self._in_sync_replicas.voting_bitmap(), stop))
         return replace(counted, stop=stop, unfit=encode_bitmap((share & ~fit) >> first))

@@ -37,18 +37,24 @@ class ShareCounter:
     """Builds the reply to one `CountShare`."""
 
     def __init__(
-        self, replica: Replica, asked: CountKeys, has_one_winner: Callable[[bytes], bool]
+        self,
+        replica: Replica,
+        asked: CountKeys,
+        has_one_winner: Callable[[bytes], bool],
+        *,
+        holds_cut: bool,
     ) -> None:
         self._replica, self._occupancy = replica, replica.occupancy
         self._asked = asked
         self._has_one_winner = has_one_winner
         self._stop = asked.partition + 1 + asked.further
         self._work = 0
+        # A snapshot may still have a record that the store has purged.
+        self._may_clear_bits = not holds_cut
 
-    def count(self, share: int, *, holds_cut: bool) -> ShareCounts:
+    def count(self, share: int) -> ShareCounts:
         """Return the counts of the first partitions in ``share``."""
-        # A snapshot may still have a record that the store has purged, so a survey would miss it.
-        may_survey = not (holds_cut or self._occupancy.is_full)
+        may_survey = self._may_clear_bits and not self._occupancy.is_full
         if self._asked.names_only and (may_survey or not share & self._occupancy.untracked):
             with suppress(Damaged, DamagedStore):
                 self._survey(share)
@@ -96,7 +102,7 @@ class ShareCounter:
             if not candidates or end <= self._asked.start:
                 continue
             for partition in members_of(candidates):
-                has_key = self._has_live_key(partition, prefix)
+                has_key = self._has_live_key(partition, bucket)
                 if has_key is None:
                     return ShareCounts(counts, stop if finished else partition, finished or end)
                 if has_key:
@@ -105,15 +111,20 @@ class ShareCounter:
             finished = end
         return ShareCounts(counts, stop)
 
-    def _has_live_key(self, partition: int, prefix: bytes) -> bool | None:
+    def _has_live_key(self, partition: int, bucket: bytes) -> bool | None:
         """Return None if the page's work is used up before the answer is known."""
         start, rows, now_ms = self._asked.start, 1, self._asked.now_ms
+        prefix = bucket + SEPARATOR
+        may_be_empty = start < prefix
         while self._work < WORK_MAX:
             page = self._scan(partition, start, rows, with_prefix(prefix))
+            may_be_empty &= not page.rows
             for key, record in page.rows:
                 if live_bytes(record, now_ms, self._has_one_winner(key)) is not None:
                     return True
             if page.next_start is None:
+                if may_be_empty and self._may_clear_bits:
+                    self._occupancy.remove(bucket, partition)
                 return False
             start, rows = page.next_start, ROWS_PER_SEEK
         return None
