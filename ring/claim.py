@@ -80,7 +80,7 @@ from .replica_balance import balance_replicas
 from .ring import Node
 from .round_robin import round_robin
 from .shortest_path import cheapest_owners
-from .zone_quotas import allowed_tokens, kept_within_zones
+from .zone_quotas import SLACK_PERCENT, kept_within_zones
 
 SEGMENT_LENGTHS: Final = (8, 12, 16, 20)
 """Lengths of the ring segments that are reordered to remove a clash, in the order they are
@@ -97,8 +97,8 @@ MOVES_PERCENT_MAX: Final = 110
 result has more moves, the search continues with the next strategy."""
 
 OWN_ZONE_NODES_MIN: Final = 64
-"""Minimum number of claimants among which a joining node prefers the tokens of its own zone. With
-fewer, nearly every node has to give tokens anyway."""
+"""Minimum number of claimants with a weight among which a joining node prefers the tokens of its
+own zone. With fewer, nearly every node has to give tokens anyway."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,14 +162,16 @@ def claim(
 
 
 def tokens_min(partitions: int, weight: int, total_weight: int, nodes: int) -> int:
-    """Return the fewest tokens that `claim` gives one of ``nodes`` nodes on separate machines.
+    """Return a lower bound of the tokens that `claim` gives one of ``nodes`` nodes.
 
     >>> tokens_min(256, 1, 4, nodes=4), tokens_min(16384, 1, 256, nodes=256)
-    (64, 61)
+    (64, 60)
     """
-    if nodes < OWN_ZONE_NODES_MIN:
-        return partitions * weight // total_weight
-    return allowed_tokens(partitions, weight, total_weight).start
+    share = partitions * weight // total_weight
+    if nodes < OWN_ZONE_NODES_MIN or share <= 1:
+        return share
+    # A machine can have slack even if the share of each of its nodes is too small for any.
+    return share * (100 - SLACK_PERCENT) // 100
 
 
 def _nodes_by_machine(claimants: Mapping[Node, Claimant]) -> dict[str | Node, list[Node]]:
@@ -289,7 +291,7 @@ def _claim_once(
     prefers_own_zone: bool,
 ) -> tuple[Node, ...]:
     weights = {node: claimant.weight for node, claimant in claimants.items()}
-    is_by_zone = prefers_own_zone and len(claimants) >= OWN_ZONE_NODES_MIN
+    is_by_zone = prefers_own_zone and sum(map(bool, weights.values())) >= OWN_ZONE_NODES_MIN
     quotas = quotas_of(present, weights)
     if is_by_zone:
         labels = {node: claimant.zone for node, claimant in claimants.items()}

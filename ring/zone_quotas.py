@@ -39,7 +39,7 @@ def kept_within_zones(
     zones: Mapping[Node, str],
 ) -> dict[Node, int]:
     """Return the quotas closest to ``quotas`` with which the fewest tokens change their zone."""
-    if not 1 < len(set(zones.values())) <= ZONES_MAX:
+    if not 1 < len({zone for node, zone in zones.items() if weights[node]}) <= ZONES_MAX:
         return dict(quotas)
     size, total, counts = len(present), sum(weights.values()), Counter(present)
     allowed = {node: allowed_tokens(size, weight, total) for node, weight in weights.items()}

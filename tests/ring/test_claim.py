@@ -531,3 +531,19 @@ def test_a_join_among_many_nodes_takes_its_tokens_from_its_own_zone(zones: int) 
     assert (
         claim(target, claimants, 3) == claim(target, claimants, 3, prefers_own_zone=False) == target
     )
+
+
+def test_the_slack_of_a_machine_leaves_each_of_its_nodes_the_minimum_of_tokens() -> None:
+    claimants = {node(at): Claimant(1, str(at // 4 % 3), f"m{at // 4}") for at in range(68 * 4)}
+    before = dict(list(claimants.items())[: 66 * 4])
+    owners = claim(claim((list(before)[::4] * 63)[:4096], before, 3), claimants, 3)
+    assert min(Counter(owners).values()) >= ring.tokens_min(4096, 1, 272, nodes=272)
+
+
+@pytest.mark.parametrize(("nodes", "zones"), [(63, 3), (64, 1), (64, 8)])
+def test_a_member_without_weight_and_tokens_does_not_change_the_target(nodes, zones) -> None:
+    claimants = {node(at): Claimant(1, str(at % zones)) for at in range(nodes)}
+    owners = (list(claimants) * 33)[:2048]
+    owners[48] = node(0)  # This is within the slack.
+    with_spare = claimants | {node(99): Claimant(0, "other")}
+    assert claim(owners, with_spare, 3) == claim(owners, claimants, 3)
