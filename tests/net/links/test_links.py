@@ -525,7 +525,9 @@ async def test_a_cancelled_request_does_not_disturb_the_next(new_world):
         assert await world.links.ask(HOME, GetTable(), wait_s=5) == Done()
 
 
-async def test_requests_after_a_broken_link_fail_with_its_reason(new_world, network):
+async def test_requests_after_a_broken_link_fail_with_its_reason(
+    new_world, network, autojump_clock
+):
     async with new_world() as world:
         await world.server.start()
         await world.links.wait_connected(HOME)
