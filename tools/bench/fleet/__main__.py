@@ -22,8 +22,6 @@ from dynamo_py.testing.simulation import Simulation
 TOKENS_PER_NODE = 10
 FORGET_AFTER_S = 2.0
 """Much shorter than the default, because each virtual second of a large cluster is expensive."""
-QUADRATIC_ROWS, QUADRATIC_NODES_MAX = {"bucket", "join"}, 300
-"""The rows that take so long to simulate that larger clusters leave them out by default."""
 KINDS_SHOWN = 4
 HEADING = (
     "                  whole cluster                                per node\n"
@@ -114,8 +112,7 @@ def table(results: Mapping[int, Mapping[str, FleetRow | None]]) -> str:
     "names",
     type=click.Choice(list(ROWS)),
     multiple=True,
-    help="Measure only this row, and `rest`. May be repeated."
-    f" Above {QUADRATIC_NODES_MAX} nodes, `bucket` and `join` run only if you name them.",
+    help="Measure only this row, and `rest`. May be repeated.",
 )
 @click.option(
     "--partitions",
@@ -131,9 +128,8 @@ def main(
     results = {}
     for nodes in sizes:
         count = partitions or 2 ** round(math.log2(TOKENS_PER_NODE * nodes))
-        usual = ROWS.keys() - (QUADRATIC_ROWS if nodes > QUADRATIC_NODES_MAX else set())
         try:
-            results[nodes] = measure(nodes, count, names or usual, seed, click.echo)
+            results[nodes] = measure(nodes, count, names or ROWS, seed, click.echo)
         except DynamoError as error:
             raise click.ClickException(error.message) from error
     click.echo("\n" + table(results))

@@ -209,10 +209,10 @@ class Fleet:
         """The mean of strong gets, puts, locks and transactions, with their clean-up."""
         return await self._strong("healthy")
 
-    async def degraded(self) -> FleetRow:
+    async def outage(self) -> FleetRow:
         """Like `strong`, with 1 % of the nodes down, and at least one."""
         await self._lose_nodes()
-        return await self._strong("degraded")
+        return await self._strong("outage")
 
     async def down(self) -> FleetRow:
         """One of many deletes with 1 % of the nodes down, and at least one."""
@@ -360,7 +360,7 @@ ROWS: dict[str, Callable[[Fleet], Awaitable[FleetRow]]] = {
     for row in (
         *(Fleet.rest, Fleet.get, Fleet.delete, Fleet.put, Fleet.busy, Fleet.count, Fleet.find),
         *(Fleet.feed, Fleet.status, Fleet.bucket, Fleet.restart, Fleet.join),
-        *(Fleet.strong, Fleet.down, Fleet.degraded),
+        *(Fleet.strong, Fleet.down, Fleet.outage),
     )
 }
 """The rows in the order of measuring. The last ones leave the cluster changed."""
