@@ -258,7 +258,9 @@ class Membership:
     @property
     def is_converged(self) -> bool:
         """Whether gossip shows no live member with another state. See also `agreement`."""
-        mine, others = self._own_digest(), self.view.others_up
+        mine = self._own_digest()
+        # Any other member may have sent a single probe, and none of its later digests.
+        others = self._partners() if self.is_gossip_direct else self.view.others_up
         return all(self._digest_of(n.node) == mine for n in others if self._is_heard(n.node))
 
     async def agreement(self, wait_s: float = POLL_S) -> StateAgreement:
