@@ -61,6 +61,7 @@ from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.storage.engine import Space
+from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
@@ -390,6 +391,11 @@ class RollbackDetection:
         answer = self._answers.get((node, AskProgress))
         if not isinstance(answer, Progress) or not self._has_answered(node):
             return False
+        seen = self._view.nodes.get(node)
+        lists_in_sync = seen is not None and seen.level >= LEVEL_WITH_REGIONS
+        if answer.in_sync or (lists_in_sync and not answer.is_starting):
+            # `filling` also omits a partition that the member has gained since it answered.
+            return partition in answer.in_sync
         return partition not in answer.filling
 
     async def _sole_replicas(self) -> list[int]:

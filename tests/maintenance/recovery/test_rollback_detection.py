@@ -23,6 +23,7 @@ from dynamo_py.maintenance.recovery.rollback_detection import (
     RollbackDetection,
 )
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
@@ -69,6 +70,7 @@ class Members:
                     node=node,
                     name=f"n{k}",
                     membership=MEMBER,
+                    level=0,
                     state=UP if k in ups else DOWN,
                     peer_address=f"host:{k}",
                 )
@@ -340,6 +342,19 @@ async def test_what_another_node_is_still_filling_is_no_copy(start, autojump_clo
     assert found.kept == [0]
 
 
+@pytest.mark.parametrize(("in_sync", "kept"), [([], [0]), ([1], [0]), ([0], [])])
+async def test_a_holder_counts_only_if_it_had_the_partition_when_it_answered(
+    start, autojump_clock, in_sync, kept
+):
+    """It may take over a removed member's token while this node waits for a majority."""
+    found = start(3, watermarks={2: RECORDED})
+    holder = found.members.ids[1]
+    found.members.view.nodes[holder].level = LEVEL
+    found.members.recorded[holder] = Progress(0, in_sync=in_sync)
+    await found.rollback_detection.confirmed.wait()
+    assert found.kept == kept
+
+
 async def test_tables_are_not_asked_for_unless_the_store_is_discarded(start, autojump_clock):
     found = start(5, recorded={4: RECORDED})
     await trio.sleep(1)
@@ -476,7 +491,9 @@ async def test_nothing_is_reported_before_it_is_confirmed(start, autojump_clock)
         (Progress(0, filling=[0], is_starting=True, was_too_old=True), [0]),
     ],
 )
-async def test_a_starting_holder_counts_only_once_it_has_kept_its_data(start, decision, kept):
+async def test_a_starting_holder_counts_only_once_it_has_kept_its_data(
+    start, autojump_clock, decision, kept
+):
     found = start(3, watermarks={2: RECORDED})
     holder = found.members.ids[1]
     found.members.recorded[holder] = Progress(0, is_starting=True)
