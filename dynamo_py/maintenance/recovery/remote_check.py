@@ -101,6 +101,9 @@ class RemoteCheck:
                 self._stored = msgspec.msgpack.decode(row, type=_Unchecked)
         self._state = self._stored or _Unchecked(progress.opened, frozenset(view().remote))
         self.passed = Clearance(view)
+        self.has_only_last_replicas = False
+        """Whether the store keeps only old records of which no region has anything newer. It then
+        counts as empty, because stopping would leave no node to serve them."""
 
     @property
     def may_be_old(self) -> bool:
@@ -113,7 +116,8 @@ class RemoteCheck:
         ``local_peers`` are the nodes of this region that have answered this node since its start.
         """
         has_remotes = bool(self._view().remote)
-        if self._store.is_empty(Space.RECORDS) and self._store.is_empty(Space.HINTS):
+        is_empty = self._store.is_empty(Space.RECORDS) and self._store.is_empty(Space.HINTS)
+        if is_empty or self.has_only_last_replicas:
             suspects = frozenset(local_peers if has_remotes else ())
             self._state = replace(self._state, progress=None, suspects=suspects)
         if has_remotes or self._stored:

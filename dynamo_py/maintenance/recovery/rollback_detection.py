@@ -55,6 +55,7 @@ from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.refill import overlap_every_majority, remote_sources
 from dynamo_py.maintenance.recovery.remote_check import RemoteCheck
+from dynamo_py.maintenance.recovery.remote_losses import lost_in_other_regions
 from dynamo_py.maintenance.recovery.testimony import Sponsors, Testimony
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
@@ -430,6 +431,17 @@ class RollbackDetection:
             await for_each(sorted(undecided), self._ask_for_decision, at_once=IN_FLIGHT_MAX)
             await self._ask()
 
+    async def _last_replicas(self) -> list[int]:
+        """Return the partitions to keep, because neither this region nor another can fill them."""
+        sole = await self._sole_replicas()
+        kept = self._fill_remotely(sole)
+        refilled = sorted(set(sole).difference(kept))
+        lost = await lost_in_other_regions(self._peers, lambda: self._view, refilled)
+        self.remote_check.has_only_last_replicas = (
+            bool(lost.partitions) and lost.is_certain and not kept
+        )
+        return kept + lost.partitions
+
     async def _ask_for_decision(self, node: bytes) -> None:
         """Ask a member that was starting whether it has kept the replicas that it had then."""
         view = self._view
@@ -467,7 +479,7 @@ class RollbackDetection:
                 self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
         if self._is_too_old:
             self.was_too_old = True
-            discarded = await self._discard(self._fill_remotely(await self._sole_replicas()))
+            discarded = await self._discard(await self._last_replicas())
             log.error(
                 "rolled back past a tombstone collection: records and hints discarded",
                 records=discarded,
