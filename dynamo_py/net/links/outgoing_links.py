@@ -257,7 +257,10 @@ class OutgoingLinks(Generic[L]):
             self.request(address, self._owner.probe, wait_s=SILENT_S, on_reply=lambda reply: None)
 
     def hurry(self, address: str) -> None:
-        """Skip the backoff and dial ``address`` immediately, because its node appears to be up."""
+        """Skip the backoff and dial ``address`` immediately, because its node appears to be up.
+
+        If links open on demand, a dial that is already running continues instead.
+        """
         if self.is_reachable(address):
             return
         destination = self._destination(address)

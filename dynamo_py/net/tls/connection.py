@@ -70,7 +70,7 @@ class HandshakeTurns:
     A new handshake is rejected in three cases:
 
     - The queued handshakes would take longer than `QUEUE_S`. The client can try another node in the
-      meantime, and retry later.
+      meantime, and retry later. The port for other nodes uses `PEER_QUEUE_S` instead.
     - Several handshakes from the same host have just failed.
     - It has the same random bytes as an earlier handshake, which means that it is a replay.
     """
