@@ -131,6 +131,7 @@ def _progress(
         background.damage_times.ages_ms(),
         membership.reports.absentees(asked.node, membership.view),
         background.rollback_detection.was_too_old,
+        [] if replicas.is_suspended else sorted(replicas.established - replicas.voting()),
     )
 
 

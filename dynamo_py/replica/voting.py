@@ -6,6 +6,11 @@ nodes that held the partition before (`dynamo_py.maintenance.recovery.bootstrap`
 bootstrapping, the replica stores writes and answers reads, but its replies say that it is not in
 sync.
 
+A replica is *established* if it has been in sync, or has copied an established replica. It stays
+established when it bootstraps again, for example after damage or a short rollback. It then lacks
+some writes at most, whereas a new replica may lack the whole partition. A node with a very old
+directory has to tell the two apart (`dynamo_py.maintenance.recovery.last_replicas`).
+
 The stored status can itself be out of date, if the data directory was rolled back. All replicas are
 therefore treated as not in sync until a rollback has been ruled out (`InSyncReplicas.suspend`).
 
@@ -61,11 +66,15 @@ class InSyncReplicas:
         """The partitions that `mark_lost` has marked. A replica that is in sync has no mark."""
         self.quarantined: set[int] = set()
         """The partitions whose writes may exist only in a store that this node has set aside."""
+        self.established: set[int] = set()
+        """The partitions whose replicas are established, including all that are in sync."""
         self._depleted: set[int] = set()
         for partition in store.occupied(Space.META, range(partitions)):
-            sources = _stored_sources(store, partition)
-            if sources is not None:
-                self._set_sources(partition, sources)
+            stored = _stored_sources(store, partition)
+            if stored is not None:
+                self._set_sources(partition, sources := tuple(dict.fromkeys(stored)))
+                if sources != stored:  # See `status_row`.
+                    self.established.add(partition)
         self.lost = set(self._stored_lost) - self._in_sync
         self._depleted.update(self.incomplete())  # The reason for a bootstrap is not stored.
 
@@ -75,6 +84,7 @@ class InSyncReplicas:
             self._leave_sync(partition)
         else:
             self._in_sync.add(partition)
+            self.established.add(partition)
             self._in_sync_bitmap |= 1 << partition
             self._depleted.discard(partition)
             self.quarantined.discard(partition)
@@ -159,7 +169,19 @@ class InSyncReplicas:
         The replica is in sync once `done` has been called for every source.
         """
         self._set_sources(partition, tuple(sorted(set(sources))))
-        self._store_or_skip(status_row(partition, self._remaining_sources[partition]))
+        self._store_status(partition)
+
+    def mark_established(self, partition: int) -> None:
+        """Record that the replica has committed a copy of an established replica."""
+        if self.is_held(partition) and partition not in self.established:
+            self.established.add(partition)
+            self._store_status(partition)
+
+    def disown_established(self) -> None:
+        """Make all bootstrapping replicas count as new, because their records are too old."""
+        for partition in sorted(self.established - self._in_sync):
+            self.established.remove(partition)
+            self._store_status(partition)
 
     def done(self, partition: int, source: bytes, on_commit: OnCommit) -> None:
         """Record that the replica has finished its bootstrap exchange with ``source``.
@@ -176,11 +198,12 @@ class InSyncReplicas:
                 self._set_sources(partition, remaining)
             on_commit(error)
 
-        self._store.submit((status_row(partition, remaining),), on_stored)
+        self._store.submit((self._status_row(partition, remaining),), on_stored)
 
     def drop(self, partition: int) -> None:
         """Record that this node no longer has a replica of ``partition``."""
         self._leave_sync(partition)
+        self.established.discard(partition)
         if self._remaining_sources.pop(partition, None) is not None:
             self.on_dropped(partition)
             self._store_or_skip(status_row(partition, None))
@@ -205,6 +228,12 @@ class InSyncReplicas:
         self._stored_lost = frozenset(self.lost)
         self._store_or_skip(RowChange(Space.META, 0, _LOST_KEY, _encode(sorted(self.lost))))
 
+    def _status_row(self, partition: int, sources: tuple[bytes, ...]) -> RowChange:
+        return status_row(partition, sources, is_established=partition in self.established)
+
+    def _store_status(self, partition: int) -> None:
+        self._store_or_skip(self._status_row(partition, self._remaining_sources[partition]))
+
     def _store_or_skip(self, change: RowChange) -> None:
         """Submit a status row, and ignore the error if the store rejects it.
 
@@ -216,8 +245,16 @@ class InSyncReplicas:
             self._store.submit((change,), _ignore)
 
 
-def status_row(partition: int, sources: tuple[bytes, ...] | None) -> RowChange:
-    """Return the change that stores a replica's remaining sources, or deletes its status."""
+def status_row(
+    partition: int, sources: tuple[bytes, ...] | None, *, is_established: bool = False
+) -> RowChange:
+    """Return the change that stores a replica's remaining sources, or deletes its status.
+
+    An established replica lists its last source twice. Earlier releases read that as the same
+    sources, and drop the repetition whenever they start a bootstrap, so it cannot become outdated.
+    """
+    if sources and is_established:
+        sources += sources[-1:]
     return RowChange(Space.META, partition, _KEY, None if sources is None else _encode(sources))
 
 

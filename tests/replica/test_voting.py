@@ -64,6 +64,23 @@ def test_sources_and_votes_survive_a_restart(node):
     assert not reopened.is_held(3)
 
 
+def test_a_replica_stays_established_until_it_is_dropped_or_disowned(node):
+    replicas = InSyncReplicas(node.store, 8)
+    for partition in (1, 2, 3):
+        replicas.hold(partition, ())
+    replicas.drop(3)
+    for partition in (2, 3, 4):
+        replicas.hold(partition, (A, B))
+    replicas.mark_established(4)
+    replicas.mark_established(5)
+    done(replicas, 2, B)
+    reopened = InSyncReplicas(node.store, 8)
+    assert replicas.established == reopened.established == {1, 2, 4}
+    assert [reopened.sources(each) for each in (2, 3, 4)] == [(A,), (A, B), (A, B)]
+    reopened.disown_established()
+    assert reopened.established == InSyncReplicas(node.store, 8).established == {1}
+
+
 def test_a_copy_whose_row_is_damaged_has_no_vote(node):
     InSyncReplicas(node.store, 8).hold(1, ())
     node.store.damage(Space.META, 1, b"complete")

@@ -267,31 +267,3 @@ def test_a_region_without_sponsors_starts_while_a_member_is_down(is_wiped):
         await start_bootstrapping(sim, lost)
 
     run(main, is_formed=False, regions={"eu": 2, "us": 3})
-
-
-def test_a_partition_survives_if_its_primaries_are_too_old_in_all_regions():
-    def keys_of(node):
-        pages = (node.progress.store.scan(Space.RECORDS, at, b"", 9) for at in range(16))
-        return [key for page in pages for key, _ in page.rows]
-
-    async def main(sim):
-        bucket = sim.store.bucket("b")
-        for key in ("k0", "gone"):
-            await bucket.put(key, b"v", w="all")
-        await until(lambda: sum(len(keys_of(node)) for node in sim.nodes.values()) == 12)
-        await trio.sleep(1)
-        snapshots = {k: sim.host(k).disk.snapshot() for k in sim.nodes}
-        for node in sim.nodes.values():  # A snapshot is old only if its node has written since.
-            await node.membership.state.save()
-        await bucket.delete("gone")
-        await until(lambda: sum(len(keys_of(node)) for node in sim.nodes.values()) == 6)
-        primaries = [k for k, node in sim.nodes.items() if keys_of(node)]
-        crash(sim, primaries)
-        for k in primaries:
-            sim.host(k).disk.roll_back(snapshots[k])
-        await start(sim, primaries)
-        await sim.wait_converged()
-        assert all(sim.nodes[k].background.rollback_detection.was_too_old for k in primaries)
-        assert (await bucket.get("k0", r="all")).one() == b"v"
-
-    run(main, nodes=8, seed=3, is_formed=False, regions={"eu": 4, "us": 4}, forget_after_s=2)

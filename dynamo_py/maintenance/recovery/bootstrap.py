@@ -28,6 +28,9 @@ during a step from 3 to 4 would leave only two replicas that count.
 
 from __future__ import annotations
 
+from collections.abc import Set
+from contextlib import suppress
+
 import trio
 
 from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
@@ -37,6 +40,7 @@ from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery import sources as rules
 from dynamo_py.maintenance.recovery.copier import PARTITIONS_MAX, PartitionCopier
+from dynamo_py.maintenance.recovery.last_replicas import replicas_on
 from dynamo_py.maintenance.recovery.refill import Refill, is_remote
 from dynamo_py.maintenance.recovery.sources import Nodes, ReplicaFacts, SourcePlan
 from dynamo_py.observability.log import get_logger
@@ -291,12 +295,35 @@ class Bootstrap:
             if source in (sources := self._in_sync_replicas.sources(partition))
         }
         counted = wanted.keys() - self._in_sync_replicas.quarantined
+        inherited = await self._established_on(source, counted)
 
         async def record(partitions: list[int]) -> None:
             await self._refill.check_source(source)  # It may have just detected a rollback.
             await self._record_exchanged(source, {p: wanted[p] for p in partitions if p in counted})
 
         await self._copier.catch_up(source, wanted, record)
+        # Ask again, because the source may have lost its disk during the exchanges.
+        for partition in sorted(await self._established_on(source, inherited)):
+            remaining = tuple(node for node in wanted[partition] if node != source)
+            if self._in_sync_replicas.sources(partition) == remaining:
+                self._in_sync_replicas.mark_established(partition)
+
+    async def _established_on(self, source: bytes, partitions: Set[int]) -> Set[int]:
+        """Return the replicas among ``partitions`` that a copy of ``source`` would establish.
+
+        This matters only while another source is down, because it may return with an old directory.
+        """
+        replicas, view = self._in_sync_replicas, self._view()
+        stalled = {
+            partition
+            for partition in partitions - replicas.established
+            if not all(map(view.is_up, replicas.sources(partition)))
+        }
+        if stalled:
+            with suppress(DynamoError):
+                held = await replicas_on(self._anti_entropy.peers, view, source)
+                return stalled & held.established
+        return frozenset()
 
     async def _record_exchanged(
         self, source: bytes, exchanged: dict[int, tuple[bytes, ...]]

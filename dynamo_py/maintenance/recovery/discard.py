@@ -2,16 +2,16 @@
 
 Such a store may hold deleted values whose tombstones have been purged everywhere, and no other node
 could distinguish those values from new writes (docs/design/tombstones.md). The discarded data is
-still on the other replicas. Partitions that no other node has are kept, because old values are
-better than none.
+still on the other replicas.
 
-`dynamo_py.maintenance.recovery.rollback_detection` decides when to discard.
+`rollback_detection` decides when to discard, and `last_replicas` decides which records to keep.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
@@ -27,25 +27,39 @@ PAGE_ROWS = 500
 log = get_logger(__name__)
 
 
-async def discard_all(
-    copies: StoredCopies, proposals: Proposals, partitions: int, kept: Collection[int]
-) -> int:
-    """Delete all records and hints, even damaged ones. Return their number after the commit.
+class Kept(NamedTuple):
+    """The data that no other node can replace."""
 
-    The ``kept`` partitions retain their records and proposals. Raises `DynamoError` if the store
-    rejects a deletion. In that case some rows are already gone, and the next call deletes the rest.
+    partitions: Collection[int] = ()
+    """The partitions that retain their records and proposals."""
+    keys: Set[bytes] = frozenset()
+    """The routing keys in other partitions that retain their records."""
+
+
+async def discard_all(
+    copies: StoredCopies, proposals: Proposals, partitions: int, kept: Kept
+) -> int:
+    """Delete all hints, and all records that are not ``kept``, even damaged ones.
+
+    Return their number after the commit. Raises `DynamoError` if the store rejects a deletion. In
+    that case some rows are already gone, and the next call deletes the rest.
     """
-    if kept:
-        log.error("not discarded: no other node has a copy", partitions=len(kept))
+    whole = frozenset(kept.partitions)
+    if whole or kept.keys:
+        log.error(
+            "not discarded: no other node has a copy", partitions=len(whole), keys=len(kept.keys)
+        )
     discarded = 0
     try:
         for space in (Space.RECORDS, Space.HINTS):
             stored = copies.store.occupied(space, range(partitions))
             for partition in sorted({*stored, *proposals.partitions_in_use()}):
-                if partition not in kept:  # An acknowledged write may be only a proposal so far.
+                if partition not in whole:  # An acknowledged write may be only a proposal so far.
                     proposals.drop(partition)
-                if space is Space.HINTS or partition not in kept:
-                    discarded += await _discard(copies, space, partition)
+                if space is Space.HINTS:
+                    discarded += await _discard(copies, space, partition, frozenset())
+                elif partition not in whole:
+                    discarded += await _discard(copies, space, partition, kept.keys)
     finally:
         copies.index.parts.mark_stale()
         copies.due.rebuild()
@@ -54,11 +68,11 @@ async def discard_all(
     return discarded
 
 
-async def _discard(copies: StoredCopies, space: Space, partition: int) -> int:
+async def _discard(copies: StoredCopies, space: Space, partition: int, kept: Set[bytes]) -> int:
     store, discarded = copies.store, 0
     read = partial(store.scan, space, partition, limit=PAGE_ROWS)
     async for page in Pages(trio.lowlevel.checkpoint, store.prefetch, read):
-        keys = [*(key for key, _ in page.rows), *page.damaged_keys]
+        keys = [*(key for key, _ in page.rows if key not in kept), *page.damaged_keys]
         discarded += len(keys)
         copies.trees.mark_dirty(partition)  # A crash must not leave a saved tree with these keys.
         await commit(store, [RowChange(space, partition, key, None) for key in keys])

@@ -34,19 +34,30 @@ from dynamo_py.wire.peer.regions import GetDelivered
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 
+def may_refill(view: ClusterView) -> bool:
+    """Return whether there are other regions, and this region takes lost partitions from them."""
+    # A filling region refills too, because it may have been opened without knowing so yet.
+    return bool(view.remote) and view.regions[view.region].state in (FILLING, ACTIVE)
+
+
+def remote_primaries(view: ClusterView, partition: int) -> list[Nodes]:
+    """Return the partition's primaries in each region from which this region can refill it."""
+    if not may_refill(view):
+        return []
+    regions = [region for region in view.remote if view.regions.is_open(region)]
+    # If none is open, a leaving region may have the only copy.
+    regions = regions or [region for region in view.remote if region in view.regions.filled]
+    return [view.remote[region].preference_list(partition).primaries for region in regions]
+
+
 def remote_sources(view: ClusterView, partition: int) -> list[bytes]:
     """Return the live primaries of each other region in which they are a majority.
 
     One region is not enough, because it may have lost the partition too. If no region has a
     majority, return primaries to wait for.
     """
-    regions = [region for region in view.remote if view.regions.is_open(region)]
-    # If none is open, a leaving region may have the only copy.
-    regions = regions or [region for region in view.remote if region in view.regions.filled]
-    # A filling region refills too, because it may have been opened without knowing so yet.
-    if not (regions and view.regions[view.region].state in (FILLING, ACTIVE)):
+    if not (lists := remote_primaries(view, partition)):
         return []
-    lists = [view.remote[region].preference_list(partition).primaries for region in regions]
     sources = []
     for primaries in lists:
         up = list(filter(view.is_up, primaries))

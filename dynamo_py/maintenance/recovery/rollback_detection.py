@@ -16,13 +16,10 @@ for the number that they have recorded:
    report earlier, because its low number would replace the numbers that the other members have
    recorded.
 
-Step 3 keeps the records of partitions for which no other member has a complete replica. A member
-that is down may be lost for good. The node therefore waits until a member with a complete replica
-has answered, or until each of the partition's other holders has answered or been removed. A holder
-that is starting may be about to discard its replica too, so it is asked until it has decided. The
-directory's ownership table is out of date too, so the node first asks a majority for their tables.
-With the old table, it might consider itself the only holder of partitions that it has since given
-away, and keep them.
+Step 3 keeps the records that would otherwise be lost (`last_replicas`). The directory's
+ownership table is out of date too, so the node first asks a majority for their tables. With the old
+table, it might consider itself the only holder of partitions that it has since given away, and keep
+them.
 
 Only the members of this node's region are asked. `remote_check` asks the other regions later. If
 all local peers are bootstrapping, they may have lost their watermarks along with their disks, and
@@ -42,7 +39,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 from functools import partial
 
 import trio
@@ -51,18 +47,16 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.maintenance.recovery.discard import Kept
+from dynamo_py.maintenance.recovery.last_replicas import last_replicas
 from dynamo_py.maintenance.recovery.progress import OwnProgress
-from dynamo_py.maintenance.recovery.refill import overlap_every_majority, remote_sources
+from dynamo_py.maintenance.recovery.refill import may_refill, overlap_every_majority, remote_sources
 from dynamo_py.maintenance.recovery.remote_check import RemoteCheck
-from dynamo_py.maintenance.recovery.remote_losses import lost_in_other_regions
 from dynamo_py.maintenance.recovery.testimony import Sponsors, Testimony
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import InSyncReplicas
-from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.storage.engine import Space
-from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
@@ -102,15 +96,14 @@ class RollbackDetection:
         save_reports: Callable[[], Awaitable[bool]],
         restart_bootstrap: Callable[[], None],
         follow_clocks: Callable[[], Awaitable[None]],
-        discard: Callable[[Collection[int]], Awaitable[int]],
+        discard: Callable[[Kept], Awaitable[int]],
     ) -> None:
         """Treat no replica as in sync until the check has finished, unless this is the only member.
 
         ``restart_bootstrap`` makes every replica bootstrap again. The changes that it submits must
-        reach the disk no later than the next submitted change. ``discard`` deletes all hints, and
-        the records of all partitions except the given partitions, and returns the number deleted.
-        Raises `DynamoError`. ``follow_clocks`` advances the clock of the change log.
-        ``save_reports`` is `StoredReports.save`.
+        reach the disk no later than the next submitted change. ``discard`` is `discard_all`.
+        ``follow_clocks`` advances the clock of the change log. ``save_reports`` is
+        `StoredReports.save`.
         """
         self._progress = progress
         self._in_sync_replicas = in_sync_replicas
@@ -123,8 +116,6 @@ class RollbackDetection:
         """Set when the check has finished and this node may serve requests."""
         self.was_too_old = False
         """Whether this process has decided to discard its data, and has restarted its bootstrap."""
-        self._undecided: set[bytes] = set()
-        """Members that have answered while starting, and may yet discard their replicas."""
         self._answers: dict[tuple[bytes, type[Message]], Message] = {}
         """The replies received so far, by member and request type."""
         self._sequences: dict[type[Message], int] = {Progress: 0, Watermark: 0}
@@ -213,8 +204,8 @@ class RollbackDetection:
     @property
     def _needs_tables(self) -> bool:
         # A node also has to know its partitions before it can decide which of them to refill.
-        may_refill = bool(self._view.remote) and self._highest(Progress) > self._progress.opened
-        return self._is_too_old or may_refill
+        is_rolled_back = self._highest(Progress) > self._progress.opened
+        return self._is_too_old or (bool(self._view.remote) and is_rolled_back)
 
     async def _ask_until_known(self) -> None:
         if self._sponsors.are_needed and await self._is_cleared_by_sponsors():
@@ -372,8 +363,6 @@ class RollbackDetection:
             and not self._sponsors.are_needed
         ):
             self._membership.state.merge((), (), has_neighbourhoods=True)
-        if isinstance(reply, Progress) and reply.is_starting and not reply.was_too_old:
-            self._undecided.add(node)
         if isinstance(reply, Progress | Watermark | Table):
             self._answers[asked] = reply
         elif isinstance(reply, NodeUnavailable) and reply.outcome == "not_applied":
@@ -386,72 +375,6 @@ class RollbackDetection:
         answers = self._answers
         has_numbers = (node, AskWatermark) in answers and (node, AskProgress) in answers
         return has_numbers and ((node, GetTable) in answers or not self._needs_tables)
-
-    def _has_complete_replica(self, node: bytes, partition: int) -> bool:
-        """Return whether ``node`` is known to have a complete replica of the partition."""
-        answer = self._answers.get((node, AskProgress))
-        if not isinstance(answer, Progress) or not self._has_answered(node):
-            return False
-        seen = self._view.nodes.get(node)
-        lists_in_sync = seen is not None and seen.level >= LEVEL_WITH_REGIONS
-        if answer.in_sync or (lists_in_sync and not answer.is_starting):
-            # `filling` also omits a partition that the member has gained since it answered.
-            return partition in answer.in_sync
-        return partition not in answer.filling
-
-    async def _sole_replicas(self) -> list[int]:
-        """Return the partitions of which no other member has a complete replica.
-
-        Waits until enough members have answered or been removed to be sure.
-        """
-        if self._was_blank and self._progress.store.is_empty(Space.RECORDS):
-            return []
-        copies, is_reported = self._in_sync_replicas, False
-        # Use the sources as they are now. A node that later takes over a removed member's token
-        # starts without any data.
-        left = {partition: copies.sources(partition) for partition in copies.held()}
-        while True:
-            complete = {
-                partition: {node for node in holders if self._has_complete_replica(node, partition)}
-                for partition, holders in left.items()
-            }
-            left = {at: holders for at, holders in left.items() if complete[at] <= self._undecided}
-            undecided = {n for at in left for n in complete[at] if n in self._view.local_nodes}
-            silent = {n for holders in left.values() for n in holders if not self._has_answered(n)}
-            awaited = (silent & self._view.local_nodes.keys()) | undecided
-            if not awaited:
-                return [partition for partition in left if copies.is_held(partition)]
-            if not is_reported and (down := awaited - {seen.node for seen in self._local_peers}):
-                is_reported = True
-                log.error(
-                    "this directory is too old, and the other nodes that have its data are down:"
-                    " start them",
-                    nodes=sorted(self._view.nodes[node].name for node in down),
-                )
-            await for_each(sorted(undecided), self._ask_for_decision, at_once=IN_FLIGHT_MAX)
-            await self._ask()
-
-    async def _last_replicas(self) -> list[int]:
-        """Return the partitions to keep, because neither this region nor another can fill them."""
-        sole = await self._sole_replicas()
-        kept = self._fill_remotely(sole)
-        refilled = sorted(set(sole).difference(kept))
-        lost = await lost_in_other_regions(self._peers, lambda: self._view, refilled)
-        self.remote_check.has_only_last_replicas = (
-            bool(lost.partitions) and lost.is_certain and not kept
-        )
-        return kept + lost.partitions
-
-    async def _ask_for_decision(self, node: bytes) -> None:
-        """Ask a member that was starting whether it has kept the replicas that it had then."""
-        view = self._view
-        with suppress(DynamoError):
-            reply = await ask(self._peers, view, node, AskProgress(view.me), wait_s=ASK_S)
-            # After a shorter rollback it bootstraps too, but it keeps its records.
-            if reply.was_too_old:
-                self._answers[node, AskProgress] = reply
-            if reply.was_too_old or not reply.is_starting:
-                self._undecided.discard(node)
 
     # --- deciding -----------------------------------------------------------------------------
 
@@ -474,16 +397,11 @@ class RollbackDetection:
             self._restart_bootstrap()
         # The nodes of a new region start empty, and are filled without a refill.
         if recorded > found or (self._was_blank and self._view.regions.is_open(self._view.region)):
-            self._fill_remotely(self._in_sync_replicas.held())
+            self._fill_remotely()
             if recorded > found or (self._view.remote and self._in_sync_replicas.held()):
                 self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
         if self._is_too_old:
-            self.was_too_old = True
-            discarded = await self._discard(await self._last_replicas())
-            log.error(
-                "rolled back past a tombstone collection: records and hints discarded",
-                records=discarded,
-            )
+            await self._discard_old_data()
         if recorded > found:
             await self._follow_clocks()
         peers = {node for node, _ in self._answers}
@@ -494,20 +412,31 @@ class RollbackDetection:
         await commits.wait()
         self._in_sync_replicas.resume()
 
-    def _fill_remotely(self, partitions: Collection[int]) -> list[int]:
+    async def _discard_old_data(self) -> None:
+        replicas, kept = self._in_sync_replicas, Kept()
+        self.was_too_old = True
+        if not (self._was_blank and self._progress.store.is_empty(Space.RECORDS)):
+            kept = await last_replicas(self._peers, lambda: self._view, replicas)
+            # The other regions have nothing newer, so stopping would leave no node to serve it.
+            self.remote_check.has_only_last_replicas = may_refill(self._view)
+            self._fill_remotely()  # The cluster may have changed during the wait.
+        replicas.disown_established()
+        log.error(
+            "rolled back past a tombstone collection: records and hints discarded",
+            records=await self._discard(kept),
+        )
+
+    def _fill_remotely(self) -> None:
         """Add sources in another region to each partition that may have lost a local majority.
 
-        Return the other partitions. The remaining minority may have missed acknowledged writes, so
-        copying it is not enough. A silent primary counts as lost, because it may return empty.
+        The remaining minority may have missed acknowledged writes, so copying it is not enough. A
+        silent primary counts as lost, because it may return empty.
         """
-        replicas, others = self._in_sync_replicas, []
-        for partition in partitions:
+        replicas = self._in_sync_replicas
+        for partition in replicas.held():
             local, remote = replicas.sources(partition), remote_sources(self._view, partition)
             if remote and self._may_have_lost_majority(partition):
                 replicas.hold(partition, (*local, *remote))
-            else:
-                others.append(partition)
-        return others
 
     def _may_have_lost_majority(self, partition: int) -> bool:
         primaries = self._view.preference_list(partition).primaries

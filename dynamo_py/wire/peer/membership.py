@@ -262,6 +262,9 @@ class Progress(Message, frozen=True):
     was_too_old: bool = False
     """Whether the replying process has found its own directory older than a collection, so that it
     discards each replica that another node has."""
+    established: list[Counter] = msgspec.field(default_factory=list)
+    """The partitions outside ``in_sync`` whose replicas have been in sync, or have copied such a
+    replica, and so lack only some writes."""
 
 
 @node_request(76, changes_state=False)

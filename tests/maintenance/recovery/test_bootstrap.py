@@ -33,6 +33,7 @@ class ScriptedExchanges:
         self.at_once = 0
         self.at_once_max = 0
         self.meanwhile = lambda: None
+        self.peers = SimpleNamespace(ask=lambda *asked, wait_s, on_reply: on_reply(GONE))
 
     def _trouble(self, place):
         if self.troubles.get(place):

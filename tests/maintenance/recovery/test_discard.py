@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from dynamo_py.errors import StorageError
-from dynamo_py.maintenance.recovery.discard import PAGE_ROWS, discard_all
+from dynamo_py.maintenance.recovery.discard import PAGE_ROWS, Kept, discard_all
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from indexes import empty_index
@@ -41,7 +41,7 @@ async def fill(home, space: Space, partition: int, keys: Iterable[bytes]) -> Non
     await home.committer.drain()
 
 
-async def discard(home, kept, store=None, proposals=NO_PROPOSALS) -> int:
+async def discard(home, kept, store=None, proposals=NO_PROPOSALS, keys=frozenset()) -> int:
     trees = Trees(home.committer, on_damage=lambda partition: None, wall_ms=int)
     copies = SimpleNamespace(
         store=store or home.committer,
@@ -50,7 +50,7 @@ async def discard(home, kept, store=None, proposals=NO_PROPOSALS) -> int:
         index=empty_index(home.committer),
         due=SimpleNamespace(rebuild=lambda: None),
     )
-    return await discard_all(cast(Any, copies), proposals, PARTITIONS, kept)
+    return await discard_all(cast(Any, copies), proposals, PARTITIONS, Kept(kept, keys))
 
 
 def is_empty(home) -> bool:
@@ -118,6 +118,14 @@ async def test_the_next_call_removes_what_a_refusing_store_has_kept(home):
     committer.disk.refusal = None
     assert await discard(home, ()) == len(keys)
     assert is_empty(home)
+
+
+async def test_a_kept_key_retains_its_record_but_not_its_hints(home):
+    keys = [b"%04d" % number for number in range(2 * PAGE_ROWS)]
+    await fill(home, Space.RECORDS, 1, keys)
+    await fill(home, Space.HINTS, 1, keys[:1])
+    assert await discard(home, (), keys=set(keys[:-1])) == 2
+    assert [key for key, _ in home.committer.scan(Space.RECORDS, 1, keys[-3], 9).rows] == [keys[-2]]
 
 
 async def test_the_last_replica_keeps_its_proposals(home):

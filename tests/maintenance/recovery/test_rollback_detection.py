@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -13,6 +12,7 @@ from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.cluster.view import DOWN, UP
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
+from dynamo_py.maintenance.recovery.discard import Kept
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.rollback_detection import (
     ASK_S,
@@ -78,6 +78,10 @@ class Members:
             },
         )
         self.view.local_nodes, self.view.remote = self.view.nodes, {}
+        self.view.up = self.view.local_up = {self.ids[k] for k in ups}
+        self.view.name_of = lambda node: f"n{self.ids.index(node)}"
+        self.view.members = {}
+        self.view.placement = SimpleNamespace(partitions_of=lambda node: frozenset(range(4)))
         self.view.region, self.view.regions = "", ONE_REGION
         self.view.others_up = [
             seen for node, seen in self.view.nodes.items() if seen.state == UP and node != me
@@ -127,10 +131,10 @@ def start(make_home, nursery, autojump_clock):
         stored: list[tuple[bytes, ...]] = []
         last_copies: list[int] = []
 
-        async def discard(kept: Collection[int]) -> int:
+        async def discard(kept: Kept) -> int:
             await home.committer.drain()
             stored.append(InSyncReplicas(home.committer, 4).sources(0))
-            last_copies.extend(kept)
+            last_copies.extend(kept.partitions)
             return DISCARDED
 
         def restart_bootstrap() -> None:
@@ -334,6 +338,16 @@ async def test_nothing_is_discarded_until_another_holder_answers_or_all_are_remo
     assert found.kept == ([0] if is_lost else [])
 
 
+async def test_a_holder_that_is_lost_during_the_wait_no_longer_counts(start, autojump_clock):
+    found = start(5, watermarks={4: RECORDED}, ups=(0, 1, 3, 4))
+    _, lost, down, *_ = found.members.ids
+    found.in_sync_replicas.hold(1, [down])
+    await trio.sleep(10)
+    del found.members.view.nodes[lost], found.members.view.nodes[down]
+    await found.rollback_detection.confirmed.wait()
+    assert found.kept == [0, 1]
+
+
 async def test_what_another_node_is_still_filling_is_no_copy(start, autojump_clock):
     """It took over the token of a removed node, and waits for this one."""
     found = start(3, watermarks={2: RECORDED})
@@ -343,7 +357,7 @@ async def test_what_another_node_is_still_filling_is_no_copy(start, autojump_clo
 
 
 @pytest.mark.parametrize(("in_sync", "kept"), [([], [0]), ([1], [0]), ([0], [])])
-async def test_a_holder_counts_only_if_it_had_the_partition_when_it_answered(
+async def test_a_holder_counts_only_for_the_partitions_that_it_lists(
     start, autojump_clock, in_sync, kept
 ):
     """It may take over a removed member's token while this node waits for a majority."""
@@ -391,7 +405,7 @@ async def test_nothing_is_confirmed_until_all_is_discarded(start, autojump_clock
     found = start(3, watermarks={1: RECORDED}, runs=False)
     outcomes: list[DiskFull | None] = [DiskFull("no room"), None]
 
-    async def discard(kept: Collection[int]) -> int:
+    async def discard(kept: Kept) -> int:
         assert found.in_sync_replicas.is_suspended
         await trio.lowlevel.checkpoint()
         error = outcomes.pop(0)
@@ -487,7 +501,7 @@ async def test_nothing_is_reported_before_it_is_confirmed(start, autojump_clock)
     ("decision", "kept"),
     [
         (Progress(0), []),
-        (Progress(0, filling=[0]), []),
+        (Progress(0, filling=[0]), [0]),
         (Progress(0, filling=[0], is_starting=True, was_too_old=True), [0]),
     ],
 )
