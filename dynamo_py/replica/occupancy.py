@@ -2,7 +2,7 @@
 
 The answer may name too many partitions, but never too few. Every stored record adds its partition,
 and only a read that finds no row of the bucket removes it. Nothing is saved, so after a restart the
-first scan of each bucket looks into every partition, until a list of buckets has surveyed them.
+first scan of each bucket looks into every partition, until a list of buckets has explored them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Occupancy:
         """For the same buckets, the partitions that may have records from before."""
         self.untracked = 0 if is_empty else _EVERYWHERE
         """The partitions that may have records of any other bucket."""
-        self.surveyed: dict[int, bytes] = {}
+        self.explored: dict[int, bytes] = {}
         """For some of those partitions, the key up to which all buckets have been added."""
 
     @property
@@ -66,7 +66,7 @@ class Occupancy:
             self.seen[bucket] &= ~partitions
             self._unknown[bucket] &= ~partitions
 
-    def finish_survey(self, partitions: int) -> None:
+    def mark_explored(self, partitions: int) -> None:
         """Record that all buckets with rows in these partitions have been added."""
         self.untracked &= ~partitions
         for bucket in self.seen if partitions else ():
@@ -75,7 +75,7 @@ class Occupancy:
     def forget(self) -> None:
         """Make every partition a candidate, because rows may have appeared without a write."""
         self.seen, self._unknown, self.untracked = {}, {}, _EVERYWHERE
-        self.surveyed.clear()
+        self.explored.clear()
 
     def _track(self, bucket: bytes) -> None:
         if bucket not in self.seen:

@@ -1,7 +1,7 @@
 """Counts the keys, or finds the bucket names, in this node's share of an arc.
 
 To list a bucket, one live key is enough, and `Occupancy` says where to look. After a restart,
-each partition is first *surveyed* once for the buckets that it has. See docs/design/scans.md.
+each partition is first *explored* once for the buckets that it has. See docs/design/scans.md.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.replicas import ShareCounts
 
 WORK_MAX = 500
-"""Number of scans and rows after which a survey, or a search for names, ends its page."""
+"""Number of scans and rows after which exploring, or a search for names, ends its page."""
 WORK_BYTES = 4096
 """Size of records that counts as one more row."""
 
@@ -54,10 +54,10 @@ class ShareCounter:
 
     def count(self, share: int) -> ShareCounts:
         """Return the counts of the first partitions in ``share``."""
-        may_survey = self._may_clear_bits and not self._occupancy.is_full
-        if self._asked.names_only and (may_survey or not share & self._occupancy.untracked):
+        may_explore = self._may_clear_bits and not self._occupancy.is_full
+        if self._asked.names_only and (may_explore or not share & self._occupancy.untracked):
             with suppress(Damaged, DamagedStore):
-                self._survey(share)
+                self._explore(share)
                 stop = lowest_of(share & self._occupancy.untracked, self._stop)
                 return self._by_bucket(share & bitmap_of(range(stop)), stop)
         return self._by_partition(share)
@@ -76,10 +76,10 @@ class ShareCounter:
             counts += ((partition, *each) for each in page.counts)
         return ShareCounts(counts, self._stop)
 
-    def _survey(self, share: int) -> None:
+    def _explore(self, share: int) -> None:
         occupancy, finished = self._occupancy, []
         for partition in members_of(share & occupancy.untracked):
-            start: bytes | None = occupancy.surveyed.pop(partition, b"")
+            start: bytes | None = occupancy.explored.pop(partition, b"")
             while start is not None and self._work < WORK_MAX and not occupancy.is_full:
                 page = self._scan(partition, start, 1, ALL_KEYS)
                 start = page.next_start
@@ -87,10 +87,10 @@ class ShareCounter:
                     occupancy.add(bucket := key.partition(SEPARATOR)[0], partition)
                     start = start and bucket + AFTER_BUCKET
             if start is not None:
-                occupancy.surveyed[partition] = start
+                occupancy.explored[partition] = start
                 break
             finished.append(partition)
-        occupancy.finish_survey(bitmap_of(finished))
+        occupancy.mark_explored(bitmap_of(finished))
 
     def _by_bucket(self, share: int, stop: int) -> ShareCounts:
         """Find one live key of each bucket, in the order of their names."""
