@@ -432,14 +432,14 @@ class ClusterView:
     def holders(self, partition: int) -> frozenset[bytes]:
         """Return the members of all regions that list ``partition``, or are its neighbours.
 
-        If a removed node still lists it, that node may have sponsored any member, so all count.
+        An old member without a listing counts as listed. If a removed node is still listed, that
+        node may have sponsored any member, so all count.
         """
         if not self.roster.listings:
             return frozenset(self.nodes)
         cache = self._holders
         if None not in cache:
-            entries = () if self.roster.is_complete else self.members.entries
-            cache[None] = frozenset(each.node for each in entries).difference(self.roster.listings)
+            cache[None] = frozenset(self.members.old_members).difference(self.roster.listings)
         if partition not in cache:
             near = (at.neighbourhood(partition) for at in (self.placement, *self.remote.values()))
             listed = self.roster.nodes_listing(partition) | cache[None]
@@ -451,13 +451,7 @@ class ClusterView:
         """Return the removed nodes whose listings still have to be cleared."""
         listings = self.roster.listings
         removed = (entry.node for entry in self.members.entries if entry.node not in self.nodes)
-        return [
-            node
-            for node in removed
-            if (listing := listings.get(node)) is None
-            or listing.partitions
-            or not listing.has_switched
-        ]
+        return [node for node in removed if node not in listings or listings[node].partitions]
 
     def _compute_route(self, partition: int) -> Route:
         primaries = self.preference_list(partition).primaries

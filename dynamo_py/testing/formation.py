@@ -131,7 +131,7 @@ class Formation:
     def listings(self) -> dict[bytes, RosterListing]:
         """The roster, in which each node lists exactly its neighbourhoods."""
         near = {each.node: self.placement.partitions_near(each.node) for each in self._members}
-        return {n: RosterListing(n, 1, encode_mask(mask_of(near[n])), 0, True) for n in near}
+        return {n: RosterListing(n, 1, encode_mask(mask_of(near[n])), 0) for n in near}
 
 
 class FormedNode(Node):

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from dynamo_py.cluster.joining.seeds import Seeds
 from dynamo_py.cluster.joining.waiting_nodes import WAITING_MAX, WaitingNodes, region_to_join
-from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED
+from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
@@ -219,17 +219,19 @@ async def admit(
         raise NodeUnavailable("this node has just started: ask again", outcome="not_applied")
     if join.machine:
         _check_levels(state, view)
-    entry = member_entry(join, region_to_join(state.members.regions, join))
+    entry = member_entry(state.members, join, region_to_join(state.members.regions, join))
     if join.is_staged:
         entry = entry._replace(state=JOINING, staged=MEMBER)
     await state.decide(members=[entry])
     return state.message()
 
 
-def member_entry(join: Join, region: str) -> MemberEntry:
+def member_entry(members: MemberMap, join: Join, region: str) -> MemberEntry:
     """Return the entry that makes a new node a member of the region with this id."""
     entry = MemberEntry(join.node, 1, MEMBER, join.name, join.weight, join.zone)
-    return entry._replace(machine=join.machine, region=region)
+    return entry._replace(
+        machine=join.machine, region=region, joined_with_roster=members.has_neighbourhoods
+    )
 
 
 def _check_levels(state: ClusterState, view: ClusterView) -> None:

@@ -100,6 +100,11 @@ class MemberMap:
         return [entry for entry in self._by_node.values() if entry.state != REMOVED]
 
     @property
+    def old_members(self) -> list[bytes]:
+        """The nodes that may have run without neighbourhoods, including removed nodes."""
+        return [node for node, entry in self._by_node.items() if not entry.joined_with_roster]
+
+    @property
     def machines(self) -> dict[bytes, str]:
         """The machine name of each node. Empty if no member has configured a machine name.
 
@@ -174,9 +179,9 @@ class MemberMap:
         merged, known = dict(self._by_node), self.regions.merged(regions)
         for entry in entries:
             held = merged.get(entry.node)
-            is_new = entry != held and entry.region in known
-            if is_new and (held is None or _precedence(entry) > _precedence(held)):
-                merged[entry.node] = entry
+            has_neighbourhoods |= entry.joined_with_roster
+            if entry != held and entry.region in known:
+                merged[entry.node] = entry if held is None else _merged(held, entry)
         removed = {region.id for region in known.entries if region.state == REMOVED}
         for entry in list(merged.values()) if removed else ():
             if entry.region in removed:
@@ -218,11 +223,20 @@ def zone_of(entry: MemberEntry) -> str:
 
 
 def stored_entries(entries: Iterable[MemberEntry]) -> list[MemberEntry]:
-    """Return the entries as earlier releases encode them, without an empty machine and region.
+    """Return the entries as earlier releases encode them, without unused trailing fields.
 
     All releases then compute the same digests, and can read the stored entries.
     """
-    return [e if e.region else e[: -1 if e.machine else -2] for e in entries]  # type: ignore[misc]
+    return [
+        e if e.joined_with_roster else e[: -1 if e.region else -2 if e.machine else -3]  # type: ignore[misc]
+        for e in entries
+    ]
+
+
+def _merged(held: MemberEntry, other: MemberEntry) -> MemberEntry:
+    # A node that has missed a reply may have joined twice, once without neighbourhoods.
+    joined_with_roster = held.joined_with_roster and other.joined_with_roster
+    return max(held, other, key=_precedence)._replace(joined_with_roster=joined_with_roster)
 
 
 def _precedence(entry: MemberEntry) -> tuple[bool, int, int, int, bytes]:

@@ -98,8 +98,6 @@ class PartitionAdmissions:
         if not self._stored.has_listing:
             await self._list_first()
         while True:
-            if not self._stored.has_switched and self._are_others_listed():
-                await self._stored.relist(has_switched=True)
             self.entering, self.awaited = self._wanted() & ~self._gate.admitted, []
             if self.entering:
                 await self._enter(self.entering)
@@ -122,21 +120,13 @@ class PartitionAdmissions:
 
     async def _list_first(self) -> None:
         stored, roster, forfeits = self._stored, self._stored.roster, self._stored.forfeits
-        has_switched = self._view().roster.is_complete or self._are_others_listed()
         has_shrunk = any(roster.partitions_of(n) != roster.everything for n in self._view().nodes)
         if has_shrunk and self.is_blank:
             unwanted = roster.everything & ~self._wanted()
-            await stored.relist(
-                removed=unwanted, withdrawn_at=self._data.progress(), has_switched=has_switched
-            )
+            await stored.relist(removed=unwanted, withdrawn_at=self._data.progress())
         else:
-            await stored.relist(has_switched=has_switched)
+            await stored.relist()
         self._relisted_after = forfeits
-
-    def _are_others_listed(self) -> bool:
-        # A member without a listing may have joined through this node, and not know of the switch.
-        view = self._view()
-        return view.nodes.keys() - {view.me} <= self._stored.roster.listings.keys()
 
     async def _enter(self, partitions: Mask) -> None:
         stored, forfeits = self._stored, self._stored.forfeits
@@ -173,8 +163,10 @@ class PartitionAdmissions:
 
     def may_withdraw(self) -> bool:
         """Return whether this node may withdraw from its empty partitions."""
-        is_first = self._stored.listed == self._stored.roster.everything
-        return (self._stored.has_switched or not is_first) and self._data.may_withdraw()
+        # After a rollback, members without the flag would let this node store any partition again.
+        view = self._view()
+        old_members = (node for node in view.members.old_members if node in view.nodes)
+        return all(map(self._stored.roster.has_listed, old_members)) and self._data.may_withdraw()
 
     async def _withdraw(self, unwanted: Mask) -> None:
         if not (unwanted and self.may_withdraw()):

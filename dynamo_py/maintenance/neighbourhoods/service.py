@@ -63,7 +63,12 @@ class NeighbourhoodService:
         self._target_owners, self._data = target_owners, data
         self._gate = gate = copies.replica.gate
         self.stored = stored = StoredRoster(
-            copies.store, gate, view.me, view.ring.partitions, wall_ms
+            copies.store,
+            gate,
+            view.me,
+            view.ring.partitions,
+            wall_ms,
+            old_members=lambda: membership.state.members.old_members,
         )
         self._sharing = RosterSharing(
             stored, copies.watermarks, data.retry_floor, membership, peers, is_starting, is_cleared
@@ -183,7 +188,7 @@ class NeighbourhoodService:
         """Whether this node has yet to confine its listing to its neighbourhoods."""
         stored = self.stored
         lists_all = stored.listed == stored.roster.everything != self.near()
-        return not stored.has_switched or (lists_all and self._data.may_withdraw())
+        return not stored.has_listing or (lists_all and self._data.may_withdraw())
 
     def may_leave(self) -> bool:
         """Return False while waiting would spare the other members the settling of a removal."""

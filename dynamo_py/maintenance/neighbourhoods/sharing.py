@@ -85,6 +85,8 @@ class RosterSharing:
             raise NodeUnavailable("this node does not know of the removal yet")
         if asked.removed:
             await self._membership.state.save()
+            # Only this node may know of an old member that has joined through a removed node.
+            await self._stored.add_placeholders()
         is_stored = await self._merge(asked.roster)
         if is_stored:
             self._shared[asked.node] = (asked.roster.digest, *self._shared.get(asked.node, ())[:2])

@@ -9,7 +9,6 @@ delta unusable, but never wrong.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import cached_property
 from itertools import islice, takewhile
 
 import mmh3
@@ -20,6 +19,8 @@ from dynamo_py.wire.peer.roster import RosterDelta, RosterListing
 
 DIGESTS_MAX = 256
 """Number of digests that are remembered as bases. Without a base, the whole roster is sent."""
+PLACEHOLDER = 0
+"""The version of the listing that other nodes add for an old member, until it writes its own."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -31,15 +32,6 @@ class RosterSnapshot:
         self.listings = listings
         self.digest = digest
         self._listing: dict[int, frozenset[bytes]] = {}
-
-    @cached_property
-    def is_complete(self) -> bool:
-        """Whether every member from before the switch has a listing.
-
-        A member without a listing has then joined with the flag, and is admitted nowhere.
-        """
-        listings = self.listings.values()
-        return any(e.partitions for e in listings) and all(e.has_switched for e in listings)
 
     def nodes_listing(self, partition: int) -> frozenset[bytes]:
         """Return the nodes that have a listing with ``partition``, including removed nodes."""
@@ -72,6 +64,10 @@ class Roster:
         """Return the partitions that ``node`` lists, which is all of them if it has no listing."""
         listing = self.listings.get(node)
         return self.everything if listing is None else decode_mask(listing.partitions)
+
+    def has_listed(self, node: bytes) -> bool:
+        """Return whether ``node`` has a listing other than a placeholder."""
+        return node in self.listings and self.listings[node].version != PLACEHOLDER
 
     def snapshot(self) -> RosterSnapshot:
         """Return the roster as it is now."""
@@ -127,10 +123,7 @@ def _merged(held: RosterListing | None, other: RosterListing) -> RosterListing:
     if held is None:
         return other
     older, newer = sorted((held, other))
-    return newer._replace(
-        withdrawn_at=max(older.withdrawn_at, newer.withdrawn_at),
-        has_switched=older.has_switched or newer.has_switched,
-    )
+    return newer._replace(withdrawn_at=max(older.withdrawn_at, newer.withdrawn_at))
 
 
 def _digest_of(listing: RosterListing) -> int:

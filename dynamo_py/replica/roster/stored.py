@@ -16,7 +16,7 @@ from dynamo_py.errors import Damaged
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.roster.gate import PartitionGate
 from dynamo_py.replica.roster.masks import Mask, decode_mask, encode_mask
-from dynamo_py.replica.roster.roster import Roster
+from dynamo_py.replica.roster.roster import PLACEHOLDER, Roster
 from dynamo_py.replica.store import RowStore
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, Space
@@ -46,8 +46,11 @@ class StoredRoster:
         me: bytes,
         partitions: int,
         wall_ms: Callable[[], int],
+        old_members: Callable[[], Iterable[bytes]],
     ) -> None:
+        """``old_members`` returns the known nodes that may have run without neighbourhoods."""
         self._store, self.gate, self._me, self._wall_ms = store, gate, me, wall_ms
+        self._old_members = old_members
         self._lock = trio.Lock()
         row = _load(store)
         self.roster = Roster(partitions)
@@ -68,13 +71,8 @@ class StoredRoster:
 
     @property
     def has_listing(self) -> bool:
-        """Whether the roster has a listing of this node."""
-        return self._me in self.roster.listings
-
-    @property
-    def has_switched(self) -> bool:
-        """See `RosterListing.has_switched`."""
-        return self.has_listing and self.roster.listings[self._me].has_switched
+        """Whether the roster has a listing that this node has written."""
+        return self.roster.has_listed(self._me)
 
     @property
     def listed(self) -> Mask:
@@ -90,7 +88,7 @@ class StoredRoster:
             return False
         async with self._lock:
             if news := roster.news(delta.listings):
-                if own := news.get(self._me):
+                if (own := news.get(self._me)) and own.version != PLACEHOLDER:
                     self.forgotten_at = max(self.forgotten_at, own.withdrawn_at)
                     held = roster.listings.get(self._me)
                     known_at = max(self._kept_from, held.withdrawn_at if held else 0)
@@ -107,28 +105,33 @@ class StoredRoster:
             self._is_outdated = True
             await self.forfeit()
 
-    async def relist(
-        self,
-        *,
-        added: Mask = 0,
-        removed: Mask = 0,
-        withdrawn_at: int = 0,
-        has_switched: bool = False,
-    ) -> None:
+    async def relist(self, *, added: Mask = 0, removed: Mask = 0, withdrawn_at: int = 0) -> None:
         """Write the next version of this node's listing."""
         async with self._lock:
             assert not removed & self.gate.admitted
             held = self.roster.listings.get(self._me)
             version = max(held.version + 1 if held else 1, self._wall_ms())
             partitions = encode_mask((self.listed | added) & ~removed)
-            listing = RosterListing(self._me, version, partitions, withdrawn_at, has_switched)
-            await self._save(self.roster.news([listing]))
+            listing = RosterListing(self._me, version, partitions, withdrawn_at)
+            await self._save(self._placeholders() | self.roster.news([listing]))
 
     async def clear(self, removed: Iterable[bytes]) -> None:
         """Give removed nodes an empty listing, for good."""
         async with self._lock:
-            empty = (RosterListing(node, _FINAL, b"", 0, has_switched=True) for node in removed)
-            await self._save(self.roster.news(empty))
+            empty = (RosterListing(node, _FINAL, b"", 0) for node in removed)
+            await self._save(self._placeholders() | self.roster.news(empty))
+
+    async def add_placeholders(self) -> None:
+        """Add a placeholder for each known old member that has no listing."""
+        async with self._lock:
+            if placeholders := self._placeholders():
+                await self._save(placeholders)
+
+    def _placeholders(self) -> dict[bytes, RosterListing]:
+        # The cluster state spreads separately, so a listing could overtake the news of a join.
+        everything = encode_mask(self.roster.everything)
+        unlisted = (node for node in self._old_members() if node not in self.roster.listings)
+        return {node: RosterListing(node, PLACEHOLDER, everything, 0) for node in unlisted}
 
     async def admit(self, partitions: Mask, forfeits: int) -> None:
         """Open the gate, unless `forfeits` has changed since the sponsors were asked."""

@@ -14,6 +14,7 @@ from dynamo_py.cluster.view import DRAINED, ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
 from dynamo_py.replica.roster.masks import decode_mask
+from dynamo_py.replica.roster.roster import PLACEHOLDER
 from dynamo_py.ring import NEIGHBOURS_MIN
 from dynamo_py.server.admin.all_members import stats_of_all
 from dynamo_py.wire.client.cluster import NodeStatus, Status
@@ -136,10 +137,13 @@ def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) 
 
 def _blocking_all_purges(view: ClusterView) -> list[str]:
     """Return the dead members of large regions that have not been confined to neighbourhoods."""
+    old_members = frozenset(view.members.old_members)
 
     def is_everywhere(seen: NodeView) -> bool:
         if (listing := view.roster.listings.get(seen.node)) is None:
-            return not view.roster.is_complete
+            return seen.node in old_members
+        if listing.version == PLACEHOLDER:
+            return True
         lists_all = decode_mask(listing.partitions).bit_count() == view.ring.partitions
         return lists_all and len(view.nodes_in(seen.region)) > NEIGHBOURS_MIN
 

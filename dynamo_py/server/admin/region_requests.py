@@ -123,7 +123,7 @@ class RegionRequests:
         joins = _founders(view, waiting_nodes(view, reports.values()), asked.name, replicas)
         await self._check_reachable(joins)
         entry = view.regions.new_entry(asked.name, replicas)
-        members = [member_entry(join, entry.id) for join in joins]
+        members = [member_entry(view.members, join, entry.id) for join in joins]
         start, among = (joins[0].node,) * state.partitions, claimants(MemberMap(members))
         owners = await self._offload(partial(ring.claim, start, among, replicas))
         if state.members is not view.members or state.placement.unspread_partitions:

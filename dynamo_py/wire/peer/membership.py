@@ -41,7 +41,7 @@ class TableEntry(NamedTuple):
     """The id of the owner, or 16 zero bytes if the token has no owner."""
 
 
-@part(fields_before=(9, 10, 10))
+@part(fields_before=(9, 10, 10, 11))
 class MemberEntry(NamedTuple):
     """The committed state of one cluster member.
 
@@ -84,6 +84,10 @@ class MemberEntry(NamedTuple):
     entries."""
     region: str = ""
     """The id of the node's region. If it is empty, it is omitted like ``machine``."""
+    joined_with_roster: bool = False
+    """Whether the cluster had neighbourhoods when the node joined, so that the node has no records
+    until it has a listing. It implies ``has_neighbourhoods``. False wins a merge, whichever entry
+    wins, and is omitted like ``machine``."""
 
 
 class AccessEntry(NamedTuple):

@@ -19,13 +19,12 @@ class RosterListing(NamedTuple):
     node: NodeId
     """The id of the member."""
     version: Counter
-    """The listing with the higher version wins a merge."""
+    """The listing with the higher version wins a merge. Version 0 is a placeholder with all
+    partitions, which any node may add for a member that joined without a roster."""
     partitions: bytes
     """The partitions of which the member may have records."""
     withdrawn_at: Counter
     """The progress of the member's store at its last withdrawal. A merge keeps the maximum."""
-    has_switched: bool = False
-    """Whether the roster has a listing of each node that this member knew before the switch."""
 
 
 class RosterDelta(NamedTuple):

@@ -25,6 +25,7 @@ entries = st.sampled_from(
         )
     ]
 )
+entries |= entries.map(lambda entry: entry._replace(joined_with_roster=True))
 maps = st.lists(entries, max_size=6).map(MemberMap().merged)
 
 
@@ -46,7 +47,8 @@ def test_merging_known_entries_returns_the_same_map(members):
 
 @given(maps, maps)
 def test_equal_maps_have_equal_digests_and_others_have_others(one, other):
-    assert (one.entries == other.entries) == (one.digest == other.digest)
+    is_equal = (one.entries, one.has_neighbourhoods) == (other.entries, other.has_neighbourhoods)
+    assert is_equal == (one.digest == other.digest)
 
 
 @given(maps, st.lists(entries))
@@ -84,6 +86,19 @@ def test_a_node_that_names_no_machine_shares_its_own_with_those_that_name_it():
     members = MemberMap([*alone, MemberEntry(C, 1, MEMBER, "n1-2", 1, "", machine="n1")])
     placed = members.ring((A, C, B, C), replicas=2)
     assert placed.machine_of(A) == placed.machine_of(C) != placed.machine_of(B)
+
+
+def test_a_node_that_has_joined_both_with_and_without_the_flag_is_an_old_member():
+    old = MemberEntry(A, 1, MEMBER, "n1", 1, "")
+    members = MemberMap().merged([old._replace(version=2, joined_with_roster=True)])
+    assert (members.has_neighbourhoods, members.old_members) == (True, [])
+    assert members.merged([old]).entries == [old._replace(version=2)]
+
+
+def test_members_of_a_region_have_the_digest_of_release_0_4():
+    entry = MemberEntry(A, 1, MEMBER, "n1", 1, "", region="r")
+    encoded = msgspec.msgpack.encode([[*entry][:11]])
+    assert MemberMap([entry]).digest == mmh3.hash64(encoded, signed=False)[0]
 
 
 def test_members_without_machines_have_the_digest_of_release_0_1():

@@ -29,8 +29,8 @@ class OneRow:
         on_commit(None)
 
 
-def opened(me, store):
-    stored = StoredRoster(store, PartitionGate(), me, 8, lambda: 0)
+def opened(me, store, old_members=()):
+    stored = StoredRoster(store, PartitionGate(), me, 8, lambda: 0, lambda: old_members)
     stored.gate.activate(8, stored.admitted_at_start, 100)
     return stored
 
@@ -80,6 +80,20 @@ async def test_a_node_that_has_forgotten_its_withdrawal_loses_its_admissions(fou
     await old.admit(0b10, 0)
     for each in (old, opened(A, snapshot)):
         assert (each.gate.admitted, each.forgotten_at, each.outdated.is_set()) == (0, 9, is_late)
+
+
+async def test_a_listing_travels_with_a_placeholder_for_each_old_member_that_its_writer_knows():
+    seed, old, other = opened(A, OneRow(), [A, B]), opened(B, OneRow()), opened(C, OneRow())
+    await old.admit(0xFF, old.forfeits)
+    await seed.relist(removed=0xFF)
+    for node in (old, other):
+        await node.merge(seed.roster.delta([]))
+    assert other.roster.snapshot().nodes_listing(0) == {B}
+    assert (old.has_listing, old.gate.admitted) == (False, 0xFF)
+    old.gate.close(1)
+    await old.relist(removed=1)
+    await other.merge(old.roster.delta([]))
+    assert not other.roster.snapshot().nodes_listing(0)
 
 
 async def test_an_echo_expires_when_its_sender_relists_or_this_node_enters():
