@@ -4,14 +4,14 @@ Node 0 is the primary and the collector. The other nodes enter and withdraw at a
 covers every ring that they could believe in. A listing is a version, and even versions list the
 partition. The delete covers the value wherever it was written, as a client's context would.
 
-The outsider's first version also stands for no listing in a complete roster. A second model checks
-that such a node has never been a member without the flag.
+The outsider's first version also stands for a member that has no listing and is not known to be
+old. A second model checks that such a node has never run without the flag, unless its join is
+forgotten.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import product
 from typing import NamedTuple
 
 import pytest
@@ -254,46 +254,101 @@ def test_each_rule_is_needed(bug, changes, sends):
     assert Model(bug).resurrects(World(changes, sends, may_remove="remov" in bug))
 
 
-class Member(NamedTuple):
+class View(NamedTuple):
     known: frozenset
-    is_old: bool
-    """Whether it has been a member without the flag, and was thus admitted everywhere."""
+    old: frozenset
+    """The known members whose entries say that they have joined without the flag."""
     has_flag: bool = False
+    roster: frozenset = NOBODY
     listed: frozenset = NOBODY
-    switched: frozenset = NOBODY
+    """The members in the roster that have replaced their placeholder, and may have withdrawn."""
 
-    @property
-    def has_complete_roster(self) -> bool:
-        return bool(self.listed) and self.listed == self.switched
-
-
-def switch_steps(members: tuple, *, waits: bool) -> Iterator[tuple]:
-    for (node, own), other in product(enumerate(members), members):
-        changed = [own._replace(has_flag=True), own._replace(known=own.known | other.known)]
-        if own.has_flag:
-            listed = own._replace(listed=own.listed | {node})
-            changed.append(listed)
-            if own.has_complete_roster or own.known <= listed.listed or not waits:
-                changed.append(listed._replace(switched=own.switched | {node}))
-            if other.listed <= own.known:
-                merged = own._replace(listed=own.listed | other.listed)
-                changed.append(merged._replace(switched=own.switched | other.switched))
-        yield from (replaced(members, node, each) for each in changed)
-        if len(members) < len(NODES):
-            seed = own._replace(known=own.known | {len(members)})
-            joiner = Member(seed.known, not seed.has_flag, seed.has_flag)
-            yield (*replaced(members, node, seed), joiner)
+    def without_roster(self) -> View:
+        return View(self.known, self.old, self.has_flag)
 
 
-@pytest.mark.parametrize("waits", [True, False])
-def test_a_complete_roster_lists_all_old_members_if_each_waits_for_those_it_knows(waits):
-    first = (Member(frozenset({0}), is_old=True),)
-    seen, stack, is_safe = {first}, [first], True
-    while stack and is_safe:
-        members = stack.pop()
-        old = {node for node, each in enumerate(members) if each.is_old}
-        is_safe = all(old <= each.listed for each in members if each.has_complete_roster)
-        found = set(switch_steps(members, waits=waits)) - seen
+class Cluster(NamedTuple):
+    views: tuple = (View(frozenset({0}), frozenset({0})),)
+    flagless: frozenset = frozenset({0})
+    """The nodes that have run without the flag, and were thus admitted everywhere."""
+    has_lost_disk: bool = False
+    """Whether node 0 has lost its disk. All other nodes join through it, at least indirectly."""
+
+    def with_view(self, node: int, view: View) -> Cluster:
+        return self._replace(views=replaced(self.views, node, view))
+
+
+def joins(cluster: Cluster, node: int, bug: str) -> Iterator[Cluster]:
+    """Let the next node join. If it misses the reply, it may join again through another member."""
+    own, joiner = cluster.views[node], len(cluster.views)
+    old = NOBODY if own.has_flag else {joiner}
+    if joiner in own.known:
+        views = (*cluster.views, own.without_roster())
+        yield cluster._replace(views=views, flagless=cluster.flagless | old)
+    elif joiner in NODES:
+        old = own.old if bug == "every joiner counts as new" else own.old | old
+        yield cluster.with_view(node, own._replace(known=own.known | {joiner}, old=old))
+
+
+def news(own: View, other: View, node: int, bug: str) -> Iterator[View]:
+    """Learn the flag or another node's entries, write a listing, or merge another roster."""
+    yield own._replace(has_flag=True)
+    known, old = own.known | other.known, own.old | other.old
+    if bug == "a second join hides the first":
+        old -= (own.known - own.old) | (other.known - other.old)
+    yield own._replace(known=known, old=old, has_flag=own.has_flag or known != old)
+    if own.has_flag:
+        placeholders = NOBODY if bug == "no placeholders" else own.old
+        yield own._replace(roster=own.roster | placeholders | {node}, listed=own.listed | {node})
+        if other.roster <= own.known:
+            yield own._replace(roster=own.roster | other.roster, listed=own.listed | other.listed)
+
+
+def switch_steps(cluster: Cluster, bug: str) -> Iterator[Cluster]:
+    for node, own in enumerate(cluster.views):
+        yield from joins(cluster, node, bug)
+        for other in cluster.views:
+            yield from (cluster.with_view(node, view) for view in news(own, other, node, bug))
+    for seed in () if cluster.has_lost_disk else cluster.views[1:]:
+        yield cluster.with_view(0, seed.without_roster())._replace(has_lost_disk=True)
+
+
+def misses_old_member(cluster: Cluster, collector: View, bug: str) -> bool:
+    """Return whether a purge can succeed without a member that the first model does not cover."""
+    covered = collector.roster | (NOBODY if bug == "only the roster counts" else collector.old)
+    agreeing = {node for node, view in enumerate(cluster.views) if view == collector}
+    missed = cluster.flagless - covered
+    if cluster.has_lost_disk:
+        missed &= collector.old  # The other joins may be forgotten.
+    return bool(missed and collector.roster) and covered - collector.listed <= agreeing
+
+
+def switch_is_safe(bug: str = "") -> bool:
+    seen, stack = {Cluster()}, [Cluster()]
+    while stack:
+        cluster = stack.pop()
+        if any(misses_old_member(cluster, view, bug) for view in cluster.views):
+            return False
+        found = set(switch_steps(cluster, bug)) - seen
         seen |= found
         stack += found
-    assert is_safe == waits
+    return True
+
+
+@pytest.mark.slow
+def test_a_purge_misses_an_old_member_only_if_its_join_is_forgotten():
+    assert switch_is_safe()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "bug",
+    [
+        "only the roster counts",
+        "every joiner counts as new",
+        "no placeholders",
+        "a second join hides the first",
+    ],
+)
+def test_each_rule_of_the_switch_is_needed(bug):
+    assert not switch_is_safe(bug)
