@@ -162,6 +162,8 @@ async def test_a_removal_needs_an_answer_from_each_member_but_a_leave_does_not(s
     assert collector.view.holders(at.partition) == collector.view.nodes.keys()
     sim.restart(stranger)
     await until(lambda: len(collector.view.holders(at.partition)) == 12)
+    stored = collector.background.neighbourhoods.stored
+    assert stored.is_cleared(at.ids[leaver]), "the removed node may have sponsored it again"
 
 
 @simulated()

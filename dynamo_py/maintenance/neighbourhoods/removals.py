@@ -29,8 +29,8 @@ PAUSE_S = 1.0
 def settled_among(informed: Mapping[bytes, set[bytes]], nodes: set[bytes]) -> list[bytes]:
     """Return the removed nodes whose listings may be cleared together.
 
-    ``nodes`` are the members and the unsettled removed nodes. Each of them must have confirmed the
-    removal or be cleared too, because it may have been sponsored, and may sponsor others in turn.
+    ``nodes`` are the members and the removed nodes that have not been cleared. Each must have
+    confirmed the removal or be cleared too, because it may have been sponsored, and sponsor others.
     """
     settled = set(informed)
     while waiting := {node for node in settled if nodes - informed[node] - settled}:
@@ -59,16 +59,23 @@ class RemovalSettlement:
         while True:
             await trio.sleep(PAUSE_S)
             view = self._membership.view
-            removed = view.unsettled_removals() if min(view.up | {view.me}) == view.me else []
+            is_due = min(view.up | {view.me}) == view.me and view.unsettled_removals()
+            removed = self._uncleared() if is_due else []
             self._informed = {node: self._informed.get(node, {view.me}) for node in removed}
             if not removed:
                 await self._work.wait()
                 continue
             uninformed = {node for each in self._informed.values() for node in view.up - each}
             await for_each(sorted(uninformed), self._ask, at_once=ASKED_MAX)
-            view = self._membership.view
-            if settled := settled_among(self._informed, {*view.nodes, *view.unsettled_removals()}):
+            nodes = {*self._membership.view.nodes, *self._uncleared()}
+            if settled := settled_among(self._informed, nodes):
                 await self._stored.clear(settled)
+
+    def _uncleared(self) -> list[bytes]:
+        # A removed node with an empty listing can enter again through another removed node.
+        view = self._membership.view
+        removed = (entry.node for entry in view.members.entries if entry.node not in view.nodes)
+        return [node for node in removed if not self._stored.is_cleared(node)]
 
     async def _ask(self, member: bytes) -> None:
         with suppress(DynamoError):

@@ -121,6 +121,11 @@ class StoredRoster:
             empty = (RosterListing(node, _FINAL, b"", 0) for node in removed)
             await self._save(self._placeholders() | self.roster.news(empty))
 
+    def is_cleared(self, node: bytes) -> bool:
+        """Return whether any node has called `clear` for ``node``, as far as this roster knows."""
+        listing = self.roster.listings.get(node)
+        return listing is not None and listing.version >= _FINAL
+
     async def add_placeholders(self) -> None:
         """Add a placeholder for each known old member that has no listing."""
         async with self._lock:
