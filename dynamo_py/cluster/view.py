@@ -79,7 +79,8 @@ class Placement:
         self.ring = placed
         self.partitions = placed.partitions
         self._lists = PreferenceLists(placed)
-        self._digests: dict[int, int] = {}
+        self.known_digests: dict[int, int] = {}
+        """The results of `digest` so far, by partition. Do not change them."""
         self._bitmaps: dict[bytes, int] = {}
         self._partitions: dict[bytes, frozenset[int]] = {}
 
@@ -89,10 +90,10 @@ class Placement:
         later._lists = self._lists.after(placed)
         is_changed = map(is_not, self.table.entries, table.entries)
         changed = list(compress(range(self.partitions), is_changed))
-        later._digests = self._digests.copy()
+        later.known_digests = self.known_digests.copy()
         # A digest also covers the versions of entries whose owner has stayed the same.
         for partition in (*self._lists.may_differ(later._lists), *self._lists.reaching(changed)):
-            later._digests.pop(partition, None)
+            later.known_digests.pop(partition, None)
         return later
 
     def changes_to(self, after: Placement) -> tuple[Change, ...]:
@@ -140,11 +141,11 @@ class Placement:
         The digest is never 0. It includes the primaries themselves, because they also depend on the
         zones and the number of replicas, which are not in the table.
         """
-        found = self._digests.get(partition)
+        found = self.known_digests.get(partition)
         if found is None:
             primaries = self.preference_list(partition).primaries
             found = digest_of(self.deciding_entries(partition), b"".join(primaries)) or 1
-            self._digests[partition] = found
+            self.known_digests[partition] = found
         return found
 
     @cached_property

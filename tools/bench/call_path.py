@@ -47,12 +47,12 @@ TAIL_S = 0.02
 TOGETHER = 32
 """Number of concurrent requests in the rows that measure batches."""
 BUDGET = {
-    "put": 744,
+    "put": 740,
     "get": 262,
-    "overwrite": 751,
-    "put with a ttl": 756,
-    "concurrent puts": 4300,
-    "concurrent gets": 2825,
+    "overwrite": 747,
+    "put with a ttl": 752,
+    "concurrent puts": 4172,
+    "concurrent gets": 2763,
 }
 """The most calls that each operation may take. The last two are for `TOGETHER` requests."""
 PHASES = {

@@ -428,9 +428,12 @@ class ReplicaRequests:
         """Return `OtherPlacement` for the first request with a different placement digest, if
         any."""
         placement = self._view().placement
+        known = placement.known_digests
         for request in requests:
-            if not _matches(placement, request.partition, request.placement_digest):
-                return OtherPlacement(placement.deciding_entries(request.partition))
+            partition, digest = request.partition, request.placement_digest
+            # Every get and put passes here, so the usual case avoids the call of `_matches`.
+            if known.get(partition) != digest and not _matches(placement, partition, digest):
+                return OtherPlacement(placement.deciding_entries(partition))
         return None
 
     def _is_current(self, partition: int, digest: int) -> bool:
