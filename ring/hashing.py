@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-import mmh3
+from mmh3 import mmh3_x64_128_utupledigest as hash_pair
 
 POSITION_BITS: Final = 64
 
@@ -39,7 +39,7 @@ def position_of(routing_key: bytes) -> int:
     """
     if routing_key.startswith(SORTED):
         routing_key = group_of(routing_key)
-    return mmh3.hash64(routing_key, signed=False)[0]
+    return hash_pair(routing_key)[0]
 
 
 def is_sorted(routing_key: bytes) -> bool:
@@ -88,7 +88,7 @@ def partitions_of(routing_keys: Iterable[bytes], partitions: int) -> list[int]:
     [226]
     """
     hashed = [group_of(key) if key.startswith(SORTED) else key for key in routing_keys]
-    return [mmh3.hash64(key, signed=False)[0] * partitions >> POSITION_BITS for key in hashed]
+    return [hash_pair(key)[0] * partitions >> POSITION_BITS for key in hashed]
 
 
 def check_partitions(partitions: int) -> None:

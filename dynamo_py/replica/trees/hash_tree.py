@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 import mmh3
+from mmh3 import mmh3_x64_128_utupledigest as hash_pair
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 
@@ -39,7 +40,7 @@ _NO_CHILDREN = bytes(_CHILDREN_BYTES)
 
 def leaf_of(key: bytes) -> int:
     """Return the leaf index of a routing key, from the half of its hash that the ring ignores."""
-    return mmh3.hash64(key, signed=False)[1] & (LEAVES - 1)
+    return hash_pair(key)[1] & (LEAVES - 1)
 
 
 def digest_of(key: bytes, record: bytes) -> int:
@@ -47,7 +48,7 @@ def digest_of(key: bytes, record: bytes) -> int:
     if len(record) >= LARGE_VALUE_BYTES:
         return DigestInSteps(key, record).digest()
     # The length prefix ensures that no other key and record produce the same bytes.
-    return mmh3.hash64(len(key).to_bytes(4) + key + record)[0] & 0xFFFF_FFFF_FFFF_FFFF
+    return hash_pair(len(key).to_bytes(4) + key + record)[0]
 
 
 class DigestInSteps:

@@ -13,7 +13,6 @@ from operator import xor
 from typing import Final, TypeAlias
 
 import msgspec
-from mmh3 import hash64
 from mmh3 import mmh3_x64_128_utupledigest as hash_pair
 
 from dynamo_py.replica.trees.hash_tree import (
@@ -101,7 +100,7 @@ class ReplicaTree:
     def change(self, kind: int, key: bytes, digest: int, grown_bytes: int) -> None:
         """Apply an edit of the kind `ADDED`, `REPLACED` or `REMOVED`."""
         # Every replica runs this for every put, so it inlines `leaf_of` and `ends_range`.
-        hashes, ranges, leaf = self.hashes, self.ranges, hash64(key)[1] % LEAVES
+        hashes, ranges, leaf = self.hashes, self.ranges, hash_pair(key)[1] % LEAVES
         hashes.leaves[leaf] ^= digest
         hashes.known_root = None
         self.total ^= digest
