@@ -73,9 +73,12 @@ class BucketMeter:
         growth, partitions, in_sync = self._growth, self._partitions, self.in_sync()
         for change in changes:
             key, before, after = change.key, change.before, change.after
-            added = len(key) + len(after) if after else 0
-            if before:
-                added -= len(key) + len(before)
+            if before and after:
+                added = len(after) - len(before)
+            elif after:
+                added = len(key) + len(after)
+            else:
+                added = -len(key) - len(before) if before else 0
             if not added:
                 continue
             bucket = key.partition(SEPARATOR)[0]
