@@ -7,10 +7,12 @@ over time. The default commit is the baseline that baseline.txt names.
 
 from __future__ import annotations
 
+import compileall
 import subprocess
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import mean, median
 from tempfile import TemporaryDirectory
@@ -32,6 +34,8 @@ from dynamo_py.storage.row_cache import CACHE_BYTES_MAX
 
 BASELINE = Path("tools/bench/baseline.txt")
 """The file that contains the hash of the default commit."""
+PACKAGES = ("dynamo_py", "gossip", "ring", "tools/dyn_cli")
+"""The folders from which a node imports."""
 OPERATIONS = ("get", "put")
 WARM_UP_S = 0.3
 FILL_IN_FLIGHT = 512
@@ -102,6 +106,8 @@ class CommitComparison(NamedTuple):
     turns: int
     seconds: float
     first_port: int | None
+    starts: int = 1
+    """Number of times that both clusters are started anew. Each pair takes all turns."""
 
 
 class SideResult(NamedTuple):
@@ -241,24 +247,34 @@ async def compare(plan: CommitComparison, source: Path, generator: Path) -> None
     """Measure the working tree and ``source``, and print a row for each load."""
     for setup in dict.fromkeys(scenario.setup for scenario in plan.scenarios):
         start = partial(running, generator=generator, setup=setup, first_port=plan.first_port)
-        async with start(ROOT) as tree, start(source) as commit:
-            for scenario in plan.scenarios:
-                for operation in plan.operations if scenario.setup == setup else ():
-                    turns = await _take_turns(tree, commit, scenario, operation, plan)
-                    click.echo(row(f"{operation}s, {scenario.label}", turns))
+        scenarios = [scenario for scenario in plan.scenarios if scenario.setup == setup]
+        rows: dict[tuple[ComparedLoad, str], list[Turn]] = {
+            load: [] for load in product(scenarios, plan.operations)
+        }
+        for number in range(1, plan.starts + 1):
+            # The sides alternate in being the older cluster, and in having the first turn.
+            is_tree_first = number % 2 == 1
+            sources = (ROOT, source) if is_tree_first else (source, ROOT)
+            async with start(sources[0]) as first, start(sources[1]) as second:
+                for (scenario, operation), turns in rows.items():
+                    for pair in await _take_turns(first, second, scenario, operation, plan):
+                        turns.append(Turn(*(pair if is_tree_first else reversed(pair))))
+                    if number == plan.starts:
+                        click.echo(row(f"{operation}s, {scenario.label}", turns))
 
 
 async def _take_turns(
-    tree: Side, commit: Side, scenario: ComparedLoad, operation: str, plan: CommitComparison
-) -> list[Turn]:
+    first: Side, second: Side, scenario: ComparedLoad, operation: str, plan: CommitComparison
+) -> list[tuple[SideResult, SideResult]]:
+    """Return the results of ``first`` and of ``second`` in each turn."""
     turns = []
     for number in range(1, plan.turns + 1):
         # Alternate the order, so that a drift in the machine's speed favours neither side.
         samples = {
             side: await side.measure(scenario, operation, plan.seconds, seed=number)
-            for side in ((tree, commit) if number % 2 else (commit, tree))
+            for side in ((first, second) if number % 2 else (second, first))
         }
-        turns.append(Turn(samples[tree], samples[commit]))
+        turns.append((samples[first], samples[second]))
     return turns
 
 
@@ -327,6 +343,15 @@ def checked_out(root: Path, commit: str, directory: Path) -> Path:
     return source
 
 
+def compile_tree(source: Path) -> None:
+    """Write the bytecode of a source tree, even if ``PYTHONDONTWRITEBYTECODE`` is set.
+
+    Otherwise only one side's nodes might run the compiler, which changes their memory.
+    """
+    for package in PACKAGES:
+        compileall.compile_dir(source / package, quiet=2)
+
+
 def prepared(
     scenarios: Sequence[ComparedLoad], directory: Path
 ) -> tuple[Path, Sequence[ComparedLoad]]:
@@ -358,6 +383,13 @@ def prepared(
     "--turns", type=click.IntRange(1), default=7, show_default=True, help="Turns per row."
 )
 @click.option(
+    "--starts",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    help="Repeat all turns with this many new pairs of clusters.",
+)
+@click.option(
     "--seconds",
     type=click.FloatRange(0.1, 25),
     default=1.0,
@@ -376,6 +408,7 @@ def main(
     rows: tuple[str, ...],
     operation: str | None,
     turns: int,
+    starts: int,
     seconds: float,
     port: int | None,
     directory: Path,
@@ -387,9 +420,12 @@ def main(
         wanted = [SCENARIOS[name] for name in SCENARIOS if name in rows or not rows]
         generator, scenarios = prepared(wanted, directory)
         plan = CommitComparison(
-            scenarios, (operation,) if operation else OPERATIONS, turns, seconds, port
+            scenarios, (operation,) if operation else OPERATIONS, turns, seconds, port, starts
         )
-        click.echo(f"working tree / {commit}: medians of {counted(turns, 'turn')}\n{HEADING}")
+        for tree in (ROOT, source):
+            compile_tree(tree)
+        all_turns = counted(turns * starts, "turn")
+        click.echo(f"working tree / {commit}: medians of {all_turns}\n{HEADING}")
         trio.run(until_signal, partial(compare, plan, source, generator))
     except Failed as error:
         raise click.ClickException(error.message) from error

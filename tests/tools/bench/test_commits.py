@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from bench.commits import (
     Turn,
     baseline,
     checked_out,
+    compile_tree,
     prepared,
     row,
 )
@@ -96,6 +98,39 @@ def test_ratios_are_taken_within_each_turn():
     ]
     expected = "gets 3.00 (2.00 to 4.00) 0.50 (0.50 to 0.50) 400 / 100 50 / 100 80 / 60"
     assert row("gets", turns).split() == expected.split()
+
+
+def test_a_tree_is_compiled_even_if_python_writes_no_bytecode(tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.dont_write_bytecode", True)
+    (tmp_path / "ring").mkdir()
+    (tmp_path / "ring/a.py").touch()
+    compile_tree(tmp_path)
+    assert list(tmp_path.glob("ring/__pycache__/a.*.pyc"))
+
+
+async def test_over_two_starts_neither_side_is_first_more_often(tmp_path, monkeypatch, capsys):
+    started, measured = [], []
+
+    class Side:
+        def __init__(self, name):
+            self.name = name
+
+        async def measure(self, scenario, operation, seconds, seed):
+            measured.append(self.name)
+            return SideResult(200 if self.name == "T" else 100, 50, 80e6)
+
+    @asynccontextmanager
+    async def running(source, generator, setup, first_port):
+        started.append("T" if source == ROOT else "C")
+        yield Side(started[-1])
+
+    monkeypatch.setattr(commits, "running", running)
+    plan = CommitComparison([SCENARIOS["alone"]], ["get"], 3, 1, None, starts=2)
+    await commits.compare(plan, tmp_path, tmp_path / "generator")
+    assert "".join(started) == "TCCT"
+    assert "".join(measured) == "TCCTTC" + "CTTCCT"
+    [line] = capsys.readouterr().out.splitlines()
+    assert "2.00 (2.00 to 2.00)" in line
 
 
 @pytest.mark.long
