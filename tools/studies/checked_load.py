@@ -11,10 +11,12 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 
 import trio
 
 from dynamo_py.client.bucket import Store
+from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import background, in_parallel
 from dynamo_py.testing.checkers import WITHIN_BOUNDS
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload, writes_shown
@@ -36,6 +38,29 @@ class Size:
     shared_keys: int = 128
     think_s: float = 0.5
     """A client's mean pause between two steps."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A request that raised an error."""
+
+    operation: str
+    key: str
+    error: str
+    began: datetime
+    """The time of day, for finding the request in the nodes' logs."""
+    took_s: float
+    phase: str
+    """The phase in which the request began."""
+    phase_s: float
+    """The time from the start of that phase to the start of the request."""
+
+    def __str__(self) -> str:
+        return (
+            f"{self.began.time().isoformat('milliseconds')} UTC, {self.phase_s:.1f} s into "
+            f"'{self.phase}': {self.operation} of {self.key} failed after {self.took_s:.2f} s: "
+            f"{self.error}"
+        )
 
 
 @asynccontextmanager
@@ -73,6 +98,9 @@ class CheckedLoad(HistoryWorkload):
     def __init__(self, size: Size, name: str = "checked") -> None:
         """``name`` is also used as the name of the bucket."""
         self.size = size
+        self.failures: list[Failure] = []
+        """The requests that raised an error, in the order in which they ended."""
+        self._phases: list[tuple[float, str]] = []
         self._shared = [f"shared-{number}" for number in range(size.shared_keys)]
         self._own = {
             f"client-{client}": [f"own-{client}-{number}" for number in range(size.own_keys)]
@@ -89,8 +117,20 @@ class CheckedLoad(HistoryWorkload):
             Client(f"client-{number}", store, random.Random(number), trio.current_time)
             for number in range(self.size.clients)
         ]
+        self.begin_phase("start of the load")
         async with stepping(clients, self.step, think_s=self.size.think_s):
             yield
+
+    def begin_phase(self, name: str) -> None:
+        """Attribute the requests that begin from now on to the phase ``name``."""
+        self._phases.append((trio.current_time(), name))
+
+    def _on_failure(self, operation: str, key: str, began_s: float, error: DynamoError) -> None:
+        took_s = trio.current_time() - began_s
+        since_s, phase = next(each for each in reversed(self._phases) if each[0] <= began_s)
+        began = datetime.now(UTC) - timedelta(seconds=took_s)
+        text = f"{type(error).__name__} ({error.outcome}): {error.message}"
+        self.failures.append(Failure(operation, key, text, began, took_s, phase, began_s - since_s))
 
     async def step(self, client: Client) -> None:
         """Read a random key, and replace its value."""

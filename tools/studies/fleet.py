@@ -4,6 +4,8 @@
 2. The study measures their sockets, traffic, CPU time and memory at rest.
 3. Under a checked load, one node is killed and keys are deleted. Most of them must be purged.
 4. The node returns. All deleted keys must be purged, and must stay deleted.
+
+Each failed request is printed with its time, its phase of the study and its error.
 """
 
 from __future__ import annotations
@@ -118,12 +120,19 @@ async def study(count: int, calm_s: float) -> list[Objective]:
         await _print_rest(list(map(scene.server, nodes)))
         async with load.running(store):
             await trio.sleep(POLL_S)
+            load.begin_phase("kill and mass delete")
             scene.kill(count)
             await doomed.delete_many(keys, timeout=SETTLE_S)
+            load.begin_phase("purging with one node down")
             blocked = await _unpurged(list(map(scene.server, nodes[:-1])))
+            load.begin_phase("restart")
             await scene.launch(count)
+            load.begin_phase("waiting for the cluster to settle")
             await scene.wait_settled(count)
+            load.begin_phase("purging after the restart")
             left = await _unpurged(list(map(scene.server, nodes)))
+        for failure in load.failures:  # Print them first, because the final reads may raise.
+            click.echo(failure)
         violations = await load.find_violations(store)
         returned = [key for key in keys if (await doomed.get(key, r="all")).exists]
     for line in (*violations, f"{load.statistics.acknowledged:,} requests were acknowledged"):

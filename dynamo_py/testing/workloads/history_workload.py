@@ -86,8 +86,9 @@ class HistoryWorkload(Workload):
             found = await client.store.bucket(self.name, codec=self.codec).get(
                 key, timeout=client.timeout_s
             )
-        except DynamoError:
+        except DynamoError as error:
             self.statistics.count(Outcome.NOT_APPLIED)
+            self._on_failure("get", key, began_s, error)
             return None
         ended_s = client.now()
         writes = writes_shown(found)
@@ -152,6 +153,7 @@ class HistoryWorkload(Workload):
             degraded = stored.degraded
         except DynamoError as error:
             outcome, found = outcome_of(error), found_instead(error)
+            self._on_failure("delete" if value is None else "put", key, began_s, error)
         finally:
             self.statistics.count(outcome, degraded=degraded)
             times = began_s, client.now()
@@ -168,6 +170,9 @@ class HistoryWorkload(Workload):
         if value is not None:
             self.expected.put_acknowledged(key, write, degraded=degraded)
         return Seen(stored.context, frozenset([write]), stored.siblings_count)
+
+    def _on_failure(self, operation: str, key: str, began_s: float, error: DynamoError) -> None:
+        """Called when an operation has raised ``error``. A subclass may record the details."""
 
     def _draw_w(self, client: Client) -> Literal["everywhere"] | None:
         share = 0.0 if self.is_strong else client.everywhere_share

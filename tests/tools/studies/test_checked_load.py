@@ -61,6 +61,26 @@ async def test_a_store_that_keeps_every_write_has_no_violation(autojump_clock):
 async def test_a_failed_operation_is_counted_and_is_no_violation(autojump_clock):
     load, violations = await run(Store(fails=5))
     assert (violations, load.failed) == ([], 1)
+    assert [failure.operation for failure in load.failures] == ["put"]
+
+
+async def test_a_failure_is_reported_with_the_phase_in_which_it_began(autojump_clock):
+    class SilentStore(Store):
+        async def get(self, key: str, **options: object) -> Fetched:
+            await trio.sleep(5)
+            raise NodeUnavailable("away", outcome="not_applied")
+
+    load = CheckedLoad(Size(clients=1, own_keys=1, shared_keys=1, think_s=0))
+    async with load.running(SilentStore()):  # type: ignore[arg-type]
+        await trio.sleep(2)
+        load.begin_phase("restart")
+        await trio.sleep(4)
+    first, second = load.failures
+    assert (first.phase, first.phase_s) == ("start of the load", 0)
+    assert str(second).endswith(
+        " UTC, 3.0 s into 'restart': get of own-0-0 failed after 5.00 s:"
+        " NodeUnavailable (not_applied): away"
+    )
 
 
 @pytest.mark.parametrize("number", [0, 10])
