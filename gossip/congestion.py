@@ -6,17 +6,21 @@ health does not break this cycle, because each timely ack restores it.
 
 Like TCP, a node therefore derives its timeouts from measured round trips. A dead or unreachable
 member sends no acks, so it does not count as congestion. Acks that a short outage has delayed do.
+
+Distance is not congestion either. It adds the same time to every round trip, whereas the time in
+queues varies widely. Only the excess over a member's lowest round trip thus needs a large margin.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 from .config import GossipConfig
 
 FACTOR_MAX = 8.0
-ROUND_TRIPS_PER_TIMEOUT = 10
-"""Minimum ratio of the ack timeout to a slow round trip. Delays vary widely under overload."""
+EXCESS_MARGIN = 10
+"""The ack timeout covers a member's lowest round trip, plus this multiple of the excess over it."""
 OUTLIERS = 2
 """Number of slow members that are ignored, because they say nothing about the cluster."""
 HALF_LIFE_S = 20.0
@@ -25,14 +29,22 @@ PINGS_MAX = 64
 """Maximum number of unanswered pings whose times are kept."""
 
 
+class _Measured(NamedTuple):
+    """The result of a member's round trips."""
+
+    lowest_s: float
+    timeout_s: float
+    """The ack timeout that the latest round trip calls for."""
+
+
 class Congestion:
     """Measures the round trips of probes, including the probes that have timed out."""
 
     def __init__(self, config: GossipConfig) -> None:
         self._config = config
         self._sent_at: dict[tuple[bytes, int], float] = {}
-        self._round_trips_s: dict[bytes, float] = {}
-        """The latest round trip of each member that has answered recently, oldest first."""
+        self._measured: dict[bytes, _Measured] = {}
+        """The members that have answered recently, in the order of their latest acks."""
         self._senders: deque[bytes] = deque(maxlen=2 * config.partners)
         """The senders of the latest acks. Only their round trips count, because a small site has
         too few members to displace the round trips of former partners."""
@@ -46,7 +58,7 @@ class Congestion:
 
     def probe_factor(self, now: float, node: bytes) -> float:
         """Like `factor`, but allow time to connect to a member that has not answered recently."""
-        return self.factor(now) if node in self._round_trips_s else FACTOR_MAX
+        return self.factor(now) if node in self._measured else FACTOR_MAX
 
     def record_ping(self, now: float, node: bytes, sequence: int) -> None:
         """Record that a ping was sent to ``node``."""
@@ -58,20 +70,26 @@ class Congestion:
         """Record an ack from ``node``. It is ignored unless it answers a recorded ping."""
         if (sent_at := self._sent_at.pop((node, sequence), None)) is None:
             return
-        known, partners = self._round_trips_s, self._config.partners
-        self.forget(node)
-        known[node] = now - sent_at
+        known, partners = self._measured, self._config.partners
+        known[node] = _measure(now - sent_at, known.pop(node, None))
         if len(known) > 2 * partners:
             del known[next(iter(known))]
         self._senders.append(node)
-        current = [seconds for each, seconds in known.items() if each in self._senders]
+        current = [known[each].timeout_s for each in known if each in self._senders]
         # Half of the partners are enough, and former partners then drop out quickly.
         recent = sorted(current[-(partners // 2 + OUTLIERS) :], reverse=True)
         if len(recent) > OUTLIERS:
-            wanted = recent[OUTLIERS] * ROUND_TRIPS_PER_TIMEOUT / self._config.ack_timeout_s
+            wanted = recent[OUTLIERS] / self._config.ack_timeout_s
             self._peak = min(FACTOR_MAX, max(wanted, self.factor(now)))
             self._peak_at = now
 
     def forget(self, node: bytes) -> None:
-        """Discard a member's round trip, for example because its connection was lost."""
-        self._round_trips_s.pop(node, None)
+        """Discard a member's round trips, for example because its connection was lost."""
+        self._measured.pop(node, None)
+
+
+def _measure(round_trip_s: float, before: _Measured | None) -> _Measured:
+    if before is None:  # One round trip cannot tell distance from overload, so assume overload.
+        return _Measured(round_trip_s, EXCESS_MARGIN * round_trip_s)
+    lowest_s = min(before.lowest_s, round_trip_s)
+    return _Measured(lowest_s, lowest_s + EXCESS_MARGIN * (round_trip_s - lowest_s))

@@ -77,6 +77,8 @@ class Simulation:
         self.cpu_s = 0.0
         """The time that each message takes on one processor, which all nodes share."""
         self.busy_until = 0.0
+        self.distance_s = 0.0
+        """The time that distance adds to each message."""
         self.sent_to: Counter[str] = Counter()
         self.loss = loss
         self.nodes: dict[int, Node] = {}
@@ -256,7 +258,7 @@ class Simulation:
             return
         self.sent_to[action.address] += 1
         self.busy_until = max(self.busy_until, self.now) + self.cpu_s
-        arrives = self.busy_until + self._random.uniform(*DELAY_S)
+        arrives = self.busy_until + self.distance_s + self._random.uniform(*DELAY_S)
         heapq.heappush(self._queue, (arrives, next(self._counter), sender, action.address, payload))
 
     def _deliver(self, sender: Node, address: str, payload: bytes) -> None:
