@@ -6,6 +6,9 @@ cases:
 - It has as many links as it may have. Replacing a link for each request would cost much more.
 - One request has failed to connect to several nodes. Their advertised addresses may be unreachable
   from here, and waiting for each of them in turn would use up the request's timeout.
+
+If the dials were only slow, the request returns to those nodes as soon as they are connected. A
+detour may have to dial the replicas too, so further detours could use up the timeout.
 """
 
 from __future__ import annotations
@@ -42,6 +45,19 @@ class OpenLinks(Protocol):
     def is_full(self) -> bool:
         """Return whether the client has as many links as it may have."""
         ...
+
+
+def return_to_skipped(links: OpenLinks, skipped: list[str], untried: list[str]) -> list[str]:
+    """Return ``untried``, preceded by the first address of ``skipped`` that has a link by now.
+
+    ``skipped`` holds the addresses whose dials a request has stopped waiting for. The chosen
+    address is removed from it.
+    """
+    for address in skipped:
+        if links.is_connected(address):
+            skipped.remove(address)
+            return [address, *(each for each in untried if each != address)]
+    return untried
 
 
 class Detours:
