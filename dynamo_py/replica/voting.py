@@ -6,10 +6,10 @@ nodes that held the partition before (`dynamo_py.maintenance.recovery.bootstrap`
 bootstrapping, the replica stores writes and answers reads, but its replies say that it is not in
 sync.
 
-A replica is *established* if it has been in sync, or has copied an established replica. It stays
-established when it bootstraps again, for example after damage or a short rollback. It then lacks
-some writes at most, whereas a new replica may lack the whole partition. A node with a very old
-directory has to tell the two apart (`dynamo_py.maintenance.recovery.last_replicas`).
+A replica is *established* if it has been in sync, or has copied an undamaged, established replica.
+It stays established when it bootstraps again, for example after damage or a short rollback. It then
+lacks some writes at most, whereas a new replica may lack the whole partition. A node with a very
+old directory has to tell the two apart (`dynamo_py.maintenance.recovery.last_replicas`).
 
 The stored status can itself be out of date, if the data directory was rolled back. All replicas are
 therefore treated as not in sync until a rollback has been ruled out (`InSyncReplicas.suspend`).

@@ -54,12 +54,15 @@ class History:
             await self.bucket.put(key, b"v", w="all")
         await until(lambda: self._rows() == 3 * replicas)
         await trio.sleep(1)
-        self.snapshots = {k: sim.host(k).disk.snapshot() for k in sim.nodes}
-        for node in sim.nodes.values():  # A snapshot is old only if its node has written since.
-            await node.membership.state.save()
+        await self.take_snapshots()
         await self.bucket.delete(self.purged)
         await until(lambda: self._rows() == 2 * replicas)
         return [k for k, node in sim.nodes.items() if rows_of(node)]
+
+    async def take_snapshots(self):
+        self.snapshots = {k: self.sim.host(k).disk.snapshot() for k in self.sim.nodes}
+        for node in self.sim.nodes.values():  # A snapshot is old only if its node writes later.
+            await node.membership.state.save()
 
     def _rows(self):
         return sum(len(rows_of(node)) for node in self.sim.nodes.values())
@@ -94,13 +97,17 @@ async def is_in_sync(history, k):
     pass
 
 
+async def has_unnoticed_damage(history, k, key=None):
+    host, row = history.sim.host(k), routing_key("b", key or history.damaged)
+    history.sim.nodes[k].committer.save_memory(is_short=True)  # This empties the cache.
+    host.disk.corrupt_row(host.database, (Space.RECORDS, 0, row))
+
+
 async def finds_a_damaged_record(history, k):
-    host, node = history.sim.host(k), history.sim.nodes[k]
-    key = routing_key("b", history.damaged)
-    node.committer.save_memory(is_short=True)  # This empties the cache.
-    host.disk.corrupt_row(host.database, (Space.RECORDS, 0, key))
+    await has_unnoticed_damage(history, k)
+    node = history.sim.nodes[k]
     with pytest.raises(Damaged):
-        node.replica.get(0, key)
+        node.replica.get(0, routing_key("b", history.damaged))
     await until(lambda: 0 in node.in_sync_replicas.incomplete())
 
 
@@ -123,7 +130,14 @@ async def loses_its_last_commits(history, k):
 
 
 @pytest.mark.parametrize(
-    "event", [is_in_sync, finds_a_damaged_record, restarts_after_damage, loses_its_last_commits]
+    "event",
+    [
+        is_in_sync,
+        has_unnoticed_damage,
+        finds_a_damaged_record,
+        restarts_after_damage,
+        loses_its_last_commits,
+    ],
 )
 def test_a_purged_value_stays_deleted_if_the_third_primary(event):
     async def main(sim):
@@ -134,6 +148,61 @@ def test_a_purged_value_stays_deleted_if_the_third_primary(event):
         await history.check(stays_deleted=True)
 
     run(main)
+
+
+def test_a_copy_of_a_damaged_replica_does_not_hide_the_damage():
+    async def main(sim):
+        old, wiped, damaged = await (history := History(sim)).write()
+        history.roll_back([old])
+        history.wipe([wiped])
+        await finds_a_damaged_record(history, damaged)
+        await start(sim, [wiped])
+        await until(lambda: len(sim.nodes[wiped].in_sync_replicas.sources(0)) == 1)
+        await trio.sleep(1)
+        await start(sim, [old])
+        await history.check(stays_deleted=True)
+
+    run(main)
+
+
+def test_a_record_that_is_damaged_during_the_wait_is_kept_too():
+    async def main(sim):
+        old, removed, damaged = await (history := History(sim)).write()
+        history.roll_back([old])
+        sim.crash(removed)
+        await finds_a_damaged_record(history, damaged)
+        sim.restart(old)
+        await trio.sleep(8)
+        assert not is_serving(sim, old)
+        await has_unnoticed_damage(history, damaged, history.kept)
+        await history.remove(removed)
+        await history.check(stays_deleted=True)
+
+    run(main)
+
+
+def test_a_partition_that_moves_during_the_wait_is_not_kept():
+    async def main(sim):
+        bucket, view = sim.store.bucket("b"), sim.nodes[1].view
+        keys = {view.partition_of(routing_key("b", key)): key for key in map(str, range(99))}
+        await bucket.overwrite_many(dict.fromkeys(keys.values(), b"v"))
+        await trio.sleep(1)
+        history = History(sim)
+        await history.take_snapshots()
+        shared = [{row[1] for row in rows_of(sim.nodes[k])} for k in (3, 4)]
+        await bucket.delete_many(keys.values())
+        await until(lambda: not any(map(rows_of, sim.nodes.values())))
+        history.roll_back([3])
+        sim.crash(4)
+        await trio.sleep(5)
+        sim.restart(3)
+        await trio.sleep(5)
+        await history.remove(4)
+        await sim.wait_converged()
+        returned = {at for at, key in keys.items() if (await bucket.get(key, r="all")).exists}
+        assert returned == set.intersection(*shared)
+
+    run(main, nodes=4, replicas=2, seed=26)
 
 
 def test_old_primaries_keep_a_partition_of_which_the_third_may_have_lost_any_record():

@@ -309,20 +309,15 @@ class Bootstrap:
                 self._in_sync_replicas.mark_established(partition)
 
     async def _established_on(self, source: bytes, partitions: Set[int]) -> Set[int]:
-        """Return the replicas among ``partitions`` that a copy of ``source`` would establish.
-
-        This matters only while another source is down, because it may return with an old directory.
-        """
-        replicas, view = self._in_sync_replicas, self._view()
-        stalled = {
-            partition
-            for partition in partitions - replicas.established
-            if not all(map(view.is_up, replicas.sources(partition)))
-        }
-        if stalled:
+        """Return the new replicas among ``partitions`` that copying ``source`` establishes."""
+        replicas = self._in_sync_replicas
+        # A replica without another source gets in sync instead.
+        new = {p for p in partitions - replicas.established if set(replicas.sources(p)) - {source}}
+        if new:
             with suppress(DynamoError):
-                held = await replicas_on(self._anti_entropy.peers, view, source)
-                return stalled & held.established
+                held = await replicas_on(self._anti_entropy.peers, self._view(), source)
+                # A copy of a damaged replica would hide that records are missing.
+                return new & (held.established - held.damaged)
         return frozenset()
 
     async def _record_exchanged(

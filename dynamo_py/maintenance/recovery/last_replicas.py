@@ -1,17 +1,14 @@
 """Decides which records a node keeps although its directory predates a tombstone collection.
 
-Such a directory may hold deleted values, so the node discards all records that it safely can. It
-keeps the others, because old values are better than none. It asks each partition's *holders*, which
-are its sources in this region and its primaries in the regions from which it can refill:
+Such a directory may hold deleted values, so the node discards each record that another node can
+replace. It keeps the others, because old values are better than none. A partition's *holders* are
+its primaries and sources in this region, and its primaries in the regions that can refill it.
 
-    a holder's replica (`dynamo_py.replica.voting`)     makes up for
-    is in sync                                          all records
-    is established, but not in sync                     all but those that it cannot read
-    is new, too old, or lacks records it cannot name    none
-
-The node waits until it needs no record of the partition, or until all holders have answered or been
-removed. A holder that is down may have the newest replica, so there is no timeout. The decision
-rests on one round of answers, because a holder that has answered earlier may be lost by then.
+1. The node asks the holders which of their replicas are established (`dynamo_py.replica.voting`).
+2. If two holders are in sync, they replace the whole partition. Otherwise, the node reads the
+   established replicas, and needs only the keys that are damaged in all of them.
+3. If it needs any record of a partition that has a silent holder, it waits and starts again,
+   because that holder may have the newest replica. The decision thus rests on fresh answers.
 
 A holder that has yet to check its own directory counts as silent. Otherwise, holders that were
 restored together would each rely on the others. They do not wait for each other, because a node
@@ -20,7 +17,7 @@ that has found its directory too old says so immediately.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -47,9 +44,8 @@ RETRY_S = 0.5
 """Pause between two rounds."""
 ASKED_MAX = 32
 """Maximum number of holders that are asked concurrently."""
-
-_Scans = dict[tuple[bytes, int], Set[bytes] | None]
-"""The results of `unreadable_keys`, by holder and partition."""
+UNREAD_MIN = 2
+"""Number of holders in sync that need not be read, because damage rarely hits a record twice."""
 
 log = get_logger(__name__)
 
@@ -60,6 +56,8 @@ class HeldReplicas(NamedTuple):
     in_sync: frozenset[int] = frozenset()
     established: frozenset[int] = frozenset()
     """Includes ``in_sync``."""
+    damaged: frozenset[int] = frozenset()
+    """The partitions in which the node's process has found damage."""
 
 
 async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> HeldReplicas:
@@ -75,7 +73,8 @@ async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> Held
     if seen is not None and is_remote(view, node):
         # It rejects this request until it knows that its whole region was not rolled back.
         await ask(peers, view, node, GetDelivered(seen.region, 0), wait_s=ASK_S)
-    return HeldReplicas(in_sync, in_sync.union(progress.established))
+    damaged = frozenset(partition for partition, _ in progress.damaged)
+    return HeldReplicas(in_sync, in_sync.union(progress.established), damaged)
 
 
 async def unreadable_keys(
@@ -100,27 +99,30 @@ async def unreadable_keys(
 
 
 async def last_replicas(
-    peers: PeerAsking, view: Callable[[], ClusterView], replicas: InSyncReplicas
+    peers: PeerAsking,
+    view: Callable[[], ClusterView],
+    replicas: InSyncReplicas,
+    stored: Collection[int],
 ) -> Kept:
-    """Return the records to keep. Wait until enough holders have answered or been removed."""
-    # The sources are not updated, because a node that takes over a token starts without any data.
-    sources = {partition: frozenset(replicas.sources(partition)) for partition in replicas.held()}
-    scans: _Scans = {}
+    """Return the records to keep. Wait until enough holders have answered or been removed.
+
+    ``stored`` are the partitions that have records, including those that have moved away.
+    """
     reported: list[str] = []
+    insufficient: object = None
     while True:
         now = view()
-        holders = {
-            partition: (nodes & now.local_nodes.keys()).union(*remote_primaries(now, partition))
-            for partition, nodes in sources.items()
-            if replicas.is_held(partition)
-        }
-        answers = _Round(peers, now, holders, scans)
-        # A broken link between the regions must not delay a decision that this region can make.
-        for nodes in (now.local_up, now.up - now.local_up):
-            await for_each(sorted(answers.silent & nodes), answers.ask, at_once=ASKED_MAX)
-        if not answers.silent:
-            return answers.kept
-        scans, down = answers.scans, sorted(map(now.name_of, answers.silent - now.up))
+        holders = {at: _holders(now, replicas, at) for at in sorted({*replicas.held(), *stored})}
+        answers = _Round(peers, now, holders)
+        await answers.ask_holders()
+        # Reading replicas is expensive, so repeat that only if the result may be different.
+        if not answers.silent(answers.without_replica()) and answers.state() != insufficient:
+            with suppress(DynamoError):
+                await answers.read_replicas()
+                if not answers.silent(answers.needed):
+                    return answers.kept()
+                insufficient = answers.state()
+        down = sorted(map(now.name_of, answers.silent(answers.needed) - now.up))
         if down and down != reported:
             reported = down
             log.error(
@@ -131,55 +133,66 @@ async def last_replicas(
         await trio.sleep(RETRY_S)
 
 
+def _holders(view: ClusterView, replicas: InSyncReplicas, partition: int) -> set[bytes]:
+    local = {*view.preference_list(partition).primaries, *replicas.sources(partition)} - {view.me}
+    return (local & view.local_nodes.keys()).union(*remote_primaries(view, partition))
+
+
 class _Round:
-    """Asks each holder at most once, and tracks the records that no holder makes up for."""
+    """One attempt to find the records that no holder can replace."""
 
     def __init__(
-        self,
-        peers: PeerAsking,
-        view: ClusterView,
-        holders: Mapping[int, Set[bytes]],
-        earlier_scans: _Scans,
+        self, peers: PeerAsking, view: ClusterView, holders: Mapping[int, Set[bytes]]
     ) -> None:
         self._peers, self._view, self._holders = peers, view, holders
-        self._needed: dict[int, Set[bytes] | None] = dict.fromkeys(holders)
+        self._answers: dict[bytes, HeldReplicas] = {}
+        self.needed: dict[int, Set[bytes] | None] = dict.fromkeys(holders)
         """The keys to keep in each partition that has any. None stands for all keys."""
-        self._answered: set[bytes] = set()
-        self._earlier_scans = earlier_scans
-        self.scans: _Scans = {}
 
-    @property
-    def silent(self) -> Set[bytes]:
-        """The holders that have not answered, and may make up for further records."""
-        return {node for each in self._needed for node in self._holders[each]} - self._answered
+    async def ask_holders(self) -> None:
+        """Ask the holders that are up, and drop the partitions that enough have in sync."""
 
-    @property
+        async def ask_node(node: bytes) -> None:
+            with suppress(DynamoError):
+                self._answers[node] = await replicas_on(self._peers, self._view, node)
+
+        for nodes in (self._view.local_up, self._view.up - self._view.local_up):
+            await for_each(sorted(self.silent(self.needed) & nodes), ask_node, at_once=ASKED_MAX)
+            for partition in list(self.needed):
+                holders = self._established(partition)
+                if sum(partition in self._answers[node].in_sync for node in holders) >= UNREAD_MIN:
+                    del self.needed[partition]
+
+    async def read_replicas(self) -> None:
+        """Narrow `needed` down to the keys that no holder can read. Raises `DynamoError`."""
+        for partition in list(self.needed):
+            for node in self._established(partition):
+                keys = await unreadable_keys(self._peers, self._view, node, partition)
+                if keys is not None:
+                    before = self.needed.pop(partition)
+                    if not (keys := keys if before is None else before & keys):
+                        break
+                    self.needed[partition] = keys
+
+    def silent(self, partitions: Iterable[int]) -> Set[bytes]:
+        """Return the holders of ``partitions`` that have not answered."""
+        return {node for each in partitions for node in self._holders[each]} - self._answers.keys()
+
+    def without_replica(self) -> list[int]:
+        """Return the needed partitions of which no holder has reported an established replica."""
+        return [partition for partition in self.needed if not self._established(partition)]
+
+    def state(self) -> object:
+        """Return a value that changes whenever the holders or their answers change."""
+        return self._holders, self._answers
+
     def kept(self) -> Kept:
-        """The records that no holder has made up for."""
-        partitions = [partition for partition, keys in self._needed.items() if keys is None]
-        return Kept(partitions, {key for keys in self._needed.values() for key in keys or ()})
+        """Return the needed records."""
+        partitions = [partition for partition, keys in self.needed.items() if keys is None]
+        return Kept(partitions, {key for keys in self.needed.values() for key in keys or ()})
 
-    async def ask(self, node: bytes) -> None:
-        """Ask one holder. It stays silent if any request fails."""
-        with suppress(DynamoError):
-            held = await replicas_on(self._peers, self._view, node)
-            shared = [at for at in sorted(held.established) if node in self._holders.get(at, ())]
-            for partition in held.in_sync.intersection(shared):
-                self._needed.pop(partition, None)
-            for partition in filter(self._needed.__contains__, shared):
-                if (keys := await self._scan(node, partition)) is not None:
-                    self._narrow(partition, keys)
-            self._answered.add(node)
-
-    async def _scan(self, node: bytes, partition: int) -> Set[bytes] | None:
-        if (node, partition) in self._earlier_scans:
-            keys = self._earlier_scans[node, partition]
-        else:
-            keys = await unreadable_keys(self._peers, self._view, node, partition)
-        self.scans[node, partition] = keys
-        return keys
-
-    def _narrow(self, partition: int, unreadable: Set[bytes]) -> None:
-        before = self._needed.pop(partition, frozenset())
-        if keys := unreadable if before is None else before & unreadable:
-            self._needed[partition] = keys
+    def _established(self, partition: int) -> list[bytes]:
+        """Return the holders with an established replica, starting with those of this region."""
+        answered = self._answers.keys() & self._holders[partition]
+        found = (node for node in answered if partition in self._answers[node].established)
+        return sorted(found, key=lambda node: (node not in self._view.local_nodes, node))

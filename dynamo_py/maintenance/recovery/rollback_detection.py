@@ -299,12 +299,22 @@ class RollbackDetection:
         await self._ask_majority()
         # During a network split, this node's last report may have reached only a minority.
         with trio.move_on_after(STRAGGLERS_S):
-            while any(self._may_answer(seen.node) for seen in self._local_peers):
+            while self._has_stragglers():
                 await self._ask()
         if not self._was_blank and self._may_lack_watermark():
             await self._ask_regions()
         # The last replies may have shown that the ownership tables are needed too.
         await self._ask_majority()
+
+    def _has_stragglers(self) -> bool:
+        """Return whether a member that has not answered is worth waiting for."""
+        if any(self._may_answer(seen.node) for seen in self._local_peers):
+            return True
+        # Wiped or restored nodes can form a majority before gossip shows a healthy member as up.
+        others = self._view.local_nodes.keys() - {self._view.me}
+        reports = self._reports_of(others).values()
+        is_doubtful = all(each.is_starting or each.filling for each in reports)
+        return is_doubtful and not self._was_blank and not all(map(self._has_answered, others))
 
     def _may_lack_watermark(self) -> bool:
         """Return whether only another region may know that this directory is too old."""
@@ -416,7 +426,8 @@ class RollbackDetection:
         replicas, kept = self._in_sync_replicas, Kept()
         self.was_too_old = True
         if not (self._was_blank and self._progress.store.is_empty(Space.RECORDS)):
-            kept = await last_replicas(self._peers, lambda: self._view, replicas)
+            stored = self._progress.store.occupied(Space.RECORDS, range(self._view.ring.partitions))
+            kept = await last_replicas(self._peers, lambda: self._view, replicas, list(stored))
             # The other regions have nothing newer, so stopping would leave no node to serve it.
             self.remote_check.has_only_last_replicas = may_refill(self._view)
             self._fill_remotely()  # The cluster may have changed during the wait.

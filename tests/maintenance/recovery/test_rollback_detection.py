@@ -26,6 +26,7 @@ from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
+from dynamo_py.wire.peer.replicas import GetPage, Page
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
 from single_steps import merge_one
 
@@ -81,7 +82,9 @@ class Members:
         self.view.up = self.view.local_up = {self.ids[k] for k in ups}
         self.view.name_of = lambda node: f"n{self.ids.index(node)}"
         self.view.members = {}
+        self.view.preference_list = lambda partition: SimpleNamespace(primaries=())
         self.view.placement = SimpleNamespace(partitions_of=lambda node: frozenset(range(4)))
+        self.view.placement_of = lambda node: SimpleNamespace(digest=lambda partition: 1)
         self.view.region, self.view.regions = "", ONE_REGION
         self.view.others_up = [
             seen for node, seen in self.view.nodes.items() if seen.state == UP and node != me
@@ -94,6 +97,9 @@ class Members:
         self.tables_received.append(table)
 
     def ask(self, view, node, message, *, wait_s, on_reply) -> None:
+        if isinstance(message, GetPage):
+            on_reply(Page([], None, []))
+            return
         assert wait_s == ASK_S
         if isinstance(message, GetTable):
             answer = self.tables.get(node, TABLE)
@@ -253,6 +259,18 @@ async def test_a_silent_member_is_asked_once_and_waited_for_a_while(start, autoj
     assert found.members.asked.count(found.members.ids[4]) == 1
 
 
+@pytest.mark.parametrize("doubtful", [Progress(0, [0]), Progress(0, is_starting=True)])
+async def test_wiped_or_starting_members_are_no_reason_to_ignore_one_that_seems_down(
+    start, autojump_clock, doubtful
+):
+    found = start(3, ups=(1,), recorded={2: RECORDED})
+    found.members.recorded[found.members.ids[1]] = doubtful
+    await trio.sleep(STRAGGLERS_S / 2)
+    found.members.see(1, 2)
+    await found.rollback_detection.confirmed.wait()
+    assert found.begun == [True]
+
+
 @pytest.mark.parametrize("lacking", ["recorded", "watermarks"])
 async def test_a_member_counts_only_once_it_has_answered_both_questions(
     start, autojump_clock, lacking
@@ -352,7 +370,7 @@ async def test_what_another_node_is_still_filling_is_no_copy(start, autojump_clo
     """It took over the token of a removed node, and waits for this one."""
     found = start(3, watermarks={2: RECORDED})
     found.members.recorded[found.members.ids[1]] = Progress(0, [0])
-    await trio.sleep(1)
+    await found.rollback_detection.confirmed.wait()
     assert found.kept == [0]
 
 
