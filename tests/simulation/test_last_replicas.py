@@ -181,30 +181,6 @@ def test_a_record_that_is_damaged_during_the_wait_is_kept_too():
     run(main)
 
 
-def test_a_partition_that_moves_during_the_wait_is_not_kept():
-    async def main(sim):
-        bucket, view = sim.store.bucket("b"), sim.nodes[1].view
-        keys = {view.partition_of(routing_key("b", key)): key for key in map(str, range(99))}
-        await bucket.overwrite_many(dict.fromkeys(keys.values(), b"v"))
-        await trio.sleep(1)
-        history = History(sim)
-        await history.take_snapshots()
-        shared = [{row[1] for row in rows_of(sim.nodes[k])} for k in (3, 4)]
-        await bucket.delete_many(keys.values())
-        await until(lambda: not any(map(rows_of, sim.nodes.values())))
-        history.roll_back([3])
-        sim.crash(4)
-        await trio.sleep(5)
-        sim.restart(3)
-        await trio.sleep(5)
-        await history.remove(4)
-        await sim.wait_converged()
-        returned = {at for at, key in keys.items() if (await bucket.get(key, r="all")).exists}
-        assert returned == set.intersection(*shared)
-
-    run(main, nodes=4, replicas=2, seed=26)
-
-
 def test_old_primaries_keep_a_partition_of_which_the_third_may_have_lost_any_record():
     async def main(sim):
         *old, third = await (history := History(sim)).write()

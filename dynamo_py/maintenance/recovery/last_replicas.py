@@ -51,30 +51,41 @@ log = get_logger(__name__)
 
 
 class HeldReplicas(NamedTuple):
-    """The partitions of which a node has a replica that is not too old."""
+    """A node's partitions, by the state of its replicas."""
 
+    bootstrapping: frozenset[int]
     in_sync: frozenset[int] = frozenset()
     established: frozenset[int] = frozenset()
     """Includes ``in_sync``."""
     damaged: frozenset[int] = frozenset()
     """The partitions in which the node's process has found damage."""
 
+    def including_former(self, earlier: HeldReplicas) -> HeldReplicas:
+        """Add the established replicas that the node has given up since an ``earlier`` answer.
+
+        A former primary keeps its records until all primaries have them. Its successor may not have
+        copied them yet.
+        """
+        former = earlier.established - self.bootstrapping
+        return self._replace(established=self.established | former)
+
 
 async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> HeldReplicas:
     """Ask ``node`` for its replicas. Raises `DynamoError`, also if it may yet discard them."""
     progress = await ask(peers, view, node, AskProgress(view.me), wait_s=ASK_S)
+    filling = frozenset(progress.filling)
     if progress.is_starting:
         if progress.was_too_old:
-            return HeldReplicas()
+            return HeldReplicas(filling)
         raise NodeUnavailable(f"{view.name_of(node)} is still starting")
     in_sync, seen = frozenset(progress.in_sync), view.nodes.get(node)
     if seen is not None and 0 <= seen.level < LEVEL_WITH_REGIONS:  # It sends only `filling`.
-        in_sync = view.placement.partitions_of(node).difference(progress.filling)
+        in_sync = view.placement.partitions_of(node) - filling
     if seen is not None and is_remote(view, node):
         # It rejects this request until it knows that its whole region was not rolled back.
         await ask(peers, view, node, GetDelivered(seen.region, 0), wait_s=ASK_S)
     damaged = frozenset(partition for partition, _ in progress.damaged)
-    return HeldReplicas(in_sync, in_sync.union(progress.established), damaged)
+    return HeldReplicas(filling, in_sync, in_sync.union(progress.established), damaged)
 
 
 async def unreadable_keys(
@@ -109,12 +120,13 @@ async def last_replicas(
     ``stored`` are the partitions that have records, including those that have moved away.
     """
     reported: list[str] = []
+    latest: dict[bytes, HeldReplicas] = {}
     insufficient: object = None
     while True:
         now = view()
         holders = {at: _holders(now, replicas, at) for at in sorted({*replicas.held(), *stored})}
         answers = _Round(peers, now, holders)
-        await answers.ask_holders()
+        await answers.ask_holders(latest)
         # Reading replicas is expensive, so repeat that only if the result may be different.
         if not answers.silent(answers.without_replica()) and answers.state() != insufficient:
             with suppress(DynamoError):
@@ -149,12 +161,16 @@ class _Round:
         self.needed: dict[int, Set[bytes] | None] = dict.fromkeys(holders)
         """The keys to keep in each partition that has any. None stands for all keys."""
 
-    async def ask_holders(self) -> None:
-        """Ask the holders that are up, and drop the partitions that enough have in sync."""
+    async def ask_holders(self, latest: dict[bytes, HeldReplicas]) -> None:
+        """Ask the holders that are up, and drop the partitions that enough have in sync.
+
+        ``latest`` has each holder's last answer, and is updated.
+        """
 
         async def ask_node(node: bytes) -> None:
             with suppress(DynamoError):
-                self._answers[node] = await replicas_on(self._peers, self._view, node)
+                held = await replicas_on(self._peers, self._view, node)
+                self._answers[node] = latest[node] = held.including_former(latest.get(node, held))
 
         for nodes in (self._view.local_up, self._view.up - self._view.local_up):
             await for_each(sorted(self.silent(self.needed) & nodes), ask_node, at_once=ASKED_MAX)

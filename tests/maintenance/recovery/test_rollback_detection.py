@@ -366,6 +366,22 @@ async def test_a_holder_that_is_lost_during_the_wait_no_longer_counts(start, aut
     assert found.kept == [0, 1]
 
 
+@pytest.mark.parametrize(("filling", "kept"), [([], [1]), ([0], [0, 1])])
+async def test_a_holder_still_counts_after_it_has_given_the_partition_up_but_not_after_a_wipe(
+    start, autojump_clock, filling, kept
+):
+    found = start(5, watermarks={4: RECORDED}, ups=(0, 1, 3, 4))
+    members, (_, holder, down, *_) = found.members, found.members.ids
+    members.view.nodes[holder].level = LEVEL
+    members.recorded[holder] = Progress(0, in_sync=[0])
+    found.in_sync_replicas.hold(1, [down])
+    await trio.sleep(10)
+    members.recorded[holder] = Progress(0, filling)
+    del members.view.nodes[down]
+    await found.rollback_detection.confirmed.wait()
+    assert found.kept == kept
+
+
 async def test_what_another_node_is_still_filling_is_no_copy(start, autojump_clock):
     """It took over the token of a removed node, and waits for this one."""
     found = start(3, watermarks={2: RECORDED})
