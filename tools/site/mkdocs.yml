@@ -108,7 +108,7 @@ nav:
       - Moving to more partitions: docs/MORE_PARTITIONS.md
       - Regions: docs/REGIONS.md
       - The web console: docs/CONSOLE.md
-      - Sizing a node: docs/SIZING.md
+      - Sizing nodes and clusters: docs/SIZING.md
       - Choosing a storage engine: docs/ENGINES.md
       - Finding the cause of a problem: docs/DOCTOR.md
       - Troubleshooting: docs/SYMPTOMS.md
