@@ -87,6 +87,12 @@ def test_a_cluster_is_told_that_it_has_outgrown_its_partitions(nodes, partitions
     assert shown(found) == ([f"{severity} too_few_partitions: cluster"] if severity else [])
 
 
+def test_the_move_to_more_partitions_includes_the_writes_after_the_backup():
+    (finding,) = diagnose(situation(list(map(report, NAMES[:33])), partitions=256))
+    assert "`--partitions 512`" in finding.remedy
+    assert "copy the later writes from the change feed" in finding.remedy
+
+
 async def test_probes_are_polled_only_a_few_times(autojump_clock):
     asked = []
 

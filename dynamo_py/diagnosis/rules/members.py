@@ -72,9 +72,9 @@ def _too_few_partitions(found: Situation) -> Iterator[Finding]:
         warning_if(partitions < nodes * TOKENS_MIN),
         "cluster",
         f"{nodes:,} nodes share only {counted(partitions, 'partition')}, so {effect}",
-        f"before you add nodes, move to a new cluster with `--partitions {advised}`,"
-        f" by restoring a backup there; allow {ADVISED_TOKENS} partitions for each node"
-        " that it will ever have",
+        f"before you add nodes, move to a new cluster with `--partitions {advised}`:"
+        " restore a backup there, and then copy the later writes from the change feed;"
+        f" allow {ADVISED_TOKENS} partitions for each node that the cluster will ever have",
     )
 
 
