@@ -4,7 +4,8 @@ A removed node may keep running beyond a network split, where it can sponsor mem
 old records. So all members take part in the purges of the partitions that it lists, until this:
 
 1. The live member with the lowest id exchanges rosters with each member that has stored the
-   removal. The members need not be up at the same time.
+   removal, and knows the same members. The members need not be up at the same time, but all have
+   to answer the same process.
 2. It replaces the removed node's listing with an empty one, which travels with all their listings.
 """
 
@@ -80,6 +81,8 @@ class RemovalSettlement:
     async def _ask(self, member: bytes) -> None:
         with suppress(DynamoError):
             reply = await self._sharing.exchange(member, removed=list(self._informed))
-            if not reply.is_starting:
+            # The member may know of a joiner that has no sponsors other than the removed nodes.
+            knows_same_members = reply.members == self._membership.view.members.digest
+            if knows_same_members and not reply.is_starting:
                 for informed in self._informed.values():
                     informed.add(member)

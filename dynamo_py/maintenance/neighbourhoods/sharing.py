@@ -99,6 +99,7 @@ class RosterSharing:
             self._membership.progress_of(asked.node),
             self._floor.value,
             self._is_cleared(),
+            self._membership.view.members.digest,
         )
 
     def _watermarks_for(self, sender: bytes, partitions: Mask) -> list[tuple[bytes, int]]:

@@ -59,6 +59,9 @@ class RosterShared(Message, frozen=True):
     """The node's retry floor for strong writes."""
     is_cleared: bool = False
     """Whether the node may send records to other regions, because they have checked it."""
+    members: Counter = 0
+    """A hash of the node's list of members. The reply confirms a removal only to a sender that has
+    the same list."""
 
 
 @node_request(234, changes_state=True, since=4)
