@@ -95,3 +95,24 @@ def test_a_removal_waits_for_a_new_member_that_only_another_member_knows(monkeyp
         await until(lambda: is_purged(sim) and not settler.view.unsettled_removals())
 
     Simulation(nodes=4, partitions=8, is_formed=True, forget_after_s=1.0).run(main)
+
+
+def test_the_status_names_the_dead_members_that_a_removal_waits_for():
+    async def main(sim):
+        async def warnings_after_removing(k):
+            await state.decide(members=[state.removal_of(ids[k])])
+            await trio.sleep(3 * PAUSE_S)
+            return [each for each in (await sim.store.admin.status()).warnings if "settle" in each]
+
+        ids = await switch(sim)
+        first, *_, removed, dead = ids
+        state = sim.nodes[first].membership.state
+        sim.crash(removed)
+        sim.crash(dead)
+        await sim.wait_converged()
+        [warning] = await warnings_after_removing(removed)
+        assert f"n{first}: cannot settle the removal of n{removed} without n{dead}," in warning
+        assert not await warnings_after_removing(dead)
+        assert not sim.nodes[first].view.unsettled_removals()
+
+    Simulation(nodes=5, partitions=8, is_formed=True).run(main)

@@ -72,6 +72,17 @@ class RemovalSettlement:
             if settled := settled_among(self._informed, nodes):
                 await self._stored.clear(settled)
 
+    def awaited(self) -> dict[bytes, set[bytes]]:
+        """Return the dead members whose answer is missing, for each removal that blocks purges.
+
+        The result is empty unless this node is the one that settles removals.
+        """
+        view = self._membership.view
+        dead = view.nodes.keys() - view.up - {view.me}
+        listed = {*view.roster.listings, *view.members.old_members}
+        blocking = listed.intersection(view.unsettled_removals(), self._informed)
+        return {node: dead - self._informed[node] for node in blocking}
+
     def _uncleared(self) -> list[bytes]:
         # A removed node with an empty listing can enter again through another removed node.
         view = self._membership.view

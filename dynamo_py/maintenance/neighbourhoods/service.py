@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
 import trio
@@ -41,6 +41,10 @@ def needs_neighbourhoods(view: ClusterView) -> bool:
     if len(view.nodes) <= NEIGHBOURS_MIN or view.names_below(LEVEL_WITH_NEIGHBOURHOODS):
         return False
     return max(Counter(seen.region for seen in view.nodes.values()).values()) > NEIGHBOURS_MIN
+
+
+def _named(names: Collection[str]) -> str:
+    return ", ".join(sorted(names)[:NAMED_MAX]) + (" and others" if len(names) > NAMED_MAX else "")
 
 
 class NeighbourhoodService:
@@ -197,13 +201,25 @@ class NeighbourhoodService:
         return not self.stored.listed and self._sharing.is_shared
 
     def warnings(self) -> list[str]:
-        """Return a warning if nodes that are down keep this node from entering partitions."""
+        """Return a warning for each task that waits for nodes that are down."""
+        return [*self._entering_warnings(), *self._removal_warnings()]
+
+    def _removal_warnings(self) -> list[str]:
+        view, awaited = self._view(), self._removals.awaited()
+        if not (down := {view.name_of(node) for each in awaited.values() for node in each}):
+            return []
+        removed = [entry.name for entry in view.members.entries if entry.node in awaited]
+        return [
+            f"cannot settle the removal of {_named(removed)} without {_named(down)}, so purging"
+            " waits in the partitions of the removed nodes: start or remove all dead nodes"
+        ]
+
+    def _entering_warnings(self) -> list[str]:
         view, count = self._view(), self._admissions.entering.bit_count()
-        down = sorted(view.name_of(n) for n in self._admissions.awaited if not view.is_up(n))
+        down = [view.name_of(n) for n in self._admissions.awaited if not view.is_up(n)]
         if not (count and down):
             return []
-        names = ", ".join(down[:NAMED_MAX]) + (" and others" if down[NAMED_MAX:] else "")
-        return [f"cannot store {count} of its partitions yet: start or remove {names}"]
+        return [f"cannot store {count} of its partitions yet: start or remove {_named(down)}"]
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics by name."""
