@@ -676,6 +676,7 @@ class _Moved:
     def __init__(self, placement) -> None:
         self.ring, self.partitions = placement.ring, placement.partitions
         self.deciding_entries = placement.deciding_entries
+        self.known_digests = {}
 
     def digest(self, partition: int) -> int:
         return 4711
