@@ -10,6 +10,11 @@ count towards read quorums until they have been compared with the remaining repl
 
 Step 1 happens automatically if a member has rejoined under the same name with a new id
 (`duplicate_names.py`).
+
+An owner that this node does not know has usually just joined, because the news of a transfer can
+overtake the news of the join. A takeover would replace its confirmed replicas with replicas that
+have to bootstrap, which cannot finish while a primary is down. So while a member is down, such an
+owner keeps its tokens for `UNKNOWN_OWNER_S`.
 """
 
 from __future__ import annotations
@@ -29,6 +34,9 @@ from dynamo_py.maintenance.ownership_transfer.target_ring import (
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.peer.membership import TableEntry
 
+UNKNOWN_OWNER_S = 60.0
+"""How long to wait for news of an unknown owner. After that, its join counts as forgotten."""
+
 log = get_logger(__name__)
 
 
@@ -45,6 +53,8 @@ class Takeover:
         self._answering_at = answering_at
         self._membership = membership
         self._target_ring = target_ring
+        self._unknown_since_s: dict[bytes, float] = {}
+        """The token owners without a member entry, and when this node first noticed each."""
 
     async def run(self) -> None:
         """Check for tokens to take over whenever the cluster changes, until cancelled."""
@@ -73,10 +83,10 @@ class Takeover:
         state, me = self._membership.state, self._membership.view.me
         if has_only_members(state):
             return
-        present = {entry.node for entry in state.members.present}
         target = await self._target_ring.owners()
         if target is None:
             return  # The cluster has changed meanwhile, and that change wakes the loop again.
+        present = {entry.node for entry in state.members.present} | self._presumed_joiners()
         entries = [
             TableEntry(entry.token, entry.term + 1, 1, me)
             for entry in state.table.entries
@@ -85,3 +95,12 @@ class Takeover:
         if entries:
             await state.decide(entries)
             log.info("tokens of removed members taken over", count=len(entries))
+
+    def _presumed_joiners(self) -> set[bytes]:
+        """Return the unknown owners that keep their tokens for now."""
+        view, now_s = self._membership.view, trio.current_time()
+        unknown = [node for node in view.ring.nodes if view.members.get(node) is None]
+        self._unknown_since_s = {node: self._unknown_since_s.get(node, now_s) for node in unknown}
+        if view.up.issuperset(view.local_nodes):
+            return set()
+        return {node for node in unknown if now_s - self._unknown_since_s[node] < UNKNOWN_OWNER_S}

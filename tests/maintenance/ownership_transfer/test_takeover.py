@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from dynamo_py.cluster.maps.members import LEAVING, REMOVED
-from dynamo_py.maintenance.ownership_transfer.takeover import Takeover
+from dynamo_py.maintenance.ownership_transfer.takeover import UNKNOWN_OWNER_S, Takeover
 from dynamo_py.maintenance.ownership_transfer.target_ring import ORPHANED_S, TargetRing
 from dynamo_py.wire.peer.membership import TableEntry
 
@@ -115,3 +115,19 @@ async def test_a_token_that_each_member_leaves_to_another_is_taken_over_after_a_
     assert taken_over(found) == set()
     await trio.sleep(ORPHANED_S * 1.2)
     assert taken_over(found) == mine
+
+
+@pytest.mark.parametrize("is_join_forgotten", [False, True])
+async def test_an_unknown_owner_keeps_its_tokens_for_a_while_if_a_member_is_down(
+    start, member, node_id, nursery, autojump_clock, is_join_forgotten
+):
+    found = start()
+    found.membership.see(node_id(2))
+    found.state.merge([TableEntry(token, 0, 3, node_id(3)) for token in (0, 3, 6)], [])
+    nursery.start_soon(found.takeover.run)
+    await trio.sleep(UNKNOWN_OWNER_S * 0.9)
+    assert not taken_over(found)
+    if not is_join_forgotten:
+        found.state.merge([], [member(3)])
+    await trio.sleep(UNKNOWN_OWNER_S * 0.3)
+    assert bool(taken_over(found)) == is_join_forgotten
