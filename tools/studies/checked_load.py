@@ -41,7 +41,7 @@ class Size:
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class FailedRequest:
     """A request that raised an error."""
 
     operation: str
@@ -98,7 +98,7 @@ class CheckedLoad(HistoryWorkload):
     def __init__(self, size: Size, name: str = "checked") -> None:
         """``name`` is also used as the name of the bucket."""
         self.size = size
-        self.failures: list[Failure] = []
+        self.failures: list[FailedRequest] = []
         """The requests that raised an error, in the order in which they ended."""
         self._phases: list[tuple[float, str]] = []
         self._shared = [f"shared-{number}" for number in range(size.shared_keys)]
@@ -130,7 +130,8 @@ class CheckedLoad(HistoryWorkload):
         since_s, phase = next(each for each in reversed(self._phases) if each[0] <= began_s)
         began = datetime.now(UTC) - timedelta(seconds=took_s)
         text = f"{type(error).__name__} ({error.outcome}): {error.message}"
-        self.failures.append(Failure(operation, key, text, began, took_s, phase, began_s - since_s))
+        failure = FailedRequest(operation, key, text, began, took_s, phase, began_s - since_s)
+        self.failures.append(failure)
 
     async def step(self, client: Client) -> None:
         """Read a random key, and replace its value."""
