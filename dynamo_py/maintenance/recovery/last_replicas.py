@@ -208,7 +208,7 @@ class _Round:
         return Kept(partitions, {key for keys in self.needed.values() for key in keys or ()})
 
     def _established(self, partition: int) -> list[bytes]:
-        """Return the holders with an established replica, starting with those of this region."""
+        """Return the holders with an established replica, local holders first."""
         answered = self._answers.keys() & self._holders[partition]
         found = (node for node in answered if partition in self._answers[node].established)
         return sorted(found, key=lambda node: (node not in self._view.local_nodes, node))
