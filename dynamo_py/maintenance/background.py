@@ -38,6 +38,7 @@ from dynamo_py.maintenance.ownership_transfer.replica_steps import StepPreparati
 from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.ownership_transfer.takeover import Takeover
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
+from dynamo_py.maintenance.ownership_transfer.turns import TurnArbiter
 from dynamo_py.maintenance.ownership_transfer.zone_switch import switch_when_due
 from dynamo_py.maintenance.recovery.bootstrap import Bootstrap
 from dynamo_py.maintenance.recovery.copier import PartitionCopier
@@ -235,6 +236,7 @@ class Background:
 
     def _construct_ring_changes(self, in_sync_replicas: InSyncReplicas) -> None:
         """Construct the parts that give tokens away and change the number of replicas."""
+        self.turn_arbiter = TurnArbiter(self._membership, self.anti_entropy.clock.monotonic)
         self.regrouping = Regrouping(self._copies, self.throttle, self._view)
         self.sender = TransferSender(
             self._membership,

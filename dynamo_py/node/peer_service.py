@@ -64,6 +64,7 @@ from dynamo_py.wire.peer.membership import (
 from dynamo_py.wire.peer.regions import GetRegionReport, RegionReport
 from dynamo_py.wire.peer.roster import OfferRecords, ShareRoster
 from dynamo_py.wire.peer.transactions import GetCommitStatus
+from dynamo_py.wire.peer.transfers import AskTransferTurn, TokensMoved
 
 
 def replica_requests(
@@ -229,6 +230,8 @@ def _background_reports(
     background: Background, membership: Membership, replicas: InSyncReplicas
 ) -> dict[type[Message], Report]:
     return {
+        AskTransferTurn: background.turn_arbiter.grant,
+        TokensMoved: background.turn_arbiter.record,
         GetHints: lambda asked: background.hint_delivery.report(),
         GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
         AskReplicaStates: partial(own_states, replicas, background.scrubber.damage),

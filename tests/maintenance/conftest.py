@@ -25,9 +25,17 @@ from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaAcks
-from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
+from dynamo_py.wire.peer.transfers import (
+    AskTransferTurn,
+    ConfirmCopy,
+    CopyConfirmed,
+    CopyPartition,
+    CopyProgress,
+    TransferTurn,
+)
 from ring import Ring
 from single_steps import merge_one
 
@@ -110,7 +118,12 @@ class FakeMembership:
         self.down: set[bytes] = set()
         self.view = self._seen()
         self.placements: list[Placement] = []
+        self._observers: list[Callable[[ClusterView], None]] = []
         state.on_change.subscribe(self._on_change)
+
+    def observe(self, observer: Callable[[ClusterView], None]) -> None:
+        self._observers.append(observer)
+        observer(self.view)
 
     def _on_change(self, before: Placement) -> None:
         if before is not self.state.placement:
@@ -123,6 +136,8 @@ class FakeMembership:
         self.view = self._seen()
         self.changed.set()
         self.changed = trio.Event()
+        for observer in self._observers:
+            observer(self.view)
 
     def _seen(self) -> ClusterView:
         nodes = {
@@ -134,6 +149,7 @@ class FakeMembership:
                 entry.state,
                 DOWN if entry.node in self.down else UP,
                 f"{entry.name}:1",
+                level=LEVEL,
             )
             for entry in self.state.members.present
         }
@@ -219,6 +235,8 @@ class ScriptedReceivers:
             left = self.requests_left.get(message.partition, 0)
             self.requests_left[message.partition] = left - 1
             return CopyProgress(left <= 0, "")
+        if isinstance(message, AskTransferTurn):
+            return TransferTurn(is_granted=True, entries=[])
         return CopyConfirmed() if isinstance(message, ConfirmCopy) else ReplicaAcks(True, [])
 
     def answer_held(self, count=1) -> None:

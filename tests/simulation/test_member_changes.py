@@ -312,3 +312,24 @@ def test_a_join_beside_a_dead_node_leaves_every_partition_its_majority():
         await sim.wait_converged()
 
     Simulation(seed=3, nodes=3, is_formed=True).run(main)
+
+
+@pytest.mark.parametrize(("seed", "added", "keys"), [(1, 3, 200), (1, 5, 200), (2, 3, 0)])
+def test_concurrent_joins_beside_a_dead_node_leave_every_partition_its_majority(seed, added, keys):
+    async def main(sim: Simulation) -> None:
+        await sim.store.bucket("b").overwrite_many({f"k{i}": b"v" for i in range(keys)})
+        sim.crash(3)
+        await trio.sleep(10)
+        for host in sim.hosts:
+            host.disk_delays_s.append(0.03)  # Transfers could overlap while owners store them.
+        joiners = [sim.add() for _ in range(added)]
+        await trio.sleep(15)
+        scan = sim.store.bucket("b").scan()
+        assert (len([key async for key in scan]), scan.degraded) == (keys, False)
+        ring = sim.nodes[1].view.ring
+        assert all(ring.tokens_of(sim.nodes[k].view.me) for k in joiners)
+        sim.restart(3)
+        await trio.sleep(1)
+        await sim.wait_converged()
+
+    Simulation(seed=seed, nodes=8, partitions=64, is_formed=True).run(main)

@@ -14,6 +14,7 @@ docs/design/ownership-transfer.md explains why no acknowledged write is lost in 
 remaining modules handle special cases:
 
 - takeover.py takes over the tokens of a removed member, which is dead and cannot give them away.
+- turns.py lets one owner at a time transfer tokens while a member is down.
 - leave.py ends the membership of a leaving node when it no longer holds any data.
 - regrouping.py moves keys that an earlier release placed in a different partition.
 - replica_steps.py changes the number of replicas.

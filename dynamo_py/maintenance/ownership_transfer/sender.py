@@ -11,13 +11,14 @@ Only a token's current owner may give it away. It takes these steps:
 A change of owner can also make a third node a primary. The nodes that need the data are therefore
 found by comparing the preference lists before and after the change. A new replica is in sync
 immediately only if it replaces this node's replica (`dynamo_py.cluster.changes.majorities`).
-Otherwise it has to bootstrap first (`Bootstrap`).
+Otherwise it has to bootstrap first (`Bootstrap`). While a member is down, the owners take `turns`
+for steps 2 to 4.
 
 Tokens whose copies finish at about the same time are transferred in one batch, because each new
 ring makes all nodes recompute their placement at the same moment, which clients notice. A failed
 batch is split in half and retried. If this node stores no data, its tokens are transferred
-immediately, unless a member is down and readers may need this node's change logs. Tokens that
-change all partitions at once are never split (`joint_moves`).
+immediately, unless a member is down. Tokens that change all partitions at once are never split
+(`joint_moves`).
 
 The new table entry is the only state that is stored. After a restart, the transfer resumes with the
 data that has already been copied. docs/design/ownership-transfer.md explains why each step is safe.
@@ -27,6 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 import trio
@@ -36,11 +38,13 @@ from dynamo_py.cluster.changes.majorities import is_replacement
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.joint_moves import joint_moves
 from dynamo_py.maintenance.ownership_transfer.receiver import CONFIRMATIONS_MAX as RECEIVED_MAX
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
+from dynamo_py.maintenance.ownership_transfer.turns import Moves, needs_turns, turn
 from dynamo_py.maintenance.ownership_transfer.widths import widening
 from dynamo_py.maintenance.peer_calls import ANSWER_S, ask, checked_reply, send
 from dynamo_py.net.links.link import OnReply
@@ -184,7 +188,8 @@ class TransferSender:
             for token in tokens:
                 self._record_blocked(token, error)
             return
-        if self._is_empty() and not self._in_sync_replicas.incomplete():
+        is_unchecked = self._is_empty() and not needs_turns(self._membership.view)
+        if is_unchecked and not self._in_sync_replicas.incomplete():
             me = self._membership.view.me
             table = self._state.table
             await self._store([table.transferred(token, me, target[token]) for token in tokens])
@@ -222,11 +227,10 @@ class TransferSender:
             copies = frozenset(_new_primaries(placement.changes_to(state.placement_with(entries))))
             try:
                 await self._copy_all(self._by_receiver(sorted(copies)))
+                await self._try_transfer({at: _Copied(node, copies) for at, node in group.items()})
             except DynamoError as error:
                 for token in group:
                     self._record_blocked(token, error)
-            else:
-                await self._try_transfer({at: _Copied(node, copies) for at, node in group.items()})
             if state.placement is not placement:
                 return []
         return sorted(left)
@@ -371,18 +375,29 @@ class TransferSender:
             batches = [list(copied.items())] if copied else []
             while batches:
                 batch = batches.pop()
-                if not await self._try_transfer(dict(batch)) and len(batch) > 1:
+                try:
+                    is_transferred = await self._try_transfer(dict(batch))
+                except DynamoError as error:
+                    for token, each in chain(batch, *batches):
+                        self._record_blocked(token, error)
+                        self._copied[token] = each
+                    return
+                if not is_transferred and len(batch) > 1:
                     half = len(batch) // 2
                     batches += [batch[half:], batch[:half]]
 
     async def _try_transfer(self, batch: Mapping[int, _Copied]) -> bool:
-        """Transfer these tokens and return True, or record what blocks them and return False."""
-        try:
-            await self._transfer(batch)
-        except DynamoError as error:
-            for token in batch:
-                self._record_blocked(token, error)
-            return False
+        """Transfer these tokens and return True, or record what blocks them and return False.
+
+        Raises `DynamoError` if this node does not get its turn.
+        """
+        async with turn(self._membership, self._peers) as moves:
+            try:
+                await self._transfer(batch, moves)
+            except DynamoError as error:
+                for token in batch:
+                    self._record_blocked(token, error)
+                return False
         for token in batch:
             self._blocked.pop(token, None)
         # A failed transfer costs no permits, because the ring did not change.
@@ -390,7 +405,7 @@ class TransferSender:
             await self._throttle.permit()
         return True
 
-    async def _transfer(self, batch: Mapping[int, _Copied]) -> None:
+    async def _transfer(self, batch: Mapping[int, _Copied], moves: Moves) -> None:
         """Have every copy confirmed, then change the owners. Raise if that is not possible now."""
         state, view = self._state, self._membership.view
         entries = [
@@ -428,6 +443,7 @@ class TransferSender:
             self.check_may_move()  # The copying may have revealed damage.
             session.is_committing = True
             await self._store(entries)
+        moves.add(entries, (receiver for receiver, _ in requests))
         for _, request in requests:
             if request.next_placement:
                 self._give_up_vote(view, request)
@@ -500,13 +516,16 @@ def _check_keeps_majorities(
     """Raise `NodeUnavailable` if a partition would lose a vote while one of its primaries is down.
 
     A new primary that does not replace this node has to bootstrap from all others. With N = 3, the
-    partition would have no majority in sync until the missing primary returns.
+    partition would have no majority in sync until the missing primary returns. The missing primary
+    itself may lose its place, provided that a majority keeps theirs.
     """
     for change in changes:
         was = before.preference_list(change.partition).primaries
         now = [node for node in (*was, *change.gainers) if node not in change.losers]
-        down = [node for node in was if node in now and not view.is_up(node)]
-        if down and change.gainers and change.losers and not is_replacement(was, now, view.me):
+        down = [node for node in was if not view.is_up(node)]
+        if not (down and change.gainers and change.losers) or is_replacement(was, now, view.me):
+            continue
+        if set(down).intersection(now) or len(was) - len(change.losers) < majority(len(was)):
             raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
 
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo_py.wire.messages import Counter, Message, NodeId, Request, message, node_request
+from dynamo_py.wire.messages import Counter, Done, Message, NodeId, Request, message, node_request
+from dynamo_py.wire.peer.membership import TableEntry
 
 
 @message(79)
@@ -65,6 +66,39 @@ class ConfirmCopy(Request[CopyConfirmed], frozen=True):
     """The placement digest that the partition will have after the token has moved. The new replica
     counts as in sync immediately, but only under exactly this placement. If it is 0, the replica
     becomes in sync later."""
+
+
+@message(220, since=4)
+class TransferTurn(Message, frozen=True):
+    """The reply to `AskTransferTurn`."""
+
+    is_granted: bool
+    """Whether the sender now has the turn. If not, it asks again later."""
+    entries: list[TableEntry]
+    """The ownership table entries of the latest turns, which the sender must merge first."""
+
+
+@node_request(219, since=4, changes_state=True)
+class AskTransferTurn(Request[TransferTurn], frozen=True):
+    """Ask for the turn to transfer tokens, which owners need while a member is down.
+
+    The request goes to the member of the region with the lowest id that is up.
+    """
+
+    giver: NodeId
+    """The sender's id."""
+
+
+@node_request(221, since=4, changes_state=True)
+class TokensMoved(Request[Done], frozen=True):
+    """Report the transfers of a turn to their receivers, and then to the node that granted it."""
+
+    giver: NodeId
+    """The sender's id."""
+    entries: list[TableEntry]
+    """The new entries of the ownership table. The list is empty if the transfer has failed."""
+    ends_turn: bool
+    """Whether the sender gives back a turn that the receiving node has granted."""
 
 
 class PartitionSize(NamedTuple):

@@ -19,7 +19,13 @@ from dynamo_py.maintenance.ownership_transfer.sender import (
 )
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.replicas import OtherPlacement, ReplicaPuts
-from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, CopyProgress
+from dynamo_py.wire.peer.transfers import (
+    AskTransferTurn,
+    ConfirmCopy,
+    CopyPartition,
+    CopyProgress,
+    TransferTurn,
+)
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
 TOKEN, RECEIVER = 1, 3
@@ -182,6 +188,32 @@ async def test_a_receiver_that_is_down_is_not_asked(owner, node_id):
     await owner.run_round()
     assert owner.receivers.asked == []
     assert owner.sender.blocked() == {TOKEN: "n3 is down"}
+
+
+async def test_an_owner_confirms_nothing_without_its_turn_while_a_member_is_down(
+    owner, node_id, autojump_clock
+):
+    owner.membership.see(node_id(2))
+    owner.receivers.failing[AskTransferTurn] = TransferTurn(is_granted=False, entries=[])
+    await owner.run_round()
+    assert owner.receivers.of(ConfirmCopy) == []
+    assert owner.sender.blocked() == {TOKEN: "a member is down, so tokens move in turns"}
+    del owner.receivers.failing[AskTransferTurn]
+    await owner.run_round()
+    assert owner.owner_of(TOKEN) == RECEIVER
+
+
+async def test_a_batch_does_not_replace_both_its_owner_and_a_primary_that_is_down(
+    make_owner, member, node_id
+):
+    owner = make_owner((0, 1, 0, 2, 5, 6, 7, 8), replicas=3)
+    owner.state.merge([], [member(k) for k in range(9)])
+    owner.membership.see(node_id(2))
+    owner.membership.placements.clear()
+    owner.set_target({0: 3, 2: 4})
+    await owner.run_round()
+    # In a single change, both new primaries of partition 0 would wait for the dead node.
+    assert (owner.owner_of(0), owner.owner_of(2), len(owner.membership.placements)) == (3, 4, 2)
 
 
 async def test_an_owner_whose_copy_is_incomplete_does_not_transfer_it(owner, node_id):
