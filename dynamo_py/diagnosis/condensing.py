@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Hashable, Iterable, Sized
 from typing import TypeVar
 
@@ -13,6 +14,9 @@ LISTED_MAX = 16
 """Maximum number of nodes for which reports list every node, and probes test every link."""
 _WORD = re.compile(r"[^\s,:;`()]+")
 _FIGURE = re.compile(r"\b\d[\d,.]*( (ms|s|min|h|d|B|[KMGT]iB)\b)?")
+_ENDING = re.compile(r"(ies|y|s)\b")
+"""Matches the endings in which a singular differs from its plural."""
+_TOKEN_WAIT = re.compile(r"(\S+) cannot give (\d+) tokens? away: (\S+ is down|.*)")
 _PLURALS = {"node": "nodes", "disk of": "disks of"}
 
 T = TypeVar("T")
@@ -28,6 +32,21 @@ def condensed_lines(lines: Iterable[str], names: Container[str]) -> list[str]:
     return [
         f"{first} (and {counted(len(others), 'similar line')})" if others else first
         for first, *others in _groups(lines, lambda line: _pattern(line, names))
+    ]
+
+
+def summed_token_waits(lines: Iterable[str]) -> list[str]:
+    """Replace the status's lines about tokens that cannot move by one line for each reason."""
+    others: list[str] = []
+    tokens: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for line in lines:
+        if wait := _TOKEN_WAIT.match(line):
+            tokens[wait[3]][wait[1]] += int(wait[2])
+        else:
+            others.append(line)
+    return others + [
+        f"{listed(list(by_node))} cannot give {counted(by_node.total(), 'token')} away: {reason}"
+        for reason, by_node in tokens.items()
     ]
 
 
@@ -58,7 +77,8 @@ def _merged(first: Finding, *others: Finding) -> Finding:
 
 
 def _pattern(text: str, names: Container[str]) -> str:
-    return _FIGURE.sub("", _WORD.sub(lambda word: "" if word[0] in names else word[0], text))
+    unnamed = _WORD.sub(lambda word: "" if word[0] in names else word[0], text)
+    return _ENDING.sub("", _FIGURE.sub("", unnamed))
 
 
 def _groups(items: Iterable[T], likeness: Callable[[T], Hashable]) -> list[list[T]]:

@@ -9,7 +9,14 @@ from functools import cached_property
 
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.wire.client.activity import NodeActivity
-from dynamo_py.wire.client.cluster import HintFigures, NodeStatus, Status, Sync, Transfers
+from dynamo_py.wire.client.cluster import (
+    HintFigures,
+    LostMajority,
+    NodeStatus,
+    Status,
+    Sync,
+    Transfers,
+)
 from dynamo_py.wire.client.members import Loss
 from dynamo_py.wire.client.regions import Region
 from dynamo_py.wire.client.vitals import NodeVitals
@@ -86,6 +93,11 @@ class Situation:
     def is_down(self, node: NodeStatus) -> bool:
         """Return whether ``node`` is in `down`."""
         return node in self._down
+
+    def lost_majority(self, down: Sequence[NodeStatus]) -> LostMajority | None:
+        """Return the partitions that lack a majority because of ``down``, which share a region."""
+        names = {node.name for node in down}
+        return next((n for n in self.status.lost_majorities if names.intersection(n.down)), None)
 
     @cached_property
     def activity_of(self) -> dict[str, NodeActivity]:

@@ -111,6 +111,9 @@ def _replicas(found: Situation) -> str:
     if loss.newest:
         part = share(loss.newest, loss.partitions)
         return f"{part} of {keys} have most of their {copies} replicas on nodes that are down"
+    if lost := found.lost_majority([node for node in found.local if found.is_down(node)]):
+        part = share(lost.partitions, found.status.partitions)
+        return f"{part} of {keys} have no majority of replicas that are up and in sync"
     if loss.touched:
         return f"{share(loss.touched, loss.partitions)} of {keys} are missing a replica"
     bootstrapping = [node for node in found.nodes if node.incomplete > 0]
@@ -172,8 +175,8 @@ def _last_step(found: Situation, leaving: Sequence[str]) -> str:
 def left_to_move(found: Situation) -> tuple[int, float | None]:
     """Return the number of bytes left to transfer, and the estimated time in seconds.
 
-    The time is None while the transfer rate is unknown. Partitions whose transfer has not started
-    are assumed to have the average size.
+    The time is None while the transfer rate is unknown, or a transfer waits for a node that is
+    down. Partitions whose transfer has not started are assumed to have the average size.
     """
     transfers = found.transfers.transfers
     held = sum(max(0, node.bytes) for node in found.local)
@@ -182,7 +185,9 @@ def left_to_move(found: Situation) -> tuple[int, float | None]:
     left = sum(max(0, each.bytes_total - each.bytes) for each in transfers)
     left += round(waiting * average)
     rate = sum(map(bytes_per_second, transfers))
-    return left, left / rate if rate else None
+    jobs = (job for node in found.nodes for job in node.jobs)
+    is_blocked = any(job.waits_for for job in jobs if job.kind == "transfer")
+    return left, left / rate if rate and not is_blocked else None
 
 
 def bytes_per_second(each: TransferFigures) -> float:

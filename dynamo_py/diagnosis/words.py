@@ -65,6 +65,17 @@ def named(noun: str, names: Sequence[str]) -> str:
     return f"{noun}{'s' if names[1:] else ''} {listed(names)}"
 
 
+def without_majority(partitions: int, total: int, out_of_sync: Sequence[str]) -> str:
+    """Describe partitions that lack a majority, and name their running primaries that lag."""
+    verb = "are" if out_of_sync[1:] else "is"
+    return (
+        f"{partitions:,} of {counted(total, 'partition')} {'has' if partitions == 1 else 'have'} no"
+        " majority of replicas that are up and in sync"
+        + (f" ({listed(out_of_sync)} {verb} not in sync)" if out_of_sync else "")
+        + ", so strong requests for their keys and change feeds fail"
+    )
+
+
 def client(user: str, host: str) -> str:
     """Name a client, such as ``user bob at 10.0.0.9``."""
     return f"user {user} at {host}" if user else f"client at {host}"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import trio
@@ -200,10 +200,25 @@ class Background:
         self._watch_jobs(replicas, clock)
 
     def _watch_jobs(self, replicas: InSyncReplicas, clock: Clock) -> None:
+        def down_among(nodes: Iterable[bytes]) -> list[str]:
+            view = self._view()
+            down = view.nodes.keys() - view.up
+            return list(map(view.name_of, down.intersection(nodes))) if down else []
+
+        def down_for_transfers() -> list[str]:
+            names = {why.partition(" is down")[0] for why in self.sender.blocked().values()}
+            return [name for name in down_among(self._view().nodes) if name in names]
+
+        def down_for_cleanup() -> list[str]:
+            return down_among(self.cleanup.awaited())
+
+        def down_for_refills() -> list[str]:
+            return down_among(n for each in replicas.incomplete() for n in replicas.sources(each))
+
         self.jobs = jobs = LongJobs(clock.monotonic)
-        jobs.watch("transfer", "token", lambda: self.sender.tokens_left)
-        jobs.watch("cleanup", "partition", lambda: self.cleanup.partitions_left)
-        jobs.watch("refill", "partition", lambda: len(replicas.incomplete()))
+        jobs.watch("transfer", "token", lambda: self.sender.tokens_left, down_for_transfers)
+        jobs.watch("cleanup", "partition", lambda: self.cleanup.partitions_left, down_for_cleanup)
+        jobs.watch("refill", "partition", lambda: len(replicas.incomplete()), down_for_refills)
         jobs.watch("index build", "partition", self.index_builder.partitions_left)
         jobs.watch("tree build", "partition", lambda: len(self._copies.trees.unbuilt()))
         jobs.watch("scrub", "row", lambda: self.scrubber.rows_left)

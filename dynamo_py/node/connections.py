@@ -31,7 +31,7 @@ from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.runtime.process_limits import files_max
+from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, files_max
 from dynamo_py.security.exposure import hosts_of_cluster
 from dynamo_py.security.node_security import NodeSecurity, mark_as_peer_port, refuse_plain
 from dynamo_py.server.access.access_control import access_control_of
@@ -49,8 +49,6 @@ CLOSE_DELAY_S = 0.5
 invalid. It lets the connection that requested the change receive its reply first."""
 BUFFER_CHECK_S = 1.0
 """Interval between checks of the connections' buffered bytes against their limit."""
-FILES_PER_MEMBER = 4
-"""File descriptors to allow for each member: two for links, and as many for clients and files."""
 
 log = get_logger(__name__)
 

@@ -17,6 +17,7 @@ from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.server.admin.cluster_status import spare_warning
 from dynamo_py.server.admin.metrics import metrics_of
 from dynamo_py.storage.directory import IN_MEMORY
+from dynamo_py.wire.bitmaps import bitmap_of, encode_bitmap
 from dynamo_py.wire.peer.membership import NodeFacts
 
 
@@ -63,7 +64,6 @@ class NodeReports:
         spare = [spare_warning(self._membership.view.ring.partitions)]
         return [
             *self._warnings,
-            *self._background.neighbourhoods.warnings(),
             *(spare if self._background.target_ring.is_spare else []),
         ]
 
@@ -83,6 +83,14 @@ class NodeReports:
             for work, nodes in awaited.items()
             if (names := sorted(map(view.name_of, nodes & down)))
         ]
+
+    def _out_of_sync(self) -> list[int]:
+        replicas, damage = self._in_sync_replicas, self._background.scrubber.damage
+        if replicas.is_suspended:
+            return []
+        if not (damage.parts or damage.is_all_distrusted):
+            return replicas.incomplete()
+        return [each for each in replicas.held() if not replicas.is_voting(each)]
 
     def stats(self) -> NodeFacts:
         """Return the stats that this node contributes to the cluster's status."""
@@ -105,6 +113,7 @@ class NodeReports:
             store.disk.is_full,
             [
                 *self.notes(),
+                *self._background.neighbourhoods.warnings(),
                 *self._blocked_work(),
                 *connections.security.warnings(connections.ports.addresses),
                 *filter(None, [store.disk.why_broken, store.why_hung, damage]),
@@ -115,6 +124,7 @@ class NodeReports:
             self._background.step_preparation.work,
             is_damaged=bool(damage),
             jobs=self._background.jobs.sample(),
+            out_of_sync=encode_bitmap(bitmap_of(self._out_of_sync())),
         )
 
     def metrics(self) -> dict[str, float]:

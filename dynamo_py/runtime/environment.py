@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from dynamo_py.runtime import process_limits
 from dynamo_py.runtime.process_id import host_and_pid
 
 T = TypeVar("T")
@@ -303,3 +304,5 @@ class Environment(ClockAndRandom, frozen=True):
     """Returns the name under which this process holds locks."""
     disk_reads: Callable[[], DiskReads] | None = None
     """Creates the `DiskReads` of a node. If it is None, the event loop makes all reads."""
+    file_usage: Callable[[], tuple[int, int]] = process_limits.file_usage
+    """Returns the number of the process's open file descriptors, and their limit or 0."""

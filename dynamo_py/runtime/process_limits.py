@@ -24,6 +24,8 @@ FILES_RESERVED = 64
 """The number of file descriptors that incoming connections and prefetching may not use, capped at
 an eighth of the process's limit. They are reserved because a node that cannot open its own files
 cannot accept writes."""
+FILES_PER_MEMBER = 4
+"""File descriptors to allow for each member: two for links, and as many for clients and files."""
 
 _FILES = "out of file descriptors: ulimit -n is {}; raise it (LimitNOFILE= of a systemd service)"
 _ALL_FILES = "the machine is out of file descriptors: raise the sysctl fs.file-max"
@@ -71,7 +73,20 @@ def files_max() -> int:
 
 
 def files_open() -> int:
-    """Estimate the number of open file descriptors from the lowest descriptor that is free."""
+    """Return the number of open file descriptors. The cost grows with that number."""
+    try:
+        return len(os.listdir("/dev/fd")) - 1  # The listing itself takes one.
+    except OSError:
+        return lowest_free_descriptor()
+
+
+def file_usage() -> tuple[int, int]:
+    """Return `files_open` and `files_max`."""
+    return files_open(), files_max()
+
+
+def lowest_free_descriptor() -> int:
+    """Return the descriptor that the next file would get, or the limit if none is free."""
     try:
         file = os.open(os.devnull, os.O_RDONLY)
     except OSError:
@@ -85,8 +100,12 @@ def has_spare_descriptors(newest: int) -> bool:
 
     The kernel always allocates the lowest free descriptor, so all lower numbers are in use.
     """
-    limit = files_max()
-    return newest < limit - min(FILES_RESERVED, limit // 8)
+    return newest < unreserved_files(files_max())
+
+
+def unreserved_files(limit: int) -> int:
+    """Return the number of open descriptors from which a node rejects incoming connections."""
+    return limit - min(FILES_RESERVED, limit // 8)
 
 
 def metrics() -> dict[str, float]:

@@ -23,6 +23,7 @@ from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.scrub import Integrity, StorePart
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.vitals import RecordBackup
+from dynamo_py.wire.keys import routing_key
 
 pytestmark = pytest.mark.slow
 simulation = partial(Simulation, security=SecurityConfig(mode="off"))
@@ -248,6 +249,88 @@ def test_the_remedy_for_a_lost_node_works_in_a_cluster_that_cannot_shrink():
         assert await warnings(sim) == []
 
     simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("nodes", [3, 13])
+def test_a_wiped_node_beside_a_dead_one_is_critical_and_the_remedy_works(nodes):
+    async def main(sim):
+        view, strong = sim.nodes[1].view, sim.store.bucket("strong/s")
+        names = (f"k{number}" for number in range(1000))
+        keys = {view.partition_of(routing_key("strong/s", name)): name for name in names}
+
+        async def failing():
+            found = await strong.get_many(list(keys.values()))
+            return sum(isinstance(each, Exception) for each in found.values())
+
+        wiped, dead = (int(view.name_of(node)[1:]) for node in view.route(0).primaries[:2])
+        sim.crash(wiped)
+        sim.crash(dead)
+        sim.host(wiped).disk.wipe()
+        await trio.sleep(15)
+        sim.restart(wiped)
+        await trio.sleep(30)
+        (finding,) = (each for each in await findings(sim) if each.severity > Severity.NOTE)
+        assert (finding.code, finding.severity) == ("node_down", Severity.CRITICAL)
+        assert f"; {await failing()} of 32 partitions have no majority" in finding.evidence
+        assert f"n{wiped} is not in sync" in finding.evidence
+        (job,) = (job for node in (await sim.store.admin.status()).nodes for job in node.jobs)
+        assert (job.kind, job.waits_for, job.eta_s) == ("refill", (f"n{dead}",), None)
+        if nodes == 3:
+            assert f"`dyn-cli cluster replace n{dead} NEW --force`" in finding.remedy
+            sim.add(is_staged=True)
+            await trio.sleep(10)
+            await sim.store.admin.replace(f"n{dead}", "n4", force=True)
+        else:
+            assert f"`dyn-cli cluster remove n{dead} --force`" in finding.remedy
+            await sim.store.admin.remove(f"n{dead}", force=True)
+        await trio.sleep(20)
+        assert await warnings(sim) == []
+        assert not await failing()
+
+    simulation(nodes=nodes, partitions=32, is_formed=True).run(main)
+
+
+def test_a_removal_that_waits_for_a_dead_member_names_it_immediately_and_later():
+    async def main(sim):
+        view = sim.nodes[1].view
+        numbers = {node.view.me: k for k, node in sim.nodes.items()}
+        near = {
+            node: set().union(*map(view.holders, view.placement.partitions_of(node)))
+            for node in numbers
+        }
+        removed, dead = next(
+            (numbers[a], numbers[b]) for a in numbers for b in numbers if a not in near[b]
+        )
+        sim.crash(removed)
+        sim.crash(dead)
+        await trio.sleep(15)
+        changed = await sim.store.admin.remove(f"n{removed}")
+        assert changed.done[-1].endswith(f"confirmed the removal: start or remove n{dead}")
+        await trio.sleep(10)
+        found = {each.code: each for each in await findings(sim)}
+        assert "configuration" not in found
+        assert f"partitions of n{removed} until" in found["unsettled_removal"].evidence
+        assert found["unsettled_removal"].remedy == (
+            f"start n{dead}, or run `dyn-cli cluster remove n{dead}` if it is permanently lost"
+        )
+        assert "warning" not in str((await sim.store.admin.remove(f"n{dead}")).done)
+        await trio.sleep(10)
+        assert [each for each in await warnings(sim) if each[0] != "too_few_partitions"] == []
+
+    simulation(nodes=20, partitions=32, is_formed=True).run(main)
+
+
+def test_jobs_that_wait_for_a_dead_node_name_it_and_have_no_estimate():
+    async def main(sim):
+        await sim.store.bucket("b").overwrite_many({f"k{number}": b"v" for number in range(99)})
+        sim.crash(3)
+        await trio.sleep(10)
+        await sim.store.admin.leave("n4")
+        await trio.sleep(20)
+        jobs = [job for node in (await sim.store.admin.status()).nodes for job in node.jobs]
+        assert {(j.waits_for, j.eta_s) for j in jobs if j.kind == "transfer"} == {(("n3",), None)}
+
+    simulation(nodes=5, partitions=16).run(main)
 
 
 def test_a_node_that_hangs_is_named_although_the_others_know_no_vitals(monkeypatch):

@@ -19,7 +19,7 @@ from dynamo_py.wire.client.activity import (
     KeyFigure,
     NodeActivity,
 )
-from dynamo_py.wire.client.cluster import NodeStatus, Status
+from dynamo_py.wire.client.cluster import LostMajority, NodeStatus, Status
 from dynamo_py.wire.client.regions import Region
 from dynamo_py.wire.client.vitals import DiskVitals, ExpiringCertificate, LinkVitals, NodeVitals
 from dynamo_py.wire.locks import LOCK_PREFIX
@@ -65,6 +65,10 @@ THREE = [member("n1"), member("n2"), member("n3")]
         ({"unreachable": ["has left"]}, ""),
         ({"stalled_ms": 90_000, "obstacles": ["x"]}, "warning stuck_change: node n3"),
         ({"stalled_ms": 90_000}, ""),
+        ({"open_files": 800, "open_files_max": 1024}, ""),
+        ({"open_files": 900, "open_files_max": 1024}, "warning file_limit: node n3"),
+        ({"open_files": 960, "open_files_max": 1024}, "critical file_limit: node n3"),
+        ({"open_files": 5, "open_files_max": 11}, "warning file_limit: node n3"),
         ({"purge_overdue_s": DAY_S}, "warning purge_backlog: node n3"),
         ({"purge_overdue_s": DAY_S, "uptime_ms": 9000}, ""),
         ({"settings": {"durability": '"none"', "new": "1"}}, "warning settings_differ: node n3"),
@@ -80,6 +84,12 @@ THREE = [member("n1"), member("n2"), member("n3")]
 )
 def test_vitals(of_n3, expected):
     assert lines(THREE, [report("n1"), report("n2"), report("n3", **of_n3)]) == expected
+
+
+def test_partitions_that_regain_their_majority_by_themselves_are_only_a_note():
+    lost = [LostMajority("main", 2, [], ["n2", "n3"])]
+    vitals = [report(node.name) for node in THREE]
+    assert lines(THREE, vitals, lost_majorities=lost) == "note no_majority: nodes n2 and n3"
 
 
 def requests(user, **fields):

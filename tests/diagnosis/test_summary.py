@@ -96,7 +96,8 @@ def test_without_a_majority_the_others_must_be_started_immediately():
     [
         (
             240_000,
-            "start n1 and n2, or run `dyn-cli cluster remove NODE` for each permanently lost node",
+            "start n1 and n2, or run `dyn-cli cluster remove NODE` for each permanently lost node;"
+            " while another node is down, this may need --force, and can lose writes",
         ),
         (9_000, "start n1 and n2"),
     ],

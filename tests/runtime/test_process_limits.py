@@ -15,3 +15,13 @@ def test_an_open_file_counts():
     finally:
         for file in files:
             os.close(file)
+
+
+def test_files_count_although_a_lower_descriptor_is_free():
+    first, *others = (os.open(os.devnull, os.O_RDONLY) for _ in range(9))
+    before = metrics()["open_files"]
+    os.close(first)
+    after = metrics()["open_files"]
+    for file in others:
+        os.close(file)
+    assert after == before - 1

@@ -1,4 +1,4 @@
-"""Nodes that are down, serve no requests, lack CPU time or have a wrong clock."""
+"""Nodes that are down, serve no requests, lack CPU time or files, or have a wrong clock."""
 
 from __future__ import annotations
 
@@ -9,15 +9,19 @@ from dynamo_py.config import PARTITIONS_MAX
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import command, counted, listed, named, share, span
-from dynamo_py.wire.client.cluster import NodeStatus
+from dynamo_py.diagnosis.words import command, counted, listed, named, share, span, without_majority
+from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, unreserved_files
+from dynamo_py.wire.client.cluster import LostMajority, NodeStatus
 from dynamo_py.wire.client.regions import Region
+from dynamo_py.wire.client.vitals import NodeVitals
 from dynamo_py.wire.levels import LEVEL_WITH_VITALS, RELEASES
 
 BRIEF_OUTAGE_MS = 60_000
 """A node that has been down, or starting, for less than this time may just be restarting."""
 BUSY_LAG_MS = 250
 """The lag of the event loop from which a node counts as busy."""
+FILES_SHARE_MAX = 0.8
+"""Share of its file descriptors that a node may use, as in the alert `DynamoLacksFiles`."""
 EVEN_TOKENS_MIN = 8
 """Partitions per node below which a large cluster gets a note. Nodes own whole partitions, so their
 shares can then differ by more than an eighth."""
@@ -34,7 +38,10 @@ def findings(found: Situation) -> Iterator[Finding]:
     for region in found.regions:
         down = [node for node in found.down if node.region == region.name]
         if down and not region.is_local:
-            yield _down_elsewhere(down, region)
+            yield _down_elsewhere(down, region, found)
+    for lost in found.status.lost_majorities:
+        if lost.out_of_sync and not lost.down:
+            yield _catching_up(lost, found)
     for node in found.nodes:
         if not found.is_down(node):
             yield from _of_running_node(node, found)
@@ -89,39 +96,81 @@ def _outage(down: Sequence[NodeStatus]) -> str:
     return f"{listed([n.name for n in down])} {'have' if down[1:] else 'has'} not answered{since}"
 
 
+def _described(lost: LostMajority, found: Situation) -> str:
+    return without_majority(lost.partitions, found.status.partitions, lost.out_of_sync)
+
+
+def _catching_up(lost: LostMajority, found: Situation) -> Finding:
+    """This is only a note, because other findings report a bootstrap that is stuck."""
+    remedy = f"wait for {listed(lost.out_of_sync)}; `dyn-cli cluster status` shows the progress"
+    culprit = named("node", lost.out_of_sync)
+    return Finding(Code.NO_MAJORITY, Severity.NOTE, culprit, _described(lost, found), remedy)
+
+
 def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
-    names, loss = tuple(node.name for node in down), found.loss
+    names, loss, lost = tuple(node.name for node in down), found.loss, found.lost_majority(down)
     evidence, remedy = _outage(down), f"start {listed(names)}"
     if loss.gone:
         evidence += f", so {share(loss.gone, loss.partitions)} of the keys have no replica"
-    elif loss.newest:
+    elif loss.newest and not lost:
         evidence += f", so {share(loss.newest, loss.partitions)} of the keys have no majority"
+    if lost:
+        evidence += f"; {_described(lost, found)}"
     has_majority = 2 * len(down) < len(found.local)
     if not has_majority:
         remedy += ", because a node that restarts will not serve until a majority is up"
-    elif sum(node.tokens > 0 and not found.is_down(node) for node in found.local) < found.copies:
-        # `cluster remove` refuses to leave fewer nodes than replicas.
-        replace = command("cluster", "replace", "NODE" if down[1:] else names[0], "NEW")
-        remedy += f"; if a node is permanently lost, start NEW with --stage and run {replace}"
-    elif not down[1:]:
-        remedy += f", or run {command('cluster', 'remove', *names)} if it is permanently lost"
-    elif min(map(outage_ms, down)) >= BRIEF_OUTAGE_MS:  # Removing several nodes can lose data.
-        remedy += ", or run `dyn-cli cluster remove NODE` for each permanently lost node"
-    severity = critical_if(not has_majority or bool(loss.gone or loss.newest))
+    elif not down[1:] or min(map(outage_ms, down)) >= BRIEF_OUTAGE_MS:
+        # Removing several nodes can lose data, so they first get time to restart.
+        remedy += removal_advice(down, found)
+    severity = critical_if(not has_majority or bool(loss.gone or loss.newest or lost))
     return Finding(Code.NODE_DOWN, severity, named("node", names), evidence, remedy, names)
 
 
-def _down_elsewhere(down: Sequence[NodeStatus], region: Region) -> Finding:
+def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
+    """Return the end of a remedy that begins with starting ``down``: how to remove them instead.
+
+    The advice has to pass the checks in `dynamo_py.cluster.changes.staging.refuse_unsafe`.
+    """
+    names, regions = {node.name for node in down}, {node.region for node in down}
+    members = [node for node in found.nodes if node.region in regions]
+    running = [node for node in members if not found.is_down(node)]
+    # A bootstrap that waits for a lost node never ends, and blocks every removal without --force.
+    is_awaited = any(
+        names.intersection(job.waits_for)
+        for node in running
+        for job in node.jobs
+        if job.kind == "refill"
+    )
+    force = ["--force"] if is_awaited else []
+    name = "NODE" if down[1:] else down[0].name
+    when = "for each permanently lost node" if down[1:] else "if it is permanently lost"
+    if sum(node.tokens > 0 for node in running) < found.copies:
+        replace = command("cluster", "replace", name, "NEW", *force)
+        advice = f"; if a node is permanently lost, start NEW with --stage and run {replace}"
+    else:
+        advice = f", or run {command('cluster', 'remove', name, *force)} {when}"
+    if is_awaited:
+        return f"{advice}; this gives up the writes that no other node has"
+    if len(members) - len(running) > 1:
+        return f"{advice}; while another node is down, this may need --force, and can lose writes"
+    return advice
+
+
+def _down_elsewhere(down: Sequence[NodeStatus], region: Region, found: Situation) -> Finding:
     """A node of another region that seems to be down may be behind a broken link."""
-    names = tuple(node.name for node in down)
+    names, evidence = tuple(node.name for node in down), _outage(down)
     remedy = f"start {listed(names)}, or repair the link to region {region.name}"
     lacks_majority, is_silent = 2 * len(down) >= len(region.nodes), len(down) == len(region.nodes)
+    if lost := found.lost_majority(down):
+        evidence += f"; in region {region.name}, {_described(lost, found)}"
     if lacks_majority and region.is_home:
         remedy += ", because strong buckets and locks need that region"
+    elif lost and not lacks_majority:
+        remedy += removal_advice(down, found)
     culprit = f"region {region.name}" if is_silent else named("node", names)
     # A region that is entirely silent may just be cut off, and still serve its own clients.
-    severity = critical_if(lacks_majority and (region.is_home or not is_silent))
-    return Finding(Code.NODE_DOWN, severity, culprit, _outage(down), remedy, names)
+    severity = critical_if(bool(lost) or (lacks_majority and (region.is_home or not is_silent)))
+    return Finding(Code.NODE_DOWN, severity, culprit, evidence, remedy, names)
 
 
 def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
@@ -146,10 +195,27 @@ def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
             f"read the log of {name}, which serves no requests",
             () if node.starting else (name,),  # A starting node waits for the other nodes.
         )
+    if vitals.open_files_max:
+        yield from _file_limit(vitals, len(found.nodes))
     if vitals.lag_ms >= BUSY_LAG_MS:
         evidence = f"each step of a request waits {vitals.lag_ms:,} ms for the event loop"
         remedy = f"give {name} more CPU time, or add nodes; `dyn-cli top` shows the load"
         yield Finding(Code.NODE_BUSY, Severity.NOTE, culprit, evidence, remedy)
+
+
+def _file_limit(vitals: NodeVitals, members: int) -> Iterator[Finding]:
+    name, used, limit = vitals.node, vitals.open_files, vitals.open_files_max
+    evidence = f"it uses {used:,} of its {limit:,} file descriptors"
+    if is_exhausted := used >= unreserved_files(limit):
+        evidence += ", and rejects new connections"
+    elif limit < (needed := FILES_PER_MEMBER * members):
+        # Links open on demand, so a node that has enough descriptors at rest can still run out.
+        evidence += f", and a cluster of {counted(members, 'node')} can need {needed:,}"
+    elif used <= FILES_SHARE_MAX * limit:
+        return
+    remedy = f"restart {name} with a higher `ulimit -n` (LimitNOFILE= of a systemd service)"
+    severity = critical_if(is_exhausted)
+    yield Finding(Code.FILE_LIMIT, severity, f"node {name}", evidence, remedy, (name,))
 
 
 def _not_examined(found: Situation) -> Iterator[Finding]:
@@ -162,7 +228,7 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
         yield Finding(Code.NOT_EXAMINED, Severity.NOTE, named("node", older), evidence, remedy)
     if silent:
         culprit, evidence = named("node", silent), "no measurements have arrived in time"
-        remedy = f"run `dyn-cli doctor` again, and check the load of {listed(silent)}"
+        remedy = f"run `dyn-cli doctor` again, and check the load and the log of {listed(silent)}"
         severity = warning_if(not (found.vitals or older))
         yield Finding(Code.NOT_EXAMINED, severity, culprit, evidence, remedy, silent)
     elif found.unanswered:

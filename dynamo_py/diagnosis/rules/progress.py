@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator
 
 from dynamo_py.cluster.changes.staging import STAGED_ADVICE
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
+from dynamo_py.diagnosis.rules.members import removal_advice
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING, counted, listed, named, span
 from dynamo_py.ring import tokens_min
@@ -17,11 +19,15 @@ STALLED_MS = 3_600_000
 PURGE_OVERDUE_S_MAX = 600
 DIFFERING_MS_MAX = 3_600_000
 """Maximum time for which two replicas may differ, as in the alert `DynamoReplicasDiffer`."""
+_UNSETTLED = re.compile(r": cannot settle the removal of (.+) without (.+?)( and others)?, so ")
+_NOT_ADMITTED = re.compile(r"(\S+): cannot store \d+ of its partitions yet")
+"""These two match the warnings of `dynamo_py.maintenance.neighbourhoods.service`."""
 
 
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about unfinished work."""
     yield from _stuck_change(found)
+    yield from _unsettled_removals(found)
     yield from _purge_backlog(found)
     yield from _differing_replicas(found)
     yield from _backups(found)
@@ -38,6 +44,8 @@ def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
         work.append(f"all purging ({listed(blocking)} may have records of any partition)")
     elif any(line.startswith("tombstones of ") for line in found.status.waiting_for):
         work.append("the purging of deleted keys")
+    if entering := [each[1] for each in map(_NOT_ADMITTED.match, found.status.warnings) if each]:
+        work.append(f"the admission of {listed(entering)} to new partitions")
     if hints := sum(kept.hints for kept in found.hints.kept if kept.target in nodes):
         work.append(f"the delivery of {counted(hints, 'hinted write')}")
     return work
@@ -79,6 +87,22 @@ def _stuck_change(found: Situation) -> Iterator[Finding]:
             f"{change} has made no progress on {worst.node} for {stalled}{reasons}",
             f"run `dyn-cli cluster transfers` and `dyn-cli cluster status` to unblock {change}",
         )
+
+
+def _unsettled_removals(found: Situation) -> Iterator[Finding]:
+    for warning in filter(None, map(_UNSETTLED.search, found.status.warnings)):
+        removed, awaited, has_others = warning.groups()
+        # A member that is awaited although it runs is behind a broken link, which has a finding.
+        if down := [n for n in found.down if has_others or n.name in awaited.split(", ")]:
+            names = [node.name for node in down]
+            yield Finding(
+                Code.UNSETTLED_REMOVAL,
+                Severity.WARNING,
+                named("node", names),
+                f"purging waits in the partitions of {removed} until every member has confirmed"
+                f" the removal, and {listed(names)} {'are' if names[1:] else 'is'} down",
+                f"start {', '.join(names)}{removal_advice(down, found)}",
+            )
 
 
 def _purge_backlog(found: Situation) -> Iterator[Finding]:

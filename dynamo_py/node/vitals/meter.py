@@ -144,6 +144,7 @@ class VitalsMeter:
         backup_age_s = max(0, self._clock.wall_ms() - self._backup.time_ms) // 1000
         settings = {name: value_of(config, name) for name in COMPARED_SETTINGS}
         settings["security.mode"] = self._connections.security.mode
+        open_files, open_files_max = self._connections.environment.file_usage()
         return NodeVitals(
             view.name_of(view.me),
             uptime_ms=round((now_s - self._started_s) * 1000),
@@ -164,6 +165,8 @@ class VitalsMeter:
             backup_age_s_max=math.ceil(config.backup_age_s_max),
             notes=self._notes(),
             settings={name: json.dumps(value) for name, value in settings.items()},
+            open_files=open_files,
+            open_files_max=open_files_max,
         )
 
     def _with_security(self, found: NodeVitals) -> NodeVitals:

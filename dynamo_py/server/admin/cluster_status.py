@@ -17,6 +17,7 @@ from dynamo_py.replica.roster.masks import decode_mask
 from dynamo_py.replica.roster.roster import PLACEHOLDER
 from dynamo_py.ring import NEIGHBOURS_MIN
 from dynamo_py.server.admin.all_members import stats_of_all
+from dynamo_py.server.admin.lost_majorities import lost_majorities
 from dynamo_py.wire.client.cluster import NodeStatus, Status
 from dynamo_py.wire.levels import release_of
 from dynamo_py.wire.peer.membership import NodeFacts
@@ -62,6 +63,7 @@ class ClusterStatus:
             release_of(view.level),
             view.placement_warnings()
             + [f"{found.name}: {warning}" for found in known for warning in found.warnings],
+            lost_majorities(view, stats),
         )
 
     def _record_states(self, view: ClusterView) -> None:

@@ -28,10 +28,11 @@ from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING, loss_without, m
 from dynamo_py.cluster.changes.planning import ClusterLayout, combined, plan_of
 from dynamo_py.cluster.changes.replica_count import check_target, is_changing, obstacles
 from dynamo_py.cluster.changes.staging import MemberStatus, StateRequest
-from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED, MemberMap
+from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.diagnosis.words import listed
 from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, after_earlier_step
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload
@@ -228,11 +229,12 @@ class MemberRequests:
             return self._changed([])
         removed = [entry.node for entry in entries if entry.state == REMOVED]
         may_tear = may_tear_transactions(self._membership.view, removed)
-        before = state.members
+        before, purge_warnings = state.members, _purge_warnings(self._membership.view, removed)
         await state.decide(members=entries)
         done = changes.differences(before, state.members)
         if may_tear:
             done.append(HALF_APPLIED_WARNING)
+        done += purge_warnings
         log.info("members changed", done="; ".join(done))
         is_large = self._membership.is_large
         await self._announce(state.member_message(entries) if is_large else state.message())
@@ -384,6 +386,18 @@ class MemberRequests:
                     break
                 await trio.sleep(SIZES_RETRY_S)
         return sizes, silent
+
+
+def _purge_warnings(view: ClusterView, removed: list[bytes]) -> list[str]:
+    """Warn if members are down that have to confirm a removal before purging can continue."""
+    was_member = any(n in view.nodes and view.nodes[n].membership != JOINING for n in removed)
+    down = sorted(map(view.name_of, view.nodes.keys() - view.up - set(removed)))
+    if not (view.members.has_neighbourhoods and was_member and down):
+        return []
+    return [
+        "warning: purging waits in the partitions of the removed nodes until every member has"
+        f" confirmed the removal: start or remove {listed(down)}"
+    ]
 
 
 def _region_named(view: ClusterView, name: str) -> RegionEntry:

@@ -15,7 +15,7 @@ from itertools import chain
 from pathlib import Path
 
 from dynamo_py.errors import StorageError
-from dynamo_py.runtime.process_limits import files_open, has_spare_descriptors
+from dynamo_py.runtime.process_limits import has_spare_descriptors, lowest_free_descriptor
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, KeyAddress, KeyRange, Space
 from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE, TABLES, open_reader, translated
 
@@ -112,7 +112,7 @@ class ReaderPool:
             connection = self._idle.pop()
         except IndexError:
             with self._opening:
-                if not has_spare_descriptors(files_open()):
+                if not has_spare_descriptors(lowest_free_descriptor()):
                     raise StorageError("too few file descriptors are free to prefetch") from None
                 connection = open_reader(self._path)
             connection.execute(f"PRAGMA cache_size = {-CACHE_KIB}")

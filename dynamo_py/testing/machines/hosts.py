@@ -353,6 +353,7 @@ class Host:
             phases=transport.phases,
             look_up=self._world.network.look_up,
             disk_reads=partial(SimulatedReads, self.read_delays_s, reads, nursery),
+            file_usage=lambda: (0, 0),
         )
         files = self.disk.boot()
         self._world.on_disk_change(self)

@@ -89,7 +89,23 @@ class JobFigures(NamedTuple):
     per_hour: Counter
     """The recent rate in units per hour, or 0 if it is not known yet."""
     eta_s: Counter | None
-    """The remaining time at that rate, if it is known."""
+    """The remaining time at that rate, if it is known and the job can finish."""
+    waits_for: tuple[str, ...] = ()
+    """The names of the members that are down, and without which the job cannot finish."""
+
+
+class LostMajority(NamedTuple):
+    """Partitions in which no majority of the primaries is both up and in sync."""
+
+    region: str
+    """The name of the region."""
+    partitions: Counter
+    """The number of these partitions."""
+    down: list[str]
+    """The names of the members that are down, and that are primaries of these partitions or keep a
+    primary from getting in sync. If there are none, the partitions recover by themselves."""
+    out_of_sync: list[str]
+    """The names of the primaries that are up, but are starting, bootstrapping or damaged."""
 
 
 @part(fields_before=(14, 19, 19, 20))
@@ -152,7 +168,7 @@ class NodeStatus(Message, frozen=True):
     """The long background jobs that are running on the node."""
 
 
-@message(19, fields_before=(8,))
+@message(19, fields_before=(8, 10, 10, 10))
 class Status(Message, frozen=True):
     """The reply to `GetStatus`."""
 
@@ -179,6 +195,8 @@ class Status(Message, frozen=True):
     warnings: list[str] = []
     """Human-readable warnings, for example about a setting that a member was started with but that
     is not in effect."""
+    lost_majorities: list[LostMajority] = []
+    """The partitions that cannot serve strong requests and change feeds."""
 
 
 @request(18, changes_state=False, needs=READ_ALL)

@@ -103,6 +103,10 @@ class NodeVitals(NamedTuple):
     settings: dict[str, str] = {}
     """The settings that are usually equal on all nodes, with their values as JSON. Only an admin of
     everything receives the settings that control access."""
+    open_files: Counter = 0
+    """The number of file descriptors that the node's process has open."""
+    open_files_max: Counter = 0
+    """The limit on that number, or 0 if it is unknown."""
 
 
 @message(217, since=4)

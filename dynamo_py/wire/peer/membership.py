@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -400,6 +401,9 @@ class NodeFacts(Message, frozen=True):
     """Whether the node's store has known damage, which one of its ``warnings`` describes."""
     jobs: list[JobFigures] = []
     """The long background jobs that are running on the node."""
+    out_of_sync: builtins.bytes = b""
+    """The partitions whose replicas are bootstrapping or damaged, as a little-endian bitmap. It is
+    empty while the node is ``starting``, because no replica is in sync then."""
 
 
 @node_request(22, changes_state=False)

@@ -43,7 +43,7 @@ def cluster_commands() -> None:
 
 
 @cluster_commands.command("status")
-@click.option("--all", "lists_all", is_flag=True, help="List every node of a large cluster.")
+@click.option("--all", "lists_all", is_flag=True, help="List every node, and merge no lines.")
 async def status(store: Store, timeout_s: float, lists_all: bool) -> Answer:
     """Show all nodes, and anything the cluster is waiting for.
 
@@ -82,19 +82,22 @@ def _document(found: Status) -> dict[str, object]:
         "waiting_for": found.waiting_for,
         "release": found.release,
         "warnings": found.warnings,
+        "partitions": found.partitions,
+        "lost_majorities": [each._asdict() for each in found.lost_majorities],
     }
 
 
 def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
-    from dynamo_py.diagnosis.condensing import condensed_lines, is_large
-    from dynamo_py.diagnosis.words import listed
+    from dynamo_py.diagnosis.condensing import condensed_lines, is_large, summed_token_waits
+    from dynamo_py.diagnosis.words import counted, listed, without_majority
 
     is_short = is_large(found.nodes) and not lists_all
     agreement = "converged" if found.converged else "not converged"
-    yield f"cluster {found.cluster}, table version {found.table_version}, {agreement}"
+    partitions = counted(found.partitions, "partition")
+    yield f"cluster {found.cluster}, {partitions}, table version {found.table_version}, {agreement}"
     has_machines = any(node.machine for node in found.nodes)
     columns = [name for name in (*NODE_COLUMNS, *STAT_COLUMNS) if name != "machine" or has_machines]
-    if any(node.region != "main" for node in found.nodes):
+    if has_regions := any(node.region != "main" for node in found.nodes):
         columns.insert(columns.index("zone"), "region")
     nodes = list(filter(_needs_attention, found.nodes)) if is_short else found.nodes
     if rows := [[getattr(node, name) for name in columns] for node in nodes]:
@@ -105,12 +108,18 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
         names = [node.name for node in found.nodes if node.release == found.release]
         older = listed(names) if is_short else ", ".join(names)
         yield f"of release {found.release}: {older}; upgrade them as well"
+    waits = found.waiting_for if lists_all else summed_token_waits(found.waiting_for)
     lines = [
-        *job_lines(found),
-        *(f"waiting: {reason}" for reason in found.waiting_for),
+        *job_lines(found, is_summed=is_short),
+        *(f"waiting: {reason}" for reason in waits),
         *(f"warning: {warning}" for warning in found.warnings),
     ]
     yield from condensed_lines(lines, {node.name for node in found.nodes}) if is_short else lines
+    for lost in found.lost_majorities:
+        where = f"in region {lost.region}, " if has_regions else ""
+        problem = without_majority(lost.partitions, found.partitions, lost.out_of_sync)
+        advice = f": start or remove {listed(lost.down)}" if lost.down else ""
+        yield f"warning: {where}{problem}{advice}"
 
 
 def _needs_attention(node: NodeStatus) -> bool:

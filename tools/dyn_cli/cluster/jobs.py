@@ -6,15 +6,30 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from dynamo_py.wire.client.cluster import Status
+    from dynamo_py.wire.client.cluster import JobFigures, Status
 
 
-def job_lines(found: Status) -> Iterator[str]:
-    """Yield a line for each job, with its rate and remaining time if they are known."""
-    from dynamo_py.diagnosis.words import counted, rate_and_time_left
+def job_lines(found: Status, *, is_summed: bool) -> Iterator[str]:
+    """Return a line for each job, with its rate and remaining time, or with the nodes it waits for.
 
+    If ``is_summed``, each kind of job gets one line for its running jobs, and one for the blocked.
+    """
+    groups: dict[object, dict[str, JobFigures]] = {}
     for node in found.nodes:
         for job in node.jobs:
-            estimate = rate_and_time_left(job.per_hour / 3600, job.unit, job.eta_s)
-            left = counted(job.left, job.unit)
-            yield f"running: {job.kind} on {node.name}, {left} to go{estimate}"
+            group = (job.kind, bool(job.waits_for)) if is_summed else len(groups)
+            groups.setdefault(group, {})[node.name] = job
+    return (_line(list(each), list(each.values())) for each in groups.values())
+
+
+def _line(nodes: list[str], jobs: list[JobFigures]) -> str:
+    from dynamo_py.diagnosis.words import counted, listed, rate_and_time_left
+
+    kind, unit = jobs[0].kind, jobs[0].unit
+    work = f"{kind} on {listed(nodes)}, {counted(sum(job.left for job in jobs), unit)} to go"
+    if down := sorted({name for job in jobs for name in job.waits_for}):
+        return f"blocked: {work}, cannot finish without {listed(down)}"
+    times_s = [job.eta_s for job in jobs if job.eta_s is not None]
+    left_s = max(times_s) if len(times_s) == len(jobs) else None
+    per_s = sum(job.per_hour for job in jobs) / 3600
+    return f"running: {work}{rate_and_time_left(per_s, unit, left_s)}"

@@ -196,6 +196,7 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
 
 def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) -> None:
     """Poll until all committed changes are complete, passing each result to ``show``."""
+    from dynamo_py.diagnosis.condensing import is_large
 
     async def follow(store: Store) -> None:
         polls, jobs = itertools.count(), list[str]()
@@ -205,7 +206,8 @@ def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) ->
             pending = await _pending_transfers(store, found)
             lines = [f"waiting: {reason}" for reason in pending]
             if pending and not settings.is_json and next(polls) % POLLS_PER_ESTIMATE == 0:
-                jobs[:] = job_lines(await store.admin.status())
+                status = await store.admin.status()
+                jobs[:] = job_lines(status, is_summed=is_large(status.nodes))
             show(found, lines + jobs if pending else [])
             return not pending
 

@@ -179,7 +179,7 @@ function work(found) {
         found.jobs.map((job) => ({ cells: [
           name(job.node), name(job.kind), count(job.left, job.unit),
           job.per_hour >= 300 ? `${number(Math.round(job.per_hour / 60))}/min` : job.per_hour ? `${job.per_hour}/h` : "?",
-          job.eta_s === null ? "?" : span(job.eta_s),
+          job.waits_for.length ? `waits for ${job.waits_for.join(", ")}` : job.eta_s === null ? "?" : span(job.eta_s),
         ] }))),
     found.moving.length > 0 &&
       table("Data transfers", [["From"], ["To"], ["Copied"], ["Rate", "n minor"], ["Time left", "n"]],

@@ -10,7 +10,14 @@ import pytest
 from dyn_cli.main import run
 from dynamo_py.client import connecting
 from dynamo_py.errors import NodeUnavailable, PermissionDenied
-from dynamo_py.wire.client.cluster import HintFigures, HintsKept, NodeStatus, Status
+from dynamo_py.wire.client.cluster import (
+    HintFigures,
+    HintsKept,
+    JobFigures,
+    LostMajority,
+    NodeStatus,
+    Status,
+)
 
 
 def node(name: str, *, state: str = "up", keys: int = 4) -> NodeStatus:
@@ -62,6 +69,8 @@ def test_status_json_has_every_figure_and_null_for_unknown_ones(admin, capsys):
         "waiting_for",
         "release",
         "warnings",
+        "partitions",
+        "lost_majorities",
     ]
     assert document["waiting_for"] == ["n2 is down"]
     assert document["nodes"][0] == {
@@ -89,7 +98,7 @@ def test_status_as_text_shows_each_node_and_what_the_cluster_waits_for(admin, ca
     admin.answers["status"] = [found]
     assert run(["cluster", "status"]) == 0
     heading, columns, first, second, waits = capsys.readouterr().out.splitlines()
-    assert heading == "cluster dev, table version 7, not converged"
+    assert heading == "cluster dev, 64 partitions, table version 7, not converged"
     assert columns.split()[:3] == ["name", "address", "zone"]
     assert first.split()[0] == "n1"
     assert "?" in second.split()
@@ -172,3 +181,33 @@ def test_status_of_a_large_cluster_lists_only_the_nodes_that_need_attention(admi
     assert len(capsys.readouterr().out.splitlines()) == 2 + 300 + 41
     assert run(["cluster", "status", "--json"]) == 0
     assert len(json.loads(capsys.readouterr().out)["nodes"]) == 300
+
+
+def test_status_sums_up_a_join_beside_a_dead_node(admin, capsys):
+    blocked = JobFigures("transfer", "token", 5, 600, None, ("n19",))
+    nodes = [
+        msgspec.structs.replace(node(f"n{k}"), jobs=(blocked, JobFigures("scrub", "row", 9, 60, k)))
+        for k in range(20)
+    ]
+    waits = (
+        "n1 cannot give 1 token away: n19 is down",
+        "n1 cannot give 5 tokens away: n19 is down: start it, or remove it",
+        "n2 cannot give 2 tokens away: the ring is changing",
+        "n3 cannot give 4 tokens away: n19 is down",
+        "n4 has 1 incomplete copy",
+        *(f"n{k} has {k} incomplete copies" for k in (5, 6, 7)),
+    )
+    lost = [LostMajority("main", 3, ["n19"], ["n4"])]
+    found = msgspec.structs.replace(status(*nodes, waits=waits), lost_majorities=lost)
+    admin.answers["status"] = [found]
+    assert run(["cluster", "status"]) == 0
+    assert capsys.readouterr().out.splitlines()[2:] == [
+        "blocked: transfer on n0, n1, n2 and 17 more, 100 tokens to go, cannot finish without n19",
+        "running: scrub on n0, n1, n2 and 17 more, 180 rows to go, 20 rows/min, about 19 s left",
+        "waiting: n4 has 1 incomplete copy (and 3 similar lines)",
+        "waiting: n1 and n3 cannot give 10 tokens away: n19 is down",
+        "waiting: n2 cannot give 2 tokens away: the ring is changing",
+        "warning: 3 of 64 partitions have no majority of replicas that are up and in sync (n4 is"
+        " not in sync), so strong requests for their keys and change feeds fail:"
+        " start or remove n19",
+    ]

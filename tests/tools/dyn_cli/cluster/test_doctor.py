@@ -12,6 +12,7 @@ from damaged_stores import lose_rows
 from dyn_cli.main import run
 from dynamo_py.diagnosis import examination
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.runtime import process_limits
 from dynamo_py.sync import open_node
 
 OF_THIS_MACHINE = [f"--ignore={code}" for code in ("disk_filling", "slow_disk", "node_busy")]
@@ -57,6 +58,12 @@ def test_damage_comes_first_and_its_backup_does_not_count(data, doctor):
 def test_a_store_that_cannot_be_opened_is_a_finding(data, doctor):
     (data / "store.sqlite3").write_bytes(b"x" * 8192)
     assert doctor() == (1, ["damage"])
+
+
+@pytest.mark.slow
+def test_a_process_that_is_near_its_limit_of_open_files_is_a_finding(doctor, monkeypatch):
+    monkeypatch.setattr(process_limits, "files_open", process_limits.files_max)
+    assert doctor() == (1, ["file_limit", "no_backup"])
 
 
 def test_the_manual_explains_every_code():

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from dyn_cli.main import run
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.wire.client.cluster import NodeStatus, Status, TransferFigures, Transfers
+from dynamo_py.wire.client.cluster import JobFigures, NodeStatus, Status, TransferFigures, Transfers
 from dynamo_py.wire.client.members import Plan, PlanMove
 
 MOVE = TransferFigures(7, "n1", "n4", 10, 40, 1024, 4096, 2000, "copying")
@@ -170,7 +169,7 @@ def test_follow_on_a_terminal_shows_the_table_again_and_again(cluster, capsys, m
 def test_follow_shows_the_rate_and_the_time_left(cluster, capsys, monkeypatch, is_terminal):
     monkeypatch.setattr("dyn_cli.cluster.transfers.is_terminal", lambda stream: is_terminal)
     monkeypatch.setenv("FORCE_COLOR", "1")
-    job = Mock(kind="transfer", unit="partition", left=30, per_hour=600, eta_s=180)
+    job = JobFigures("transfer", "partition", left=30, per_hour=600, eta_s=180)
     nodes = cluster.answers["status"][0].nodes
     nodes[0] = msgspec.structs.replace(nodes[0], jobs=[job])
     cluster.answers["transfers"] = [BUSY, IDLE]
