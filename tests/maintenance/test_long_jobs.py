@@ -34,7 +34,9 @@ def test_the_status_predicts_the_end_of_an_index_build():
         return await watch(sim, 20)
 
     seen = Simulation(1, 1, replicas=1, partitions=128, background_budget_ms=0).run(main)
-    building = [each for each in seen if "index build on n1" in "".join(job_lines(each))]
+    building = [
+        each for each in seen if "index build on n1" in "".join(job_lines(each, is_summed=False))
+    ]
     (node,) = _document(building[8])["nodes"]
     (job,) = (each for each in node["jobs"] if each["kind"] == "index build")
     assert job["per_hour"] == pytest.approx(RATE_MIN * 3600, rel=0.1)

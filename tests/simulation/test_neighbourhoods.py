@@ -174,7 +174,7 @@ async def test_an_isolated_outsider_neither_enters_nor_takes_a_write(sim, at):
         at.hint(stranger, record)
     with pytest.raises(DynamoError):
         await at.request(stranger, PUT)
-    await until(lambda: "cannot store 1 of its" in str(sim.nodes[stranger]._reports.notes()))
+    await until(lambda: "cannot store 1 of its" in str(sim.nodes[stranger].stats().warnings))
     assert not at.gate(stranger).admits(at.partition)
     assert not set(at.holders()) & set(at.outsiders)
 

@@ -390,9 +390,11 @@ class MemberRequests:
 
 def _purge_warnings(view: ClusterView, removed: list[bytes]) -> list[str]:
     """Warn if members are down that have to confirm a removal before purging can continue."""
+    if not view.members.has_neighbourhoods:
+        return []
     was_member = any(n in view.nodes and view.nodes[n].membership != JOINING for n in removed)
     down = sorted(map(view.name_of, view.nodes.keys() - view.up - set(removed)))
-    if not (view.members.has_neighbourhoods and was_member and down):
+    if not (was_member and down):
         return []
     return [
         "warning: purging waits in the partitions of the removed nodes until every member has"
