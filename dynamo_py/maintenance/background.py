@@ -149,6 +149,7 @@ class Background:
             in_sync_replicas,
             membership,
             peers,
+            watermarks=copies.watermarks,
             sponsors=self.neighbourhoods.sponsors,
             save_reports=StoredReports(copies.store, membership).save,
             restart_bootstrap=self._on_rollback,

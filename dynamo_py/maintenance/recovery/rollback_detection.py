@@ -21,6 +21,9 @@ ownership table is out of date too, so the node first asks a majority for their 
 table, it might consider itself the only holder of partitions that it has since given away, and keep
 them.
 
+A node that has joined later, or has lost its disk, has missed collections, but is asked about them
+like any other member. So step 4 also stores the watermarks that the other members have reported.
+
 Only the members of this node's region are asked. `remote_check` asks the other regions later. If
 all local peers are bootstrapping, they may have lost their watermarks along with their disks, and
 are about to copy this directory. The node then waits briefly for the other regions before step 3.
@@ -55,6 +58,7 @@ from dynamo_py.maintenance.recovery.remote_check import RemoteCheck
 from dynamo_py.maintenance.recovery.testimony import Sponsors, Testimony
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.messages import Message
@@ -92,6 +96,7 @@ class RollbackDetection:
         membership: Membership,
         peers: Peers,
         *,
+        watermarks: Watermarks,
         sponsors: Sponsors,
         save_reports: Callable[[], Awaitable[bool]],
         restart_bootstrap: Callable[[], None],
@@ -108,7 +113,7 @@ class RollbackDetection:
         self._progress = progress
         self._in_sync_replicas = in_sync_replicas
         self._membership = membership
-        self._peers, self._sponsors = peers, sponsors
+        self._peers, self._sponsors, self._watermarks = peers, sponsors, watermarks
         self._restart_bootstrap = restart_bootstrap
         self._follow_clocks = follow_clocks
         self._discard, self._save_reports = discard, save_reports
@@ -198,8 +203,16 @@ class RollbackDetection:
     def _questions(self) -> list[Message]:
         """Return the requests that each member has to answer."""
         me = self._view.me
-        questions: list[Message] = [AskWatermark(me), AskProgress(me)]
+        questions: list[Message] = [AskWatermark(me, self._needs_watermarks), AskProgress(me)]
         return [*questions, GetTable()] if self._needs_tables else questions
+
+    @property
+    def _needs_watermarks(self) -> bool:
+        """Whether this node may serve partitions without receiving the watermarks of sponsors."""
+        if not self._sponsors.are_needed:
+            return True
+        entry = self._view.members.get(self._view.me)
+        return self._was_blank and not (entry and entry.joined_with_roster)
 
     @property
     def _needs_tables(self) -> bool:
@@ -208,7 +221,7 @@ class RollbackDetection:
         return self._is_too_old or (bool(self._view.remote) and is_rolled_back)
 
     async def _ask_until_known(self) -> None:
-        if self._sponsors.are_needed and await self._is_cleared_by_sponsors():
+        if not self._needs_watermarks and await self._is_cleared_by_sponsors():
             return
         await self._ask_members()
         if self._sponsors.are_needed:  # A member's reply may have brought that news.
@@ -417,10 +430,20 @@ class RollbackDetection:
         peers = {node for node, _ in self._answers}
         await self.remote_check.prepare(peers | self._answered_sponsors)
         commits = Commits()
+        if missed := self._missed_watermarks():
+            self._watermarks.advance(
+                missed, commits.add(), is_removed=self._view.members.is_removed
+            )
         # This is submitted after the replicas' new states, so they reach the disk no later.
         self._progress.confirm(recorded if recorded > found else 0, commits.add())
         await commits.wait()
         self._in_sync_replicas.resume()
+
+    def _missed_watermarks(self) -> list[tuple[bytes, int]]:
+        """Return the reported watermarks that are higher than the stored ones, in rising order."""
+        replies = (each for each in self._answers.values() if isinstance(each, Watermark))
+        reported = {pair for reply in replies for pair in reply.all_nodes}
+        return sorted((node, at) for node, at in reported if at > self._watermarks.of(node))
 
     async def _discard_old_data(self) -> None:
         replicas, kept = self._in_sync_replicas, Kept()

@@ -75,9 +75,7 @@ class TombstoneRequests:
         self._sequence = sequence
         self._is_checked = is_checked
         self.handlers: NodeHandlers = {
-            AskWatermark: lambda asked, reply: reply(
-                Watermark(watermarks.of(asked.node), view().members.has_neighbourhoods)
-            ),
+            AskWatermark: self._report_watermark,
             Barrier: lambda asked, reply: barriers.when_passed(asked.partition, reply),
             InspectKeys: self._inspect_one,
             Confirm: self._confirm_one,
@@ -87,6 +85,11 @@ class TombstoneRequests:
             ConfirmBatch: self._wait_and_confirm,
             CollectBatch: self._collect,
         }
+
+    def _report_watermark(self, asked: AskWatermark, reply: OnReply) -> None:
+        all_nodes = list(self._watermarks.items()) if asked.includes_all else []
+        has_neighbourhoods = self._view().members.has_neighbourhoods
+        reply(Watermark(self._watermarks.of(asked.node), has_neighbourhoods, all_nodes))
 
     def _inspect_one(self, asked: InspectKeys, reply: OnReply) -> None:
         keys = InspectedKeys(asked.partition, asked.placement_digest, asked.keys)
@@ -162,17 +165,15 @@ class TombstoneRequests:
             reply(error)
 
     def _confirm(self, asked: ConfirmBatch, reply: OnReply) -> None:
-        """Store the other members' watermarks, and only then check for changes since inspection."""
+        """Store the members' watermarks, and only then check for changes since inspection."""
 
         def on_commit(error: StorageError | None) -> None:
             reply(error or self._confirmed(asked))
 
-        view = self._view()
-        # A sponsor passes its own watermark on too.
-        skipped = None if view.members.has_neighbourhoods else view.me
-        others = [(node, seen) for node, seen in asked.sequences if node != skipped]
+        # This includes this node's own watermark, which it passes on to new members.
+        is_removed = self._view().members.is_removed
         try:
-            self._watermarks.advance(others, on_commit, is_removed=view.members.is_removed)
+            self._watermarks.advance(asked.sequences, on_commit, is_removed=is_removed)
         except DynamoError as error:
             reply(error)
 

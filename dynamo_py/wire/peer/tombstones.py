@@ -308,11 +308,15 @@ class Watermark(Message, frozen=True):
     none."""
     has_neighbourhoods: bool = False
     """Whether the cluster uses neighbourhoods, so that this node may have missed collections."""
+    all_nodes: list[tuple[NodeId, Counter]] = []
+    """All watermarks that the replying node has recorded, if the request has asked for them."""
 
 
-@node_request(70, changes_state=False)
+@node_request(70, changes_state=False, fields_before=(1, 1, 1, 1))
 class AskWatermark(Request[Watermark], frozen=True):
     """Request a node's watermark: its commit sequence number in its last tombstone collection."""
 
     node: NodeId
     """The id of the node whose watermark is requested."""
+    includes_all: bool = False
+    """Whether the sender also wants the watermarks of the other nodes, in order to store them."""

@@ -22,6 +22,7 @@ from dynamo_py.maintenance.recovery.rollback_detection import (
     STRAGGLERS_S,
     RollbackDetection,
 )
+from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
@@ -104,7 +105,7 @@ class Members:
         if isinstance(message, GetTable):
             answer = self.tables.get(node, TABLE)
         elif isinstance(message, AskWatermark):
-            assert message == AskWatermark(view.me)
+            assert message == AskWatermark(view.me, includes_all=True)
             self.asked_watermark.append(node)
             answer = self.watermarks.get(node, Watermark(0))
         else:
@@ -153,6 +154,7 @@ def start(make_home, nursery, autojump_clock):
             in_sync_replicas,
             cast(Any, members),
             cast(Any, members),
+            watermarks=Watermarks(home.committer),
             sponsors=NoSponsors(),
             save_reports=pytest.fail,
             restart_bootstrap=restart_bootstrap,
@@ -192,6 +194,7 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
         before.in_sync_replicas,
         before.members,
         before.members,
+        watermarks=Watermarks(before.home.committer),
         sponsors=NoSponsors(),
         save_reports=pytest.fail,
         restart_bootstrap=lambda: None,
@@ -420,6 +423,7 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
         found.in_sync_replicas,
         cast(Any, found.members),
         cast(Any, found.members),
+        watermarks=Watermarks(found.home.committer),
         sponsors=NoSponsors(),
         save_reports=pytest.fail,
         restart_bootstrap=lambda: found.begun.append(True),

@@ -769,7 +769,7 @@ async def test_all_members_store_each_others_watermarks_before_anything_is_colle
         answers: list = []
         for number in (3, 1):
             cluster.members[number].requests.answer(AskWatermark(node(1)), answers.append)
-        assert answers == [Watermark(101), Watermark(0)]
+        assert answers == [Watermark(101), Watermark(101)]
 
 
 # --- shared rounds -----------------------------------------------------------------------------

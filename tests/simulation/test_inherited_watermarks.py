@@ -1,0 +1,95 @@
+"""Members that have joined after a purge still recognize a data directory from before it."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from dynamo_py.storage.engine import Space
+from dynamo_py.testing import Simulation
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"k{i}" for i in range(40)]
+
+
+async def until(condition):
+    with trio.fail_after(60):
+        while not condition():  # noqa: ASYNC110
+            await trio.sleep(0.1)
+
+
+async def snapshot_before_purge(sim):
+    """Write, delete and purge the keys. Return a snapshot of node 1 that has their values."""
+    bucket = sim.store.bucket("b")
+    await bucket.overwrite_many(dict.fromkeys(KEYS, b"v"))
+    await trio.sleep(2)
+    snapshot = sim.host(1).disk.snapshot()
+    for key in KEYS:
+        await bucket.delete(key, context=(await bucket.get(key)).context)
+    await until(lambda: all(n.copies.store.is_empty(Space.RECORDS) for n in sim.nodes.values()))
+    return snapshot
+
+
+async def grow(sim, size):
+    while len(sim.hosts) < size:
+        sim.add()
+    await until(lambda: len(sim.nodes) == size and sim.is_converged() and sim.has_tokens_in_place())
+
+
+async def restore(sim, snapshot):
+    sim.crash(1)
+    sim.host(1).disk.roll_back(snapshot)
+    sim.restart(1)
+    await trio.sleep(8)
+
+
+async def returned_keys(sim):
+    await sim.wait_converged()
+    async with sim.client("reader") as store:
+        return [key for key in KEYS if (await store.bucket("b").get(key, r="all")).values]
+
+
+def test_deleted_values_stay_deleted_if_all_other_members_have_joined_after_the_purge():
+    async def main(sim):
+        snapshot = await snapshot_before_purge(sim)
+        await grow(sim, 5)
+        for name in ("n2", "n3"):
+            await sim.store.admin.leave(name)
+        await until(lambda: len(sim.nodes) == 3 and sim.is_converged())
+        await restore(sim, snapshot)
+        assert await returned_keys(sim) == []
+
+    Simulation(nodes=3, partitions=16, forget_after_s=2.0).run(main)
+
+
+def test_a_founder_stops_if_its_directory_predates_all_other_members():
+    async def main(sim):
+        snapshot = await snapshot_before_purge(sim)
+        await grow(sim, 3)
+        await restore(sim, snapshot)
+        assert "was the only member" in sim.host(1).exit_error.message
+        assert 1 not in sim.nodes
+        sim.crash(1)
+        sim.host(1).disk.wipe()
+        sim.host(1).config = replace(sim.host(1).config, seeds=sim.seeds_of(sim.host(1)))
+        sim.restart(1)
+        await until(lambda: 1 in sim.nodes)
+        assert await returned_keys(sim) == []
+
+    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
+
+
+def test_members_that_join_shortly_before_the_switch_know_of_earlier_purges():
+    async def main(sim):
+        await snapshot_before_purge(sim)
+        founder = sim.nodes[1].view.me
+        watermark = sim.nodes[2].copies.watermarks.of(founder)
+        await grow(sim, 14)
+        assert sim.nodes[14].view.members.has_neighbourhoods
+        old = [n for n in sim.nodes.values() if n.view.me in n.view.members.old_members]
+        assert len(old) > 12
+        assert min(node.copies.watermarks.of(founder) for node in old) >= watermark > 0
+
+    Simulation(nodes=3, partitions=16, forget_after_s=2.0).run(main)
