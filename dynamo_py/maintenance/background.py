@@ -42,6 +42,7 @@ from dynamo_py.maintenance.ownership_transfer.zone_switch import switch_when_due
 from dynamo_py.maintenance.recovery.bootstrap import Bootstrap
 from dynamo_py.maintenance.recovery.copier import PartitionCopier
 from dynamo_py.maintenance.recovery.discard import discard_all
+from dynamo_py.maintenance.recovery.origins import ReplicaOrigins
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
@@ -148,6 +149,7 @@ class Background:
             in_sync_replicas,
             membership,
             peers,
+            origins=self.origins,
             sponsors=self.neighbourhoods.sponsors,
             save_reports=StoredReports(copies.store, membership).save,
             restart_bootstrap=self._on_rollback,
@@ -164,7 +166,9 @@ class Background:
         log = copies.change_log
         self._departing_logs = departing = DepartingLogs(log, exchanges)
         self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
-        self._copier = PartitionCopier(exchanges, copies.store, handover, logs)
+        partitions = self._membership.state.partitions
+        self.origins = ReplicaOrigins(copies.store, in_sync_replicas, exchanges, partitions)
+        self._copier = PartitionCopier(exchanges, copies.store, handover, logs, self.origins)
         self.receiver = TransferReceiver(self._copier)
         self.cleanup = Cleanup(
             exchanges, self.receiver, handover, copies.eraser(), logged=log.coverage

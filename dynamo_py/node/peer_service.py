@@ -57,6 +57,7 @@ from dynamo_py.wire.peer.membership import (
     AskProgress,
     AskReplicaStates,
     GetNodeFacts,
+    GetOrigins,
     Join,
     NodeFacts,
     Progress,
@@ -219,6 +220,7 @@ class PeerService:
 def _background_handlers(background: Background) -> NodeHandlers:
     repair = background.anti_entropy
     return {
+        GetOrigins: lambda asked, reply: reply(background.origins.answer(asked)),
         OfferLogs: background.former_logs.answer,
         ShareRoster: background.neighbourhoods.answer,
         OfferRecords: partial(answer_offer, repair.replica, repair.peers, repair.view),

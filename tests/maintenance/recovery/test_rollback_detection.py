@@ -25,9 +25,17 @@ from dynamo_py.maintenance.recovery.rollback_detection import (
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
-from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
+from dynamo_py.wire.peer.membership import (
+    AskProgress,
+    GetOrigins,
+    GetTable,
+    Origins,
+    Progress,
+    Table,
+)
 from dynamo_py.wire.peer.replicas import GetPage, Page
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
+from origins import NO_ORIGINS
 from single_steps import merge_one
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
@@ -103,6 +111,8 @@ class Members:
         assert wait_s == ASK_S
         if isinstance(message, GetTable):
             answer = self.tables.get(node, TABLE)
+        elif isinstance(message, GetOrigins):
+            answer = Origins([])
         elif isinstance(message, AskWatermark):
             assert message == AskWatermark(view.me)
             self.asked_watermark.append(node)
@@ -153,6 +163,7 @@ def start(make_home, nursery, autojump_clock):
             in_sync_replicas,
             cast(Any, members),
             cast(Any, members),
+            origins=NO_ORIGINS,
             sponsors=NoSponsors(),
             save_reports=pytest.fail,
             restart_bootstrap=restart_bootstrap,
@@ -192,6 +203,7 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
         before.in_sync_replicas,
         before.members,
         before.members,
+        origins=NO_ORIGINS,
         sponsors=NoSponsors(),
         save_reports=pytest.fail,
         restart_bootstrap=lambda: None,
@@ -420,6 +432,7 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
         found.in_sync_replicas,
         cast(Any, found.members),
         cast(Any, found.members),
+        origins=NO_ORIGINS,
         sponsors=NoSponsors(),
         save_reports=pytest.fail,
         restart_bootstrap=lambda: found.begun.append(True),

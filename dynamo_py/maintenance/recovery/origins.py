@@ -1,0 +1,126 @@
+"""Tracks each replica's *origin*, the time from which it has its partition's history.
+
+If all replicas of a partition are lost, the new ones copy only each other, and get in sync without
+the earlier records. They cannot replace a directory from before the loss, but they can replace a
+later one (`last_replicas`). Origins tell these directories apart:
+
+    replica                                origin
+    in a new cluster or a new region       0
+    starts without records                 the current time
+    receives a transfer                    the giver's origin
+    has copied a source                    the earlier of the two origins
+
+All origins thus return to 0 unless a partition has been lost. Replicas that start again together
+copy each other, and so agree on one origin. Clocks matter only for ordering two losses.
+
+Only origins other than 0 have a row. The row outlasts the replica, because a former primary keeps
+its records for a while, and is still a source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import Damaged, DynamoError
+from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.maintenance.peer_calls import ANSWER_S, ask
+from dynamo_py.replica.commits import commit
+from dynamo_py.replica.store import RowStore
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.overlay import has_rows
+from dynamo_py.wire.levels import LEVEL_WITH_ORIGINS
+from dynamo_py.wire.peer.membership import GetOrigins, Origins
+
+_KEY = b"origin"
+
+
+async def origins_on(
+    peers: PeerAsking, view: ClusterView, node: bytes, partitions: Collection[int], *, wait_s: float
+) -> dict[int, int]:
+    """Ask ``node`` for the origins of its replicas. Raises `DynamoError`."""
+    seen, origins = view.nodes.get(node), {}
+    if partitions and not (seen is not None and 0 <= seen.level < LEVEL_WITH_ORIGINS):
+        reply = await ask(peers, view, node, GetOrigins(sorted(partitions)), wait_s=wait_s)
+        origins = dict(reply.origins)
+    return {partition: origins.get(partition, 0) for partition in partitions}
+
+
+class ReplicaOrigins:
+    """The origins of this node's replicas, in milliseconds of the wall clock."""
+
+    def __init__(
+        self, store: RowStore, replicas: InSyncReplicas, anti_entropy: AntiEntropy, partitions: int
+    ) -> None:
+        self._store, self._replicas, self._anti_entropy = store, replicas, anti_entropy
+        self._origins: dict[int, int] = {}
+        for partition in store.occupied(Space.META, range(partitions)):
+            with suppress(Damaged, msgspec.MsgspecError):
+                if row := store.get(Space.META, partition, _KEY):
+                    self._origins[partition] = msgspec.msgpack.decode(row, type=int)
+
+    def of(self, partition: int) -> int:
+        """Return the origin of the partition's records on this node."""
+        return self._origins.get(partition, 0)
+
+    def answer(self, asked: GetOrigins) -> Origins:
+        """Report the origins. A former primary that has lost its records has no history."""
+        replicas, now_ms = self._replicas, self._now_ms()
+        origins = (
+            (at, now_ms if at in replicas.lost and not replicas.is_held(at) else self.of(at))
+            for at in asked.partitions
+        )
+        return Origins([(partition, origin) for partition, origin in origins if origin])
+
+    def begin(self, partition: int) -> None:
+        """Set the origin of a new replica, unless the store already has records of it."""
+        with suppress(DynamoError):  # Unreadable records are still records.
+            if not has_rows(partial(self._store.scan, Space.RECORDS, partition)):
+                self.reset([partition])
+
+    def reset(self, partitions: Iterable[int]) -> None:
+        """Let the history of these replicas start now, until they have copied a source."""
+        view = self._anti_entropy.view()
+        # A new region gets its records from the other regions without a bootstrap.
+        origin = self._now_ms() if view.regions.is_open(view.region) else 0
+        changed = {at: origin for at in partitions if self.of(at) != origin}
+        if changed:
+            self._origins.update(changed)
+            with suppress(DynamoError):  # The replicas' status rows are rejected too.
+                self._store.submit(_rows(changed), lambda error: None)
+
+    async def adopt(self, giver: bytes, partition: int) -> None:
+        """Take the origin of a replica that this node is about to copy. Raises `DynamoError`."""
+        origins = await self._origins_on(giver, [partition])
+        if origins[partition] != self.of(partition) and not self._replicas.is_held(partition):
+            await self._commit(origins)
+
+    async def inherit(self, source: bytes, partitions: Iterable[int]) -> None:
+        """Take the earlier origins of replicas that this node has copied. Raises `DynamoError`."""
+        origins = await self._origins_on(source, list(filter(self.of, partitions)))
+        if earlier := {at: origin for at, origin in origins.items() if origin < self.of(at)}:
+            await self._commit(earlier)
+
+    async def _origins_on(self, node: bytes, partitions: Collection[int]) -> dict[int, int]:
+        peers, view = self._anti_entropy.peers, self._anti_entropy.view()
+        return await origins_on(peers, view, node, partitions, wait_s=ANSWER_S)
+
+    async def _commit(self, origins: Mapping[int, int]) -> None:
+        await commit(self._store, _rows(origins))
+        self._origins.update(origins)
+
+    def _now_ms(self) -> int:
+        return max(1, self._anti_entropy.clock.wall_ms())
+
+
+def _rows(origins: Mapping[int, int]) -> list[RowChange]:
+    return [
+        RowChange(Space.META, partition, _KEY, msgspec.msgpack.encode(origin) if origin else None)
+        for partition, origin in sorted(origins.items())
+    ]
