@@ -166,8 +166,7 @@ class Background:
         log = copies.change_log
         self._departing_logs = departing = DepartingLogs(log, exchanges)
         self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
-        partitions = self._membership.state.partitions
-        self.origins = ReplicaOrigins(copies.store, in_sync_replicas, exchanges, partitions)
+        self.origins = ReplicaOrigins(copies.store, in_sync_replicas, exchanges)
         self._copier = PartitionCopier(exchanges, copies.store, handover, logs, self.origins)
         self.receiver = TransferReceiver(self._copier)
         self.cleanup = Cleanup(

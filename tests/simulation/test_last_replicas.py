@@ -285,6 +285,9 @@ def test_a_snapshot_is_kept_although_wiped_primaries_are_in_sync(earlier_losses)
         for _ in range(earlier_losses + 1):
             primaries = await history.write()
             await history.lose(primaries)
+        for k in primaries:  # The origins have to be on disk.
+            sim.crash(k)
+        await start(sim, primaries)
         history.roll_back(primaries[:1])
         await start(sim, primaries[:1])
         await history.check(stays_deleted=False)

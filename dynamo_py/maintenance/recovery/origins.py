@@ -19,26 +19,27 @@ its records for a while, and is still a source.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
-import msgspec
-
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import Damaged, DynamoError
+from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.peer_calls import ANSWER_S, ask
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.voting import InSyncReplicas
-from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engine import KeyRange, RowChange, Space
 from dynamo_py.storage.overlay import has_rows
 from dynamo_py.wire.levels import LEVEL_WITH_ORIGINS
 from dynamo_py.wire.peer.membership import GetOrigins, Origins
 
-_KEY = b"origin"
+LOAD_ROWS = 1000
+"""Number of rows that are read per page at startup."""
+_KEYS = KeyRange(b"origin/", b"origin0")
+"""The keys of the rows. All are under partition 0, so that a start needs no read per replica."""
 
 
 async def origins_on(
@@ -56,14 +57,10 @@ class ReplicaOrigins:
     """The origins of this node's replicas, in milliseconds of the wall clock."""
 
     def __init__(
-        self, store: RowStore, replicas: InSyncReplicas, anti_entropy: AntiEntropy, partitions: int
+        self, store: RowStore, replicas: InSyncReplicas, anti_entropy: AntiEntropy
     ) -> None:
         self._store, self._replicas, self._anti_entropy = store, replicas, anti_entropy
-        self._origins: dict[int, int] = {}
-        for partition in store.occupied(Space.META, range(partitions)):
-            with suppress(Damaged, msgspec.MsgspecError):
-                if row := store.get(Space.META, partition, _KEY):
-                    self._origins[partition] = msgspec.msgpack.decode(row, type=int)
+        self._origins = dict(_stored(store))
 
     def of(self, partition: int) -> int:
         """Return the origin of the partition's records on this node."""
@@ -119,8 +116,19 @@ class ReplicaOrigins:
         return max(1, self._anti_entropy.clock.wall_ms())
 
 
+def _stored(store: RowStore) -> Iterator[tuple[int, int]]:
+    """Yield each partition with its origin. A damaged row counts as origin 0."""
+    start: bytes | None = b""
+    with suppress(DynamoError):
+        while start is not None:
+            page = store.scan(Space.META, 0, start, LOAD_ROWS, _KEYS)
+            for key, row in page.rows:
+                yield int.from_bytes(key.removeprefix(_KEYS.low)), int.from_bytes(row)
+            start = page.next_start
+
+
 def _rows(origins: Mapping[int, int]) -> list[RowChange]:
     return [
-        RowChange(Space.META, partition, _KEY, msgspec.msgpack.encode(origin) if origin else None)
-        for partition, origin in sorted(origins.items())
+        RowChange(Space.META, 0, _KEYS.low + at.to_bytes(4), origin.to_bytes(8) if origin else None)
+        for at, origin in sorted(origins.items())
     ]

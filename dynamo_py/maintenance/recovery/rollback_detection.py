@@ -412,7 +412,9 @@ class RollbackDetection:
             self._fill_remotely()
             if recorded > found or (self._view.remote and self._in_sync_replicas.held()):
                 self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
-        superseded = await self._discard_old_data() if self._is_too_old else ()
+        superseded: Collection[int] = ()
+        if self._is_too_old:
+            superseded = await self._discard_old_data()
         if recorded > found:
             await self._follow_clocks()
         peers = {node for node, _ in self._answers}

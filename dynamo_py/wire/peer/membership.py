@@ -17,6 +17,7 @@ from dynamo_py.wire.messages import (
     Name,
     NodeId,
     Request,
+    Span,
     message,
     node_request,
     part,
@@ -289,7 +290,7 @@ class AskProgress(Request[Progress], frozen=True):
 class Origins(Message, frozen=True):
     """The reply to `GetOrigins`."""
 
-    origins: list[tuple[Counter, Counter]]
+    origins: list[tuple[Counter, Span]]
     """Each requested partition whose origin is not 0, with that origin in Unix milliseconds."""
 
 
