@@ -355,14 +355,46 @@ def test_a_former_primary_keeps_a_partition_that_its_successors_have_lost(is_mov
     run(main)
 
 
-@pytest.mark.parametrize("replicas", [1, 3])
-def test_empty_partitions_do_not_look_lost_after_nodes_have_joined(replicas):
+def origins_in(sim):
+    return {
+        (partition, node.background.origins.of(partition))
+        for node in sim.nodes.values()
+        for partition in node.in_sync_replicas.held()
+    }
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_only_a_loss_changes_the_origin_of_a_partition(replicas):
     async def main(sim):
         await sim.wait_converged()
-        for node in sim.nodes.values():
-            assert not any(map(node.background.origins.of, node.in_sync_replicas.held()))
+        assert origins_in(sim) == {(partition, 0) for partition in range(PARTITIONS)}
+        lost = primaries_of(sim)
+        await (history := History(sim)).lose(lost)
+        await history.write(replicas)  # A node without records gives its tokens away uncopied.
+        origins = origins_in(sim)
+        assert len(origins) == PARTITIONS
+        assert (0, 0) not in origins
+        for k in lost:
+            await sim.store.admin.leave(f"n{k}")
+            await until(lambda k=k: k not in sim.nodes)
+            await sim.wait_converged()
+            assert origins_in(sim) == origins
 
     run(main, replicas=replicas)
+
+
+def test_a_replica_that_has_copied_an_earlier_release_has_the_whole_history():
+    async def main(sim):
+        *older, wiped = await (history := History(sim)).write()
+        for k in older:
+            sim.crash(k)
+            sim.host(k).level = 3
+        history.wipe([wiped])
+        await start(sim, [*older, wiped])
+        await history.check(stays_deleted=True)
+        assert {origin for _, origin in origins_in(sim)} == {0}
+
+    run(main)
 
 
 def test_a_new_primary_replaces_the_snapshots_of_earlier_primaries():

@@ -25,7 +25,7 @@ from functools import partial
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, ProtocolError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.peer_calls import ANSWER_S, ask
 from dynamo_py.replica.commits import commit
@@ -33,7 +33,6 @@ from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import KeyRange, RowChange, Space
 from dynamo_py.storage.overlay import has_rows
-from dynamo_py.wire.levels import LEVEL_WITH_ORIGINS
 from dynamo_py.wire.peer.membership import GetOrigins, Origins
 
 LOAD_ROWS = 1000
@@ -46,10 +45,13 @@ async def origins_on(
     peers: PeerAsking, view: ClusterView, node: bytes, partitions: Collection[int], *, wait_s: float
 ) -> dict[int, int]:
     """Ask ``node`` for the origins of its replicas. Raises `DynamoError`."""
-    seen, origins = view.nodes.get(node), {}
-    if partitions and not (seen is not None and 0 <= seen.level < LEVEL_WITH_ORIGINS):
-        reply = await ask(peers, view, node, GetOrigins(sorted(partitions)), wait_s=wait_s)
-        origins = dict(reply.origins)
+    origins: dict[int, int] = {}
+    if partitions:
+        # The link rejects the request if the node's release has no origins. The view cannot tell,
+        # because it assumes a low level for a node that has only just started.
+        with suppress(ProtocolError):
+            reply = await ask(peers, view, node, GetOrigins(sorted(partitions)), wait_s=wait_s)
+            origins.update(reply.origins)
     return {partition: origins.get(partition, 0) for partition in partitions}
 
 
