@@ -45,4 +45,5 @@ def test_every_row_is_measured(monkeypatch):
     monkeypatch.setattr(strong, "SAMPLES", 2)
     measured = measure(4, 16, rows.ROWS, 1, print)
     assert all(measured[name].cost.bytes for name in rows.ROWS)
+    assert measured["delete"].figures["bytes of all nodes, first use"]
     assert "| `join`: failed requests | 0 |" in table({4: measured})

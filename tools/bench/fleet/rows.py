@@ -104,14 +104,21 @@ class Fleet:
     async def delete(self) -> FleetRow:
         """One of 20 scattered deletes, until it is purged."""
         keys = [f"deleted-{number}" for number in range(DELETES)]
-        for aftermath_s in (0, AFTERMATH_S):  # The first purge after a start has extra work.
+        costs = []
+        for _ in range(2):  # The first pass opens the connections.
             await self._fill(keys)
             with self._meter.measuring() as work:
                 await self._bucket.delete_many(keys)
                 await self._until(lambda: not self._stored(keys), "the purge")
-                await trio.sleep(aftermath_s)
-        cost = cost_above(self._rest, work, DELETES)
-        totals = {"bytes of all nodes": cost.bytes, "direct bytes of all nodes": cost.direct_bytes}
+                await trio.sleep(AFTERMATH_S)
+            costs.append(cost_above(self._rest, work, DELETES))
+        first, cost = costs
+        totals = {
+            "bytes of all nodes": cost.bytes,
+            "direct bytes of all nodes": cost.direct_bytes,
+            "bytes of all nodes, first use": first.bytes,
+            "direct bytes of all nodes, first use": first.direct_bytes,
+        }
         return FleetRow(cost, totals)
 
     async def count(self) -> FleetRow:
