@@ -37,7 +37,7 @@ from dynamo_py.security.node_security import NodeSecurity, mark_as_peer_port, re
 from dynamo_py.server.access.access_control import access_control_of
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame
-from dynamo_py.wire.handshake import CLIENT
+from dynamo_py.wire.handshake import CLIENT, process_name
 from dynamo_py.wire.levels import LEVEL_WITH_TRANSACTIONS, LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import AskProgress
 
@@ -85,7 +85,9 @@ class Connections:
         self.ports = Ports(self.security.is_certified)
         self.incoming_links = IncomingLinks()
         self.removal = Removal(config.name, self.incoming_links)
-        process = f"{environment.random.getrandbits(64):016x}"
+        self.process = environment.random.getrandbits(64)
+        """The number that distinguishes this process from the node's other processes."""
+        process = process_name(self.process)
         self.handshakes = Handshakes(config, storage, self.removal, self.ports, process)
         self.links = Links(
             self.environment,

@@ -79,6 +79,7 @@ def replica_requests(
     gate: ReplyGate,
     monotonic: Callable[[], float],
     progress: OwnProgress,
+    process: int,
     is_durable: bool,
 ) -> ReplicaRequests:
     """Return the handlers of all requests that read or change the replicas on this node."""
@@ -103,6 +104,7 @@ def replica_requests(
             proposals.floor,
             Barriers(peers, view),
             view,
+            process=process,
             sequence=lambda: progress.now,
             is_checked=background.rollback_detection.remote_check.passed.is_set,
         ),

@@ -76,6 +76,11 @@ class Caller(msgspec.Struct, frozen=True):
     """The client's login, or None if it has not authenticated."""
 
 
+def process_name(number: int) -> str:
+    """Return the `Identity.process` of a process that has drawn this 64-bit number."""
+    return f"{number:016x}"
+
+
 def hello_from_peer(
     identity: Identity, address: str = "", member: str = "", standing: str = ""
 ) -> Hello:

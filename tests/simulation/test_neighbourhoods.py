@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from itertools import count, permutations
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from bench.fleet.meters import TrafficMeter, WorkClock
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.maintenance.neighbourhoods import admissions
 from dynamo_py.maintenance.peer_calls import ask
@@ -14,6 +16,7 @@ from dynamo_py.server.admin.member_requests import ALONE_AFTER_S
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation, formation
 from dynamo_py.testing.convergence import have_settled_rosters
+from dynamo_py.testing.machines.network import Pipe
 from dynamo_py.wire.client.regions import ConfirmEverywhere
 from dynamo_py.wire.client.values import EVERYWHERE, Get, Put, Quorum
 from dynamo_py.wire.keys import routing_key
@@ -217,6 +220,51 @@ async def test_entering_waits_for_running_work_and_rejects_records_from_before(s
     delayed = await own.links.ask(own.view.address_of(at.ids[k]), puts, wait_s=1)
     assert isinstance(delayed, LinkChallenge)
     assert not at.record(k)
+
+
+@simulated()
+async def test_a_record_from_a_neighbours_previous_process_is_not_read_after_the_purge(sim, at):
+    record, k, primary = await at.write(), at.fallbacks[0], at.primaries[1]
+    own = sim.nodes[k]
+    digest = own.view.route(at.partition).placement_digest
+    puts = ReplicaPuts([ReplicaPut(at.partition, KEY, digest, record)])
+    await ask(own.background.anti_entropy.peers, own.view, at.ids[primary], puts)  # Echoes.
+    delay_s, sent_s = 5.0, sim.now
+    end_delay = sim.network.slow({(sim.host(k).machine, sim.host(primary).machine): delay_s})
+    with trio.move_on_after(0.01):
+        await own.links.ask(own.view.address_of(at.ids[primary]), puts, wait_s=60)
+    with patch.object(Pipe, "truncate"):  # The record stays on its way.
+        sim.crash(k)
+    end_delay()
+    await at.restart(k)
+    await at.purge()
+    assert sim.now < sent_s + delay_s
+    await trio.sleep(sent_s + delay_s - sim.now)
+    await at.assert_stays_deleted()
+
+
+def test_the_first_purges_cost_no_more_in_a_larger_cluster():
+    """The cost includes the links that the purges open. Gossip and anti-entropy are left out."""
+    keys = [f"k{number}" for number in range(5)]
+
+    async def bytes_until_purged(sim):
+        bucket, meter = sim.store.bucket("b"), TrafficMeter(WorkClock())
+        sim.network.on_send = meter.on_send
+        await bucket.overwrite_many(dict.fromkeys(keys, b"v"))
+        await trio.sleep(3)
+        collectors = [node.background.tombstone_collector for node in sim.nodes.values()]
+        with meter.measuring() as work:
+            await bucket.delete_many(keys)
+            await until(lambda: sum(each.dropped for each in collectors) == len(keys))
+        return work.bytes.total() - work.bytes["Gossip"] - work.bytes["GetRoots"]
+
+    small, large = (
+        Simulation(nodes=nodes, partitions=64, is_formed=True, forget_after_s=1.0).run(
+            bytes_until_purged
+        )
+        for nodes in (16, 48)
+    )
+    assert large < 1.5 * small
 
 
 @simulated()

@@ -105,6 +105,10 @@ class InFlight:
             self._unsure_since[node] = self._last_unsure
             self._read_all.pop(node, None)
 
+    def has_left_unanswered(self, node: bytes) -> bool:
+        """Return whether ``node`` may have unread messages from this process."""
+        return node in self._unsure_since
+
     def may_have_unread(self, nodes: Iterable[bytes]) -> dict[bytes, int]:
         """Return the nodes that may have unread messages, each with a number for `flushed`."""
         return {

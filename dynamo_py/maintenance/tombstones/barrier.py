@@ -9,14 +9,15 @@ have arrived. That takes two steps:
    it has handled all earlier messages, and it stops reading from this node's older connections.
 
 A new process has no earlier work, but the previous process may have sent records. The first barrier
-after a start therefore flushes all other participants.
+after a start therefore flushes all other participants. With neighbourhoods, that would open a link
+between each pair of them, so the collector makes them close the previous process's links instead.
 
 No function here blocks. The callback of the last operation to finish sends the reply.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from dynamo_py.cluster.view import ClusterView
@@ -26,7 +27,7 @@ from dynamo_py.maintenance.peer_calls import ANSWER_S
 from dynamo_py.maintenance.tombstones.participants import participants
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.wire.messages import Done, Message
-from dynamo_py.wire.peer.tombstones import BarrierPassed, Flush
+from dynamo_py.wire.peer.tombstones import BarrierPassed, BatchBarrier, Flush
 
 
 class Barriers:
@@ -57,20 +58,23 @@ class Barriers:
 
         self.when_finished([partition], lambda: self._flush(self._view().nodes, on_flushed))
 
-    def when_batch_passed(self, partitions: Sequence[int], reply: OnReply) -> None:
+    def when_batch_passed(self, asked: BatchBarrier, reply: OnReply) -> None:
         """Like `when_passed`, but a node that does not answer fails only its own partitions."""
 
         def flush() -> None:
             view = self._view()
-            needed = {partition: participants(view, partition) for partition in partitions}
+            needed = {partition: participants(view, partition) for partition in asked.partitions}
 
             def on_flushed(silent: set[bytes]) -> None:
                 failed = [(p, min(nodes & silent)) for p, nodes in needed.items() if nodes & silent]
                 reply(BarrierPassed(failed))
 
-            self._flush(sorted(set().union(*needed.values())), on_flushed)
+            nodes: list[bytes] = sorted(set().union(*needed.values()))
+            if asked.names_processes:
+                nodes = list(filter(self._in_flight.has_left_unanswered, nodes))
+            self._flush(nodes, on_flushed)
 
-        self.when_finished(partitions, flush)
+        self.when_finished(asked.partitions, flush)
 
     def _flush(self, nodes: Iterable[bytes], on_flushed: Callable[[set[bytes]], None]) -> None:
         """Flush the ``nodes`` that need it. ``on_flushed`` gets the nodes that did not answer."""

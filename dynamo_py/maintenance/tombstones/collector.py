@@ -91,6 +91,7 @@ class _Batch:
         self._view = view
         self._watch = watch
         self._number = number
+        self._names_processes = view.members.has_neighbourhoods
         self._inspections: dict[bytes, Inspection] = {}
         self._inspected: dict[bytes, list[tuple[BatchPart, bytes]]] = {}
         """The keys that each node watches, in the order of its inspection."""
@@ -125,7 +126,7 @@ class _Batch:
             part.states.setdefault(key, {})[node] = state
 
     def _barrier(self, node: bytes, parts: list[BatchPart]) -> BatchBarrier:
-        return BatchBarrier([part.partition for part in parts])
+        return BatchBarrier([part.partition for part in parts], self._names_processes)
 
     def _on_barrier(self, node: bytes, parts: list[BatchPart], answer: BarrierPassed) -> None:
         unflushed, name_of = dict(answer.unflushed), self._view.name_of
@@ -147,8 +148,9 @@ class _Batch:
             self._number,
             found[node].boot,
             members_digest(self._view),
-            [(each, found[each].sequence) for each in nodes if found[each].sequence],
+            [(each, found[each].sequence) for each in nodes],
             max(part.retry_floor for part in parts),
+            [found[each].process for each in nodes if self._names_processes],
         )
 
     def _on_confirmed(self, node: bytes, parts: list[BatchPart], answer: Confirmed) -> None:

@@ -144,7 +144,8 @@ class PurgeRounds:
         def on_older_reply(answer: Message | DynamoError) -> None:
             reply(BarrierPassed([]) if isinstance(answer, Done) else answer)
 
-        if view.nodes[node].level >= LEVEL_WITH_SHARED_ROUNDS:
+        # Neighbourhoods lock older releases out, and need `ConfirmBatch.processes` to arrive.
+        if view.members.has_neighbourhoods or view.nodes[node].level >= LEVEL_WITH_SHARED_ROUNDS:
             self._peers.ask(view, node, request, wait_s=wait_s, on_reply=reply)
         elif len(request.partitions) == 1:
             self._peers.ask(view, node, request.unbatched(), wait_s=wait_s, on_reply=on_older_reply)

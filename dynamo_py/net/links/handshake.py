@@ -48,7 +48,7 @@ class Incoming(NamedTuple):
     node: bytes = b""
     """The id of the node that answered the handshake."""
     process: str = ""
-    """An identifier that changes whenever that node restarts, or empty if it has sent none."""
+    """An identifier that changes whenever the other side restarts, or empty if it sent none."""
 
 
 def hello_frame(hello: Hello, now_s: float) -> bytes:
@@ -222,7 +222,8 @@ async def answer_handshake(
         # Include a send time only if the other side sent one, because clients need not support it.
         sent_ms = moment_ms(monotonic()) if incoming.transit_delay.has_send_times else 0
         await _send(connection, welcome, flags=REPLY, sent_ms=sent_ms)
-        return caller, incoming._replace(level=common_level(message.proof))
+        level, process = common_level(message.proof), decode_terms(message.proof).process
+        return caller, incoming._replace(level=level, process=process)
     await connection.send_all(encoded_refusal(refusal))
     raise refusal
 

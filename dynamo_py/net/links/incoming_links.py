@@ -2,7 +2,8 @@
 
 A node that loses a link dials again. Requests that it sent on the old link may still be unread
 here, for as long as this process is paused. `close_older` ensures that those stale requests are
-never handled.
+never handled. `close_other_processes` does the same for a node that has restarted, and needs no new
+link from that node.
 
 Older links are closed only on request, not at every new handshake. A node that knows this node
 under two addresses keeps two links to it, and otherwise the two links would keep closing each
@@ -11,7 +12,7 @@ other.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.trio_link import Link
@@ -77,6 +78,15 @@ class IncomingLinks:
                 break
             if its_node == node:
                 older.close(NodeUnavailable("the node has made a newer link"))
+
+    def close_other_processes(self, processes: Mapping[bytes, str]) -> None:
+        """Close the links that the nodes in ``processes`` have opened from any other process.
+
+        Unread frames on these links are discarded. O(links).
+        """
+        for link, node in list(self._nodes.items()):
+            if processes.get(node, link.process) != link.process:
+                link.close(NodeUnavailable("the node has restarted"))
 
     def close_if(self, condition: Callable[[bytes], bool], reason: DynamoError) -> list[bytes]:
         """Close the links of all nodes whose id satisfies ``condition``, and return those ids.

@@ -59,6 +59,7 @@ class TombstoneRequests:
         barriers: Barriers,
         view: Callable[[], ClusterView],
         *,
+        process: int,
         sequence: Callable[[], int],
         is_checked: Callable[[], bool],
     ) -> None:
@@ -72,6 +73,7 @@ class TombstoneRequests:
         self._floor = floor
         self._barriers = barriers
         self._view = view
+        self._process = process
         self._sequence = sequence
         self._is_checked = is_checked
         self.handlers: NodeHandlers = {
@@ -95,7 +97,7 @@ class TombstoneRequests:
     def _confirm_one(self, asked: Confirm, reply: OnReply) -> None:
         partitions = [(asked.partition, asked.placement_digest)]
         inspection = asked.collector, asked.number, asked.boot, asked.members
-        batch = ConfirmBatch(partitions, *inspection, asked.sequences, asked.retry_floor)
+        batch = ConfirmBatch(partitions, *inspection, asked.sequences, asked.retry_floor, [])
         self._wait_and_confirm(batch, reply)
 
     def _collect_one(self, asked: Collect, reply: OnReply) -> None:
@@ -129,7 +131,7 @@ class TombstoneRequests:
             else:
                 pairs = zip(keys, states, strict=True)
                 states = [_MISPLACED if key[0] in misplaced else state for key, state in pairs]
-                reply(Inspection(boot, members, self._sequence(), states))
+                reply(Inspection(boot, members, self._sequence(), states, self._process))
 
         self._inspections.inspect(
             asked.collector,
@@ -142,7 +144,7 @@ class TombstoneRequests:
 
     def _pass_barrier(self, asked: BatchBarrier, reply: OnReply) -> None:
         self._validate(asked.partitions)
-        self._barriers.when_batch_passed(asked.partitions, reply)
+        self._barriers.when_batch_passed(asked, reply)
 
     def _wait_and_confirm(self, asked: ConfirmBatch, reply: OnReply) -> None:
         partitions = [partition for partition, _ in asked.partitions]

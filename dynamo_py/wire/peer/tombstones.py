@@ -46,7 +46,7 @@ class KeyState(NamedTuple):
     """The reason why the key cannot be collected now, or empty if this member has no objection."""
 
 
-@message(64)
+@message(64, fields_before=(4, 4, 4, 4))
 class Inspection(Message, frozen=True):
     """The reply to `InspectKeys`."""
 
@@ -58,6 +58,8 @@ class Inspection(Message, frozen=True):
     """The number of batches that the member's store has committed."""
     states: list[KeyState]
     """The state of each key, in request order."""
+    process: Counter = 0
+    """The number whose 16 hexadecimal digits name the member's process in its handshakes."""
 
 
 @node_request(63, changes_state=False)
@@ -220,6 +222,9 @@ class BatchBarrier(Request[BarrierPassed], frozen=True):
 
     partitions: list[Counter]
     """The partition numbers. At most 200 are allowed."""
+    names_processes: bool
+    """Whether `ConfirmBatch.processes` will be filled in. If so, the member does not flush the
+    messages of its earlier processes."""
 
     def unbatched(self) -> Barrier:
         """Return the request for a node below level 4. There must be exactly one partition."""
@@ -248,6 +253,10 @@ class ConfirmBatch(Request[Confirmed], frozen=True):
     """The watermarks of the participants of these partitions. See `Confirm.sequences`."""
     retry_floor: Counter
     """See `Confirm.retry_floor`."""
+    processes: list[Counter]
+    """The ``process`` from the `Inspection` of each node in ``sequences``, or empty in a cluster
+    without neighbourhoods. The receiver first closes the links from other processes of these
+    nodes."""
 
     def unbatched(self) -> Confirm:
         """Return the request for a node below level 4. There must be exactly one partition."""

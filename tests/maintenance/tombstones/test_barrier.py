@@ -11,7 +11,7 @@ from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.wire.messages import Done
-from dynamo_py.wire.peer.tombstones import Flush
+from dynamo_py.wire.peer.tombstones import BatchBarrier, Flush
 
 ME, A, B = b"m" * 16, b"a" * 16, b"b" * 16
 
@@ -22,7 +22,10 @@ class Home:
     def __init__(self) -> None:
         self.in_flight = InFlight()
         self.view = SimpleNamespace(
-            me=ME, nodes={ME: 0, A: 0, B: 0}, name_of=lambda node: node[:1].decode()
+            me=ME,
+            nodes={ME: 0, A: 0, B: 0},
+            name_of=lambda node: node[:1].decode(),
+            holders=lambda partition: frozenset((ME, A, B)),
         )
         self.flushes: dict[bytes, Any] = {}
         self.replies: list[Any] = []
@@ -63,6 +66,15 @@ def test_later_barriers_flush_only_members_that_left_a_record_unanswered(home):
     home.in_flight.record_reply(B, DeadlineExceeded("it was silent"))
     home.pass_barrier()
     assert list(home.flushes) == [B]
+
+
+@pytest.mark.parametrize(("names_processes", "flushed"), [(False, [A, B]), (True, [B])])
+def test_a_collector_that_names_the_processes_saves_only_the_flushes_after_a_start(
+    home, names_processes, flushed
+):
+    home.in_flight.record_reply(B, DeadlineExceeded("it was silent"))
+    home.barriers.when_batch_passed(BatchBarrier([3], names_processes), home.replies.append)
+    assert sorted(home.flushes) == flushed
 
 
 def test_members_are_flushed_only_after_earlier_work_has_ended(home):

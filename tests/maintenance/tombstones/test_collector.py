@@ -276,6 +276,7 @@ class Member:
                 self.floor,
                 Barriers(self.peers, lambda: self.view),
                 lambda: self.view,
+                process=number,
                 sequence=lambda: 100 + number,
                 is_checked=lambda: True,
             ),

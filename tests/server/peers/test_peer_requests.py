@@ -24,6 +24,7 @@ from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, Vitals
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import Frame
+from dynamo_py.wire.handshake import process_name
 from dynamo_py.wire.messages import Done, Failure
 from dynamo_py.wire.peer.membership import (
     AskProgress,
@@ -53,7 +54,7 @@ from dynamo_py.wire.peer.replicas import (
     ReplicaRecords,
 )
 from dynamo_py.wire.peer.roster import LinkEcho
-from dynamo_py.wire.peer.tombstones import Flush
+from dynamo_py.wire.peer.tombstones import ConfirmBatch, Flush
 
 NODE = b"n" * 16
 TABLE = Table("c", b"c" * 16, 1, 1, [], [])
@@ -262,8 +263,9 @@ def test_a_node_answers_how_far_it_knows_another_store_to_be(room):
 class OtherLink:
     """A link that notes what had been replied when it was closed."""
 
-    def __init__(self, room: Room) -> None:
+    def __init__(self, room: Room, process: int = 0) -> None:
         self.room = room
+        self.process = process_name(process)
         self.closed: list[list[object]] = []
 
     def close(self, reason) -> None:
@@ -278,6 +280,22 @@ def test_a_flush_ends_the_older_links_of_its_node_before_it_is_answered(room):
     incoming_links.add(cast(Any, room), NODE)
     room.send(Flush())
     assert (older.closed, other.closed) == ([[]], [])
+    assert room.replies == [Done()]
+
+
+@pytest.mark.parametrize("is_collector", [False, True])
+def test_a_confirmation_first_ends_the_links_of_its_participants_other_processes(
+    room, is_collector
+):
+    earlier, current, outsider = OtherLink(room, 1), OtherLink(room, 2), OtherLink(room, 3)
+    for link, node in ((earlier, NODE), (current, NODE), (outsider, b"o" * 16)):
+        room.requests._incoming_links.add(cast(Any, link), node)
+    confirm = ConfirmBatch([(0, 0)], NODE, 1, 1, 1, [(NODE, 7)], 0, [2])
+    if is_collector:
+        room.requests.answer_here(confirm, room.replies.append)
+    else:
+        room.send(confirm)
+    assert (earlier.closed, current.closed, outsider.closed) == ([[]], [], [])
     assert room.replies == [Done()]
 
 
