@@ -76,7 +76,8 @@ class FencingRequests:
 
     async def _bound(self, asked: GetTokenBound) -> TokenBound:
         highest = await self._ask_all_partitions(0)
-        return TokenBound(((highest + 1) << COUNT_BITS) - 1)
+        # A promise can exceed any ballot whose tokens fit into a message.
+        return TokenBound(min((highest + 1) << COUNT_BITS, 2**64) - 1)
 
     async def _raise(self, asked: RaiseTokens) -> Done:
         bits = asked.above.bit_length()
