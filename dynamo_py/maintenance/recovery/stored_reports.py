@@ -18,6 +18,9 @@ from dynamo_py.storage.engine import RowChange, Space
 
 STORED_MAX = 128
 """Maximum number of members whose report is stored. Former partners are dropped first."""
+SKIPPED_SAVES = 2
+"""Number of calls of `StoredReports.save` after a write that do not write. The reports of one
+operation arrive over several seconds, and would otherwise cost each partner a sync per second."""
 _KEY = b"reports"
 
 
@@ -28,7 +31,7 @@ class StoredReports:
         self._store, self._membership = store, membership
         self._stored = membership.reports.stored
         self._waiting: dict[bytes, int] = {}
-        self._is_saved = True
+        self._is_saved, self._skips_left = True, 0
         with suppress(Damaged, msgspec.MsgspecError):
             if row := store.get(Space.META, 0, _KEY):
                 self._stored.update(msgspec.msgpack.decode(row, type=dict[bytes, int]))
@@ -46,7 +49,8 @@ class StoredReports:
         for node, progress in due.items():
             self._is_saved &= self._stored.pop(node, None) == progress
             self._stored[node] = progress
-        if self._is_saved:
+        is_skipped, self._skips_left = self._skips_left > 0, max(0, self._skips_left - 1)
+        if self._is_saved or is_skipped:
             return False
         self._evict()
         row, commits = msgspec.msgpack.encode(self._stored), Commits()
@@ -55,7 +59,7 @@ class StoredReports:
             await commits.wait()
         except DynamoError:
             return False
-        self._is_saved = True
+        self._is_saved, self._skips_left = True, SKIPPED_SAVES
         return was_alone()
 
     def _evict(self) -> None:

@@ -35,6 +35,15 @@ async def test_local_reports_are_stored_one_call_late_and_partners_are_kept(make
     assert loaded(store) == {b"a": 1, b"c": 3}
 
 
+async def test_reports_that_arrive_soon_after_a_write_share_the_next_write(make_home):
+    store, nodes = make_home([0, 1, 2, 3]).committer, members(a=0)
+    await store.drain()
+    reports, counts = StoredReports(store, nodes), iter(range(1, 9))
+    nodes.progress_of = lambda node: next(counts)
+    assert [await reports.save() for _ in range(5)] == [False, True, False, False, True]
+    assert loaded(store) == {b"a": 4}
+
+
 @pytest.mark.parametrize("position", [0, 1])
 async def test_a_batch_with_another_row_is_recognized(make_home, position):
     store = make_home([0, 1, 2, 3]).committer
