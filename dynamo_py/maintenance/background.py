@@ -43,7 +43,6 @@ from dynamo_py.maintenance.ownership_transfer.zone_switch import switch_when_due
 from dynamo_py.maintenance.recovery.bootstrap import Bootstrap
 from dynamo_py.maintenance.recovery.copier import PartitionCopier
 from dynamo_py.maintenance.recovery.discard import discard_all
-from dynamo_py.maintenance.recovery.origins import ReplicaOrigins
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
@@ -151,7 +150,6 @@ class Background:
             membership,
             peers,
             watermarks=copies.watermarks,
-            origins=self.origins,
             sponsors=self.neighbourhoods.sponsors,
             save_reports=StoredReports(copies.store, membership).save,
             restart_bootstrap=self._on_rollback,
@@ -168,8 +166,7 @@ class Background:
         log = copies.change_log
         self._departing_logs = departing = DepartingLogs(log, exchanges)
         self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
-        self.origins = ReplicaOrigins(copies.store, in_sync_replicas, exchanges)
-        self._copier = PartitionCopier(exchanges, copies.store, handover, logs, self.origins)
+        self._copier = PartitionCopier(exchanges, copies.store, handover, logs)
         self.receiver = TransferReceiver(self._copier)
         self.cleanup = Cleanup(
             exchanges, self.receiver, handover, copies.eraser(), logged=log.coverage

@@ -57,7 +57,6 @@ from dynamo_py.wire.peer.membership import (
     AskProgress,
     AskReplicaStates,
     GetNodeFacts,
-    GetOrigins,
     Join,
     NodeFacts,
     Progress,
@@ -223,7 +222,6 @@ class PeerService:
 def _background_handlers(background: Background) -> NodeHandlers:
     repair = background.anti_entropy
     return {
-        GetOrigins: lambda asked, reply: reply(background.origins.answer(asked)),
         OfferLogs: background.former_logs.answer,
         ShareRoster: background.neighbourhoods.answer,
         OfferRecords: partial(answer_offer, repair.replica, repair.peers, repair.view),

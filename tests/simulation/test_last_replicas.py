@@ -52,36 +52,19 @@ class History:
         self.damaged, self.kept, self.purged = sorted([next(keys) for _ in range(3)])
         for key in (self.damaged, self.kept, self.purged):
             await self.bucket.put(key, b"v", w="all")
-        await until(lambda: self.row_count() == 3 * replicas)
+        await until(lambda: self._rows() == 3 * replicas)
         await trio.sleep(1)
         await self.take_snapshots()
         await self.bucket.delete(self.purged)
-        await until(lambda: self.row_count() == 2 * replicas)
+        await until(lambda: self._rows() == 2 * replicas)
         return [k for k, node in sim.nodes.items() if rows_of(node)]
-
-    async def lose(self, primaries):
-        """Wipe all primaries, and wait until they are in sync with each other."""
-        self.wipe(primaries)
-        await start(self.sim, primaries)
-        await self.sim.wait_converged()
-        assert not self.row_count()
-
-    async def move(self):
-        """Add nodes until the partition has another primary. Return its primaries."""
-        sim, before = self.sim, primaries_of(self.sim)
-        while primaries_of(sim) == before:
-            assert len(sim.nodes) < 2 * PARTITIONS
-            sim.add()
-            await until(lambda: is_serving(sim, len(sim.hosts)))
-            await sim.wait_converged()
-        return primaries_of(sim)
 
     async def take_snapshots(self):
         self.snapshots = {k: self.sim.host(k).disk.snapshot() for k in self.sim.nodes}
         for node in self.sim.nodes.values():  # A snapshot is old only if its node writes later.
             await node.membership.state.save()
 
-    def row_count(self):
+    def _rows(self):
         return sum(len(rows_of(node)) for node in self.sim.nodes.values())
 
     def roll_back(self, numbers):
@@ -104,10 +87,6 @@ class History:
         for key in (self.damaged, self.kept):
             assert (await self.bucket.get(key, r="all")).one() == b"v"
         assert (await self.bucket.get(self.purged, r="all")).exists != stays_deleted
-
-
-def primaries_of(sim):
-    return [k for k, node in sim.nodes.items() if node.in_sync_replicas.is_held(0)]
 
 
 def names_up(node):
@@ -263,152 +242,6 @@ def test_a_kept_replica_does_not_count_as_established_after_a_restart():
     run(main)
 
 
-def test_a_restored_snapshot_is_discarded_if_it_is_restored_again_on_one_primary():
-    async def main(sim):
-        primaries = await (history := History(sim)).write()
-        history.roll_back(primaries)
-        await start(sim, primaries)
-        await history.check(stays_deleted=False)
-        await history.bucket.delete(history.purged)
-        await until(lambda: history.row_count() == 6)
-        history.roll_back(primaries[:1])
-        await start(sim, primaries[:1])
-        await history.check(stays_deleted=True)
-
-    run(main)
-
-
-@pytest.mark.parametrize("earlier_losses", [0, 1])
-def test_a_snapshot_is_kept_although_wiped_primaries_are_in_sync(earlier_losses):
-    async def main(sim):
-        history = History(sim)
-        for _ in range(earlier_losses + 1):
-            primaries = await history.write()
-            await history.lose(primaries)
-        for k in primaries:  # The origins have to be on disk.
-            sim.crash(k)
-        await start(sim, primaries)
-        history.roll_back(primaries[:1])
-        await start(sim, primaries[:1])
-        await history.check(stays_deleted=False)
-
-    run(main)
-
-
-def test_an_interrupted_start_does_not_make_a_node_discard_the_snapshot_that_it_has_kept():
-    async def main(sim):
-        old, *_ = primaries = await (history := History(sim)).write()
-        await history.lose(primaries)
-        history.roll_back([old])
-        sim.restart(old)
-        await until(lambda: old in sim.nodes)
-        reached = trio.Event()
-
-        async def hang():
-            reached.set()
-            await trio.sleep_forever()
-
-        sim.nodes[old].background.rollback_detection._follow_clocks = hang
-        await until(reached.is_set)
-        await trio.sleep(2)
-        sim.crash(old)
-        await start(sim, [old])
-        await history.check(stays_deleted=False)
-
-    run(main)
-
-
-@pytest.mark.parametrize("is_restored", [False, True])
-def test_a_value_that_is_purged_after_a_loss_stays_deleted(is_restored):
-    async def main(sim):
-        primaries = await (history := History(sim)).write()
-        await history.lose(primaries)
-        if is_restored:
-            history.roll_back(primaries[:1])
-            await start(sim, primaries[:1])
-            await history.check(stays_deleted=False)
-        await history.write()
-        for k in primaries:
-            history.roll_back([k])
-            await start(sim, [k])
-            await history.check(stays_deleted=True)
-
-    run(main)
-
-
-@pytest.mark.parametrize("is_moved_first", [False, True])
-def test_a_former_primary_keeps_a_partition_that_its_successors_have_lost(is_moved_first):
-    async def main(sim):
-        before = await (history := History(sim)).write()
-        if not is_moved_first:
-            await history.lose(before)
-        after = await history.move()
-        if is_moved_first:
-            await until(lambda: history.row_count() == 6)
-            await history.lose(after)
-        former = [k for k in before if k not in after]
-        history.roll_back(former)
-        await start(sim, former)
-        await until(lambda: history.row_count() == 9)
-        await history.check(stays_deleted=False)
-
-    run(main)
-
-
-def origins_in(sim):
-    return {
-        (partition, node.background.origins.of(partition))
-        for node in sim.nodes.values()
-        for partition in node.in_sync_replicas.held()
-    }
-
-
-@pytest.mark.parametrize("replicas", [1, 2])
-def test_only_a_loss_changes_the_origin_of_a_partition(replicas):
-    async def main(sim):
-        await sim.wait_converged()
-        assert origins_in(sim) == {(partition, 0) for partition in range(PARTITIONS)}
-        lost = primaries_of(sim)
-        await (history := History(sim)).lose(lost)
-        await history.write(replicas)  # A node without records gives its tokens away uncopied.
-        origins = origins_in(sim)
-        assert len(origins) == PARTITIONS
-        assert (0, 0) not in origins
-        for k in lost:
-            await sim.store.admin.leave(f"n{k}")
-            await until(lambda k=k: k not in sim.nodes)
-            await sim.wait_converged()
-            assert origins_in(sim) == origins
-
-    run(main, replicas=replicas)
-
-
-def test_a_replica_that_has_copied_an_earlier_release_has_the_whole_history():
-    async def main(sim):
-        *older, wiped = await (history := History(sim)).write()
-        for k in older:
-            sim.crash(k)
-            sim.host(k).level = 3
-        history.wipe([wiped])
-        await start(sim, [*older, wiped])
-        await history.check(stays_deleted=True)
-        assert {origin for _, origin in origins_in(sim)} == {0}
-
-    run(main)
-
-
-def test_a_new_primary_replaces_the_snapshots_of_earlier_primaries():
-    async def main(sim):
-        before = await (history := History(sim)).write()
-        await history.move()
-        history.roll_back(before)
-        await start(sim, before)
-        await until(lambda: history.row_count() == 6)
-        await history.check(stays_deleted=True)
-
-    run(main)
-
-
 def in_two_regions(main):
     run(main, nodes=8, regions={"eu": 4, "us": 4})
 
@@ -430,39 +263,6 @@ def test_old_primaries_discard_a_partition_only_if_another_region_has_it(old_reg
         await history.check(stays_deleted=len(old_regions) == 1)
 
     in_two_regions(main)
-
-
-def test_a_region_that_has_refilled_from_wiped_primaries_does_not_replace_the_last_replica():
-    async def main(sim):
-        *wiped, old = await (history := History(sim)).write(replicas=6)
-        history.roll_back([old])
-        history.wipe(wiped)
-        await start(sim, wiped)
-        await until(lambda: all(sim.nodes[k].in_sync_replicas.is_voting(0) for k in wiped[:3]))
-        await start(sim, [old])
-        await until(lambda: history.row_count() == 18)
-        await history.check(stays_deleted=False)
-
-    in_two_regions(main)
-
-
-def test_a_region_that_was_added_after_the_snapshots_replaces_them():
-    async def main(sim):
-        primaries = await (history := History(sim)).write()
-        for _ in range(3):
-            sim.add(region="us")
-        await trio.sleep(3)
-        await sim.store.admin.add_region("us")
-        await until(
-            lambda: all(is_serving(sim, k) for k in (6, 7, 8)) and history.row_count() == 12
-        )
-        region = sim.nodes[6].view.region
-        await until(lambda: all(n.view.regions.is_open(region) for n in sim.nodes.values()))
-        history.roll_back(primaries)
-        await start(sim, primaries)
-        await history.check(stays_deleted=True)
-
-    run(main)
 
 
 def test_an_established_replica_counts_in_another_region_too():

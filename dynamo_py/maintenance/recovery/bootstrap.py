@@ -186,8 +186,6 @@ class Bootstrap:
     def _follow(self, partition: int, plan: SourcePlan) -> None:
         """Replace the replica's sources. Exchanges that are already running no longer count."""
         self._added_by_step.pop(partition, None)
-        if not (self._in_sync_replicas.is_held(partition) or plan.is_transferred):
-            self._copier.origins.begin(partition)
         self._in_sync_replicas.hold(partition, plan.sources)
         if plan.is_depleted:
             self._in_sync_replicas.mark_depleted(partition)

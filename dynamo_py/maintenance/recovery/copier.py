@@ -1,9 +1,9 @@
 """The order in which a partition's Paxos state, records and change log are copied from a node.
 
-    method      used for                       steps, in order
-    copy_ahead  a transfer, a step up of N     origin, records, log entries
-    take_over   confirming a transfer          Paxos, records, leftover proposals, log, origin, sync
-    catch_up    a bootstrap, a step down of N  log clock, Paxos, records, origin
+    method        used for                       steps, in order
+    copy_ahead    a transfer, a step up of N     records, log entries
+    take_over     confirming a transfer          Paxos, records, leftover proposals, log, fsync
+    catch_up      a bootstrap, a step down of N  log clock, Paxos, records
 
 These rules determine the order:
 
@@ -13,9 +13,7 @@ These rules determine the order:
 - Records come before log entries, so that a log never covers a change that its replica lacks.
 - The log's clock comes before the replica can be in sync. A new log then starts after all cursors
   that the source has issued.
-- A replica takes an earlier origin (`origins`) after the records, because it then claims to have
-  them. `copy_ahead` can start with it, because no node counts on a copy that is not a replica yet.
-- The sync comes last, because the source may delete its replica afterwards.
+- The fsync comes last, because the source may delete its replica afterwards.
 
 All methods raise `DynamoError`, and are safe to repeat.
 """
@@ -27,7 +25,6 @@ from collections.abc import Awaitable, Callable, Collection
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.change_log.handover import LogHandover
-from dynamo_py.maintenance.recovery.origins import ReplicaOrigins
 from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.maintenance.recovery.refill import RemotePuller, is_remote
 from dynamo_py.observability.log import get_logger
@@ -50,17 +47,14 @@ class PartitionCopier:
         store: RowStore,
         proposals: ProposalHandover,
         logs: LogHandover,
-        origins: ReplicaOrigins,
     ) -> None:
         self.anti_entropy = anti_entropy
-        self.origins = origins
         self._store = store
         self._proposals = proposals
         self._logs = logs
 
     async def copy_ahead(self, partition: int, giver: bytes) -> None:
         """Copy most of a partition of which this node will become a primary."""
-        await self.origins.adopt(giver, partition)
         await self.anti_entropy.exchange(partition, giver)
         await self._logs.copy(partition, giver)
 
@@ -77,7 +71,6 @@ class PartitionCopier:
         if await self._proposals.drop_leftovers(giver, partition):
             return False
         await self._logs.take_over(partition, giver, replaces_giver=replaces_giver)
-        await self.origins.inherit(giver, [partition])
         await self.sync()
         return True
 
@@ -95,7 +88,6 @@ class PartitionCopier:
         await self._logs.follow_clock(source)
         taken = await self._proposals.take_over(source, partitions)
         roots = await self.anti_entropy.compare_roots(source, list(taken))
-        await self.origins.inherit(source, roots.equal)
         await on_fetched(list(roots.equal))
 
         async def exchange(partition: int) -> None:
@@ -104,7 +96,6 @@ class PartitionCopier:
                     await RemotePuller(self.anti_entropy).pull(partition, source)
                 else:
                     await self.anti_entropy.exchange(partition, source)
-                await self.origins.inherit(source, [partition])
                 await on_fetched([partition])
             except DynamoError as error:
                 log.debug("not exchanged", partition=partition, reason=error.message)

@@ -34,8 +34,6 @@ class Kept(NamedTuple):
     """The partitions that retain their records and proposals."""
     keys: Set[bytes] = frozenset()
     """The routing keys in other partitions that retain their records."""
-    sole: Collection[int] = ()
-    """Those of ``partitions`` of which no other node has an established replica of any origin."""
 
 
 async def discard_all(

@@ -5,7 +5,6 @@ replace. It keeps the others, because old values are better than none. A partiti
 its primaries and sources in this region, and its primaries in the regions that can refill it.
 
 1. The node asks the holders which of their replicas are established (`dynamo_py.replica.voting`).
-   It ignores those with a later origin than its own, which lack the older records (`origins`).
 2. If two holders are in sync, they replace the whole partition. Otherwise, the node reads the
    established replicas, and needs only the keys that are damaged in all of them.
 3. If it needs any record of a partition that has a silent holder, it waits and starts again,
@@ -29,7 +28,6 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.maintenance.recovery.discard import Kept
-from dynamo_py.maintenance.recovery.origins import origins_on
 from dynamo_py.maintenance.recovery.refill import is_remote, remote_primaries
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.paging import ROWS_MAX
@@ -61,8 +59,6 @@ class HeldReplicas(NamedTuple):
     """Includes ``in_sync``."""
     damaged: frozenset[int] = frozenset()
     """The partitions in which the node's process has found damage."""
-    younger: frozenset[int] = frozenset()
-    """The established replicas that have a later origin than the asking node's records."""
 
     def including_former(self, earlier: HeldReplicas) -> HeldReplicas:
         """Add the established replicas that the node has given up since an ``earlier`` answer.
@@ -118,7 +114,6 @@ async def last_replicas(
     view: Callable[[], ClusterView],
     replicas: InSyncReplicas,
     stored: Collection[int],
-    origin_of: Callable[[int], int],
 ) -> Kept:
     """Return the records to keep. Wait until enough holders have answered or been removed.
 
@@ -130,7 +125,7 @@ async def last_replicas(
     while True:
         now = view()
         holders = {at: _holders(now, replicas, at) for at in sorted({*replicas.held(), *stored})}
-        answers = _Round(peers, now, holders, origin_of)
+        answers = _Round(peers, now, holders)
         await answers.ask_holders(latest)
         # Reading replicas is expensive, so repeat that only if the result may be different.
         if not answers.silent(answers.without_replica()) and answers.state() != insufficient:
@@ -159,14 +154,9 @@ class _Round:
     """One attempt to find the records that no holder can replace."""
 
     def __init__(
-        self,
-        peers: PeerAsking,
-        view: ClusterView,
-        holders: Mapping[int, Set[bytes]],
-        origin_of: Callable[[int], int],
+        self, peers: PeerAsking, view: ClusterView, holders: Mapping[int, Set[bytes]]
     ) -> None:
         self._peers, self._view, self._holders = peers, view, holders
-        self._origin_of = origin_of
         self._answers: dict[bytes, HeldReplicas] = {}
         self.needed: dict[int, Set[bytes] | None] = dict.fromkeys(holders)
         """The keys to keep in each partition that has any. None stands for all keys."""
@@ -180,11 +170,7 @@ class _Round:
         async def ask_node(node: bytes) -> None:
             with suppress(DynamoError):
                 held = await replicas_on(self._peers, self._view, node)
-                latest[node] = held = held.including_former(latest.get(node, held))
-                shared = held.established.intersection(self._holders)
-                origins = await origins_on(self._peers, self._view, node, shared, wait_s=ASK_S)
-                younger = frozenset(at for at in shared if origins[at] > self._origin_of(at))
-                self._answers[node] = held._replace(younger=younger)
+                self._answers[node] = latest[node] = held.including_former(latest.get(node, held))
 
         for nodes in (self._view.local_up, self._view.up - self._view.local_up):
             await for_each(sorted(self.silent(self.needed) & nodes), ask_node, at_once=ASKED_MAX)
@@ -209,7 +195,7 @@ class _Round:
         return {node for each in partitions for node in self._holders[each]} - self._answers.keys()
 
     def without_replica(self) -> list[int]:
-        """Return the needed partitions for which no holder has reported a usable replica."""
+        """Return the needed partitions of which no holder has reported an established replica."""
         return [partition for partition in self.needed if not self._established(partition)]
 
     def state(self) -> object:
@@ -219,16 +205,10 @@ class _Round:
     def kept(self) -> Kept:
         """Return the needed records."""
         partitions = [partition for partition, keys in self.needed.items() if keys is None]
-        keys = {key for keys in self.needed.values() for key in keys or ()}
-        continued = {at for held in self._answers.values() for at in held.established}
-        return Kept(partitions, keys, [at for at in partitions if at not in continued])
+        return Kept(partitions, {key for keys in self.needed.values() for key in keys or ()})
 
     def _established(self, partition: int) -> list[bytes]:
-        """Return the holders with an established replica that is not younger, local ones first."""
-        answers = {n: self._answers[n] for n in self._answers.keys() & self._holders[partition]}
-        found = (
-            node
-            for node, held in answers.items()
-            if partition in held.established and partition not in held.younger
-        )
+        """Return the holders with an established replica, local holders first."""
+        answered = self._answers.keys() & self._holders[partition]
+        found = (node for node in answered if partition in self._answers[node].established)
         return sorted(found, key=lambda node: (node not in self._view.local_nodes, node))

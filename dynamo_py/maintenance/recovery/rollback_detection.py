@@ -52,7 +52,6 @@ from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.recovery.discard import Kept
 from dynamo_py.maintenance.recovery.last_replicas import last_replicas
-from dynamo_py.maintenance.recovery.origins import ReplicaOrigins
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.refill import may_refill, overlap_every_majority, remote_sources
 from dynamo_py.maintenance.recovery.remote_check import RemoteCheck
@@ -98,7 +97,6 @@ class RollbackDetection:
         peers: Peers,
         *,
         watermarks: Watermarks,
-        origins: ReplicaOrigins,
         sponsors: Sponsors,
         save_reports: Callable[[], Awaitable[bool]],
         restart_bootstrap: Callable[[], None],
@@ -113,7 +111,7 @@ class RollbackDetection:
         `StoredReports.save`.
         """
         self._progress = progress
-        self._in_sync_replicas, self._origins = in_sync_replicas, origins
+        self._in_sync_replicas = in_sync_replicas
         self._membership = membership
         self._peers, self._sponsors, self._watermarks = peers, sponsors, watermarks
         self._restart_bootstrap = restart_bootstrap
@@ -425,9 +423,8 @@ class RollbackDetection:
             self._fill_remotely()
             if recorded > found or (self._view.remote and self._in_sync_replicas.held()):
                 self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
-        superseded: Collection[int] = ()
         if self._is_too_old:
-            superseded = await self._discard_old_data()
+            await self._discard_old_data()
         if recorded > found:
             await self._follow_clocks()
         peers = {node for node, _ in self._answers}
@@ -440,8 +437,6 @@ class RollbackDetection:
         # This is submitted after the replicas' new states, so they reach the disk no later.
         self._progress.confirm(recorded if recorded > found else 0, commits.add())
         await commits.wait()
-        # Any earlier, an interrupted start would make the next one discard the kept records.
-        self._origins.reset(superseded)
         self._in_sync_replicas.resume()
 
     def _missed_watermarks(self) -> list[tuple[bytes, int]]:
@@ -450,16 +445,12 @@ class RollbackDetection:
         reported = {pair for reply in replies for pair in reply.all_nodes}
         return sorted((node, at) for node, at in reported if at > self._watermarks.of(node))
 
-    async def _discard_old_data(self) -> Collection[int]:
-        """Return the partitions that continue the other nodes' history, and take their origin."""
-        replicas, kept, superseded = self._in_sync_replicas, Kept(), set[int]()
+    async def _discard_old_data(self) -> None:
+        replicas, kept = self._in_sync_replicas, Kept()
         self.was_too_old = True
         if not (self._was_blank and self._progress.store.is_empty(Space.RECORDS)):
             stored = self._progress.store.occupied(Space.RECORDS, range(self._view.ring.partitions))
-            kept = await last_replicas(
-                self._peers, lambda: self._view, replicas, stored, self._origins.of
-            )
-            superseded = {*replicas.held(), *stored}.difference(kept.sole)
+            kept = await last_replicas(self._peers, lambda: self._view, replicas, list(stored))
             # The other regions have nothing newer, so stopping would leave no node to serve it.
             self.remote_check.has_only_last_replicas = may_refill(self._view)
             self._fill_remotely()  # The cluster may have changed during the wait.
@@ -468,7 +459,6 @@ class RollbackDetection:
             "rolled back past a tombstone collection: records and hints discarded",
             records=await self._discard(kept),
         )
-        return superseded
 
     def _fill_remotely(self) -> None:
         """Add sources in another region to each partition that may have lost a local majority.

@@ -54,8 +54,6 @@ class SourcePlan(NamedTuple):
     sources: frozenset[bytes]
     is_depleted: bool = False
     """Whether the replica, or a node that it would have copied, has lost records."""
-    is_transferred: bool = False
-    """Whether a transfer has already copied the whole replica."""
 
 
 def after_change(
@@ -71,7 +69,7 @@ def after_change(
         # A sender that runs release 0.3 or earlier also confirms the replica of an additional
         # primary, which replaces no other primary.
         if is_confirmed and len(was) == len(now):
-            return SourcePlan(frozenset(), is_transferred=True)
+            return SourcePlan(frozenset())
         return _wait_for(facts, (*was, *now, *remote))
     if is_step_down and len(now) == len(was) - 1 and set(now) < set(was):
         return None  # Old and new majorities overlap.

@@ -18,7 +18,6 @@ from dynamo_py.wire.messages import (
     Name,
     NodeId,
     Request,
-    Span,
     message,
     node_request,
     part,
@@ -285,26 +284,6 @@ class AskProgress(Request[Progress], frozen=True):
 
     node: NodeId
     """The id of the starting node."""
-
-
-@message(215, since=4)
-class Origins(Message, frozen=True):
-    """The reply to `GetOrigins`."""
-
-    origins: list[tuple[Counter, Span]]
-    """Each requested partition whose origin is not 0, with that origin in Unix milliseconds."""
-
-
-@node_request(214, since=4, changes_state=False)
-class GetOrigins(Request[Origins], frozen=True):
-    """Ask a member from which time its replicas have their partitions' history.
-
-    That time is a replica's origin. It is 0 if the replica descends from the partition's first
-    replica. Otherwise, the replica is new, or all replicas of the partition were lost.
-    """
-
-    partitions: list[Counter]
-    """The partitions of which the receiver is or was a primary."""
 
 
 @message(227, since=4)

@@ -16,7 +16,6 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 from feeds import NO_LOGS
-from origins import NO_ORIGINS
 from proposals import NO_PROPOSALS
 from replica_pair import NODES, PARTITION, key_of, play
 from ring import Ring
@@ -32,9 +31,7 @@ def test_a_copy_has_every_record_of_its_giver_and_confirming_it_costs_little():
         for number in range(300):
             giver.write(key_of(number), b"new", b"n%015d" % number)
         receiver = TransferReceiver(
-            PartitionCopier(
-                copying.anti_entropy, copying.committer, NO_PROPOSALS, NO_LOGS, NO_ORIGINS
-            )
+            PartitionCopier(copying.anti_entropy, copying.committer, NO_PROPOSALS, NO_LOGS)
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(receiver.run)
@@ -72,9 +69,7 @@ def test_a_copy_is_removed_after_its_primary_has_every_record_in_it():
             primary.write(key_of(number), b"there alone", b"t%015d" % number)
         mine, theirs = holder.rows(), primary.rows()
         receiver = TransferReceiver(
-            PartitionCopier(
-                holder.anti_entropy, holder.committer, NO_PROPOSALS, NO_LOGS, NO_ORIGINS
-            )
+            PartitionCopier(holder.anti_entropy, holder.committer, NO_PROPOSALS, NO_LOGS)
         )
         cleanup = Cleanup(holder.anti_entropy, receiver, NO_PROPOSALS, NO_ERASER, logged=())
         async with trio.open_nursery() as nursery:

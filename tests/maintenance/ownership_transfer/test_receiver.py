@@ -26,7 +26,6 @@ from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.wire.client.cluster import TransferFigures
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 from feeds import NO_LOGS
-from origins import NO_ORIGINS
 from proposals import NO_PROPOSALS
 from replica_pair import TrioClock
 from single_steps import merge_one
@@ -101,11 +100,7 @@ class Receiver:
         self.anti_entropy.view = lambda: home.view
         self.receiver = TransferReceiver(
             PartitionCopier(
-                cast(Any, self.anti_entropy),
-                cast(Any, self.store),
-                NO_PROPOSALS,
-                NO_LOGS,
-                NO_ORIGINS,
+                cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS, NO_LOGS
             )
         )
         self.receiver.on_abandoned.subscribe(self._on_abandoned)

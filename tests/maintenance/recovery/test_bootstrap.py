@@ -14,7 +14,6 @@ from dynamo_py.maintenance.recovery.bootstrap import RETRY_S, Bootstrap
 from dynamo_py.maintenance.recovery.copier import PARTITIONS_MAX, PartitionCopier
 from dynamo_py.replica.voting import InSyncReplicas
 from feeds import NO_LOGS
-from origins import NO_ORIGINS
 from proposals import NO_PROPOSALS
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
@@ -72,9 +71,7 @@ def start(make_home, nursery, autojump_clock):
             is_confirmed=lambda *copy: copy in taken,
             is_receiving=lambda partition: partition in dict(taken),
         )
-        copier = PartitionCopier(
-            cast(Any, anti_entropy), home.committer, NO_PROPOSALS, NO_LOGS, NO_ORIGINS
-        )
+        copier = PartitionCopier(cast(Any, anti_entropy), home.committer, NO_PROPOSALS, NO_LOGS)
         bootstrap = Bootstrap(in_sync_replicas, copier, cast(Any, receiver))
         nursery.start_soon(bootstrap.run)
         return SimpleNamespace(

@@ -17,25 +17,21 @@ async def steps_of(copy) -> str:
     parts.paxos.take_over.return_value = [0]
     parts.paxos.drop_leftovers.return_value = False
     parts.store.submit = Mock(side_effect=lambda changes, on_commit, durable: on_commit(None))
-    await copy(PartitionCopier(parts.records, parts.store, parts.paxos, parts.log, parts.origin))
+    await copy(PartitionCopier(parts.records, parts.store, parts.paxos, parts.log))
     return " ".join(name for name, _, _ in parts.mock_calls)
 
 
 async def test_records_are_copied_before_their_log_entries():
-    assert await steps_of(lambda it: it.copy_ahead(0, b"b")) == (
-        "origin.adopt records.exchange log.copy"
-    )
+    assert await steps_of(lambda it: it.copy_ahead(0, b"b")) == "records.exchange log.copy"
 
 
 async def test_a_takeover_starts_with_the_paxos_state_and_ends_with_a_sync():
     assert await steps_of(lambda it: it.take_over(0, b"b", replaces_giver=True)) == (
-        "paxos.take_over records.exchange paxos.drop_leftovers log.take_over"
-        " origin.inherit store.submit"
+        "paxos.take_over records.exchange paxos.drop_leftovers log.take_over store.submit"
     )
 
 
-async def test_catching_up_takes_an_origin_only_after_the_records():
+async def test_catching_up_compares_the_records_last():
     assert await steps_of(lambda it: it.catch_up(b"b", [0], AsyncMock())) == (
-        "log.follow_clock paxos.take_over records.compare_roots origin.inherit"
-        " records.exchange origin.inherit"
+        "log.follow_clock paxos.take_over records.compare_roots records.exchange"
     )

@@ -26,17 +26,9 @@ from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
-from dynamo_py.wire.peer.membership import (
-    AskProgress,
-    GetOrigins,
-    GetTable,
-    Origins,
-    Progress,
-    Table,
-)
+from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
 from dynamo_py.wire.peer.replicas import GetPage, Page
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
-from origins import NO_ORIGINS
 from single_steps import merge_one
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
@@ -112,8 +104,6 @@ class Members:
         assert wait_s == ASK_S
         if isinstance(message, GetTable):
             answer = self.tables.get(node, TABLE)
-        elif isinstance(message, GetOrigins):
-            answer = Origins([])
         elif isinstance(message, AskWatermark):
             assert message == AskWatermark(view.me, includes_all=True)
             self.asked_watermark.append(node)
@@ -165,7 +155,6 @@ def start(make_home, nursery, autojump_clock):
             cast(Any, members),
             cast(Any, members),
             watermarks=Watermarks(home.committer),
-            origins=NO_ORIGINS,
             sponsors=NoSponsors(),
             save_reports=pytest.fail,
             restart_bootstrap=restart_bootstrap,
@@ -206,7 +195,6 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
         before.members,
         before.members,
         watermarks=Watermarks(before.home.committer),
-        origins=NO_ORIGINS,
         sponsors=NoSponsors(),
         save_reports=pytest.fail,
         restart_bootstrap=lambda: None,
@@ -436,7 +424,6 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
         cast(Any, found.members),
         cast(Any, found.members),
         watermarks=Watermarks(found.home.committer),
-        origins=NO_ORIGINS,
         sponsors=NoSponsors(),
         save_reports=pytest.fail,
         restart_bootstrap=lambda: found.begun.append(True),
