@@ -355,6 +355,7 @@ class Background:
     def on_view(self, view: ClusterView) -> None:
         """Tell the background loops that this node's view of the cluster has changed."""
         self.neighbourhoods.on_view(view)
+        self.turn_arbiter.on_view(view)
         self.bootstrap.notify()
         self.regrouping.notify()
         if view.up != self._up:

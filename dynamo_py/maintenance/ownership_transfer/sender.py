@@ -44,7 +44,7 @@ from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.joint_moves import joint_moves
 from dynamo_py.maintenance.ownership_transfer.receiver import CONFIRMATIONS_MAX as RECEIVED_MAX
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
-from dynamo_py.maintenance.ownership_transfer.turns import Moves, needs_turns, turn
+from dynamo_py.maintenance.ownership_transfer.turns import Moves, OwnerTurns, needs_turns
 from dynamo_py.maintenance.ownership_transfer.widths import widening
 from dynamo_py.maintenance.peer_calls import ANSWER_S, ask, checked_reply, send
 from dynamo_py.net.links.link import OnReply
@@ -137,6 +137,7 @@ class TransferSender:
         self.check_may_move = check_may_move
         self._on_replaced = on_replaced
         self._transfer_lock = trio.Lock()
+        self._turns = OwnerTurns(membership, self._peers)
         self._copied: dict[int, _Copied] = {}
         self._blocked: dict[int, str] = {}
         self._unavailable: dict[bytes, str] = {}
@@ -391,7 +392,7 @@ class TransferSender:
 
         Raises `DynamoError` if this node does not get its turn.
         """
-        async with turn(self._membership, self._peers) as moves:
+        async with self._turns.hold() as moves:
             try:
                 await self._transfer(batch, moves)
             except DynamoError as error:

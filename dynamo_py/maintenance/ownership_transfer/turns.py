@@ -11,7 +11,8 @@ turns:
 4. It sends them to the arbiter, which ends the turn.
 
 Turns only protect availability. Two owners can still move at once, because they see different
-arbiters, a turn has expired, or one runs release 0.4 or earlier. No write is lost by that.
+arbiters, a turn has expired, one cannot reach the arbiter, or one runs release 0.4 or earlier. No
+write is lost by that.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
@@ -43,6 +45,9 @@ PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
 """Pauses between the requests for one turn. Their sum must be well below `receiver.KEEP_S`."""
 REPLY_S = 2.0
 """Timeout for a reply from the arbiter or from a receiver."""
+SILENT_ARBITER_S = 30.0
+"""Time after which an owner moves without turns if the arbiter does not answer it. By then, gossip
+would have reported a dead arbiter, so only the link between these two nodes is bad."""
 REMEMBERED_TURNS = 8
 """Number of turns whose entries the arbiter passes on. Gossip has spread the earlier entries."""
 NOTIFIED_MAX = 16
@@ -83,9 +88,9 @@ class TurnArbiter:
         self._holder, self._expires_s = b"", -math.inf
         self._recent: deque[Sequence[TableEntry]] = deque(maxlen=REMEMBERED_TURNS)
         self._grants_from_s = math.inf
-        membership.observe(self._on_view)
 
-    def _on_view(self, view: ClusterView) -> None:
+    def on_view(self, view: ClusterView) -> None:
+        """Notice when this node becomes the arbiter, or stops being the arbiter."""
         if _arbiter(view) != view.me:
             self._grants_from_s = math.inf
         elif self._grants_from_s == math.inf:
@@ -97,7 +102,8 @@ class TurnArbiter:
         is_taken = now_s < self._expires_s and self._membership.view.is_up(self._holder)
         if now_s < self._grants_from_s or (is_taken and self._holder != request.giver):
             return TransferTurn(is_granted=False, entries=[])
-        self._holder, self._expires_s = request.giver, now_s + TURN_S
+        if not is_taken:  # A holder that misses the replies must not keep the turn for ever.
+            self._holder, self._expires_s = request.giver, now_s + TURN_S
         entries = [entry for turn in self._recent for entry in turn]
         return TransferTurn(is_granted=True, entries=entries)
 
@@ -111,41 +117,59 @@ class TurnArbiter:
         return Done()
 
 
-@asynccontextmanager
-async def turn(membership: Membership, peers: PeerAsking) -> AsyncIterator[Moves]:
-    """Hold the turn during the block, if one is needed. The block records its transfers.
+class OwnerTurns:
+    """Gets and ends the turns of this node."""
 
-    Raises `DynamoError` if the turn is not granted within a few seconds.
-    """
-    moves, me = Moves(), membership.view.me
-    if not needs_turns(membership.view):
+    def __init__(self, membership: Membership, peers: PeerAsking) -> None:
+        self._membership, self._peers = membership, peers
+        self._silent_since_s: dict[bytes, float] = {}
+        """The last arbiter if it has not answered, and the time of the first such request."""
+
+    @asynccontextmanager
+    async def hold(self) -> AsyncIterator[Moves]:
+        """Hold the turn during the block, if one is needed. The block records its transfers.
+
+        Raises `DynamoError` if the turn is not granted within a few seconds.
+        """
+        moves = Moves()
+        if not needs_turns(self._membership.view):
+            self._silent_since_s.clear()
+            yield moves
+            return
+        arbiter = await self._wait_for_turn()
         yield moves
-        return
-    arbiter = await _wait_for_turn(membership, peers)
+        view = self._membership.view
+        receivers = [node for node in sorted(moves.receivers) if _supports_turns(view, node)]
+        notify = partial(self._notify, moves.entries)
+        await for_each(receivers, notify, at_once=NOTIFIED_MAX)
+        await notify(arbiter, ends_turn=True)
 
-    async def notify(node: bytes, *, ends_turn: bool = False) -> None:
+    async def _wait_for_turn(self) -> bytes:
+        """Get the turn, merge the moves of the previous turns, and return the arbiter."""
+        for pause_s in (0.0, *PAUSES_S):
+            await trio.sleep(pause_s)
+            view = self._membership.view
+            arbiter, request = _arbiter(view), AskTransferTurn(view.me)
+            since_s = self._silent_since_s.get(arbiter, trio.current_time())
+            try:
+                reply = await ask(self._peers, view, arbiter, request, wait_s=REPLY_S)
+            except DynamoError as error:
+                self._silent_since_s = {arbiter: since_s}
+                if trio.current_time() - since_s >= SILENT_ARBITER_S:
+                    return arbiter
+                await self._notify([], arbiter, ends_turn=True)  # Only the reply may be late.
+                name = view.name_of(arbiter)
+                raise NodeUnavailable(f"{name} has not granted a turn: {error.message}") from error
+            self._silent_since_s.clear()
+            if reply.is_granted:
+                self._membership.state.merge_entries(reply.entries)
+                return arbiter
+        raise NodeUnavailable("a member is down, so tokens move in turns")
+
+    async def _notify(
+        self, entries: list[TableEntry], node: bytes, *, ends_turn: bool = False
+    ) -> None:
+        view = self._membership.view
         with suppress(DynamoError):
-            moved = TokensMoved(me, moves.entries, ends_turn)
-            await ask(peers, membership.view, node, moved, wait_s=REPLY_S)
-
-    yield moves
-    receivers = [node for node in sorted(moves.receivers) if _supports_turns(membership.view, node)]
-    await for_each(receivers, notify, at_once=NOTIFIED_MAX)
-    await notify(arbiter, ends_turn=True)
-
-
-async def _wait_for_turn(membership: Membership, peers: PeerAsking) -> bytes:
-    """Get the turn, merge the moves of the previous turns, and return the arbiter."""
-    for pause_s in (0.0, *PAUSES_S):
-        await trio.sleep(pause_s)
-        view = membership.view
-        arbiter = _arbiter(view)
-        try:
-            reply = await ask(peers, view, arbiter, AskTransferTurn(view.me), wait_s=REPLY_S)
-        except DynamoError as error:
-            name = view.name_of(arbiter)
-            raise NodeUnavailable(f"{name} has not granted a turn: {error.message}") from error
-        if reply.is_granted:
-            membership.state.merge_entries(reply.entries)
-            return arbiter
-    raise NodeUnavailable("a member is down, so tokens move in turns")
+            moved = TokensMoved(view.me, entries, ends_turn)
+            await ask(self._peers, view, node, moved, wait_s=REPLY_S)

@@ -17,6 +17,7 @@ from dynamo_py.maintenance.ownership_transfer.sender import (
     KEEP_ALIVE_S,
     RETRY_S,
 )
+from dynamo_py.maintenance.ownership_transfer.turns import SILENT_ARBITER_S
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.replicas import OtherPlacement, ReplicaPuts
 from dynamo_py.wire.peer.transfers import (
@@ -24,6 +25,7 @@ from dynamo_py.wire.peer.transfers import (
     ConfirmCopy,
     CopyPartition,
     CopyProgress,
+    TokensMoved,
     TransferTurn,
 )
 
@@ -199,6 +201,19 @@ async def test_an_owner_confirms_nothing_without_its_turn_while_a_member_is_down
     assert owner.receivers.of(ConfirmCopy) == []
     assert owner.sender.blocked() == {TOKEN: "a member is down, so tokens move in turns"}
     del owner.receivers.failing[AskTransferTurn]
+    await owner.run_round()
+    assert owner.owner_of(TOKEN) == RECEIVER
+
+
+async def test_an_owner_that_cannot_reach_the_arbiter_moves_without_a_turn_in_the_end(
+    owner, node_id, autojump_clock
+):
+    owner.membership.see(node_id(2))
+    owner.receivers.failing[AskTransferTurn] = GONE
+    await owner.run_round()
+    assert owner.owner_of(TOKEN) == 0
+    assert [moved.ends_turn for _, moved in owner.receivers.of(TokensMoved)] == [True]
+    await trio.sleep(SILENT_ARBITER_S)
     await owner.run_round()
     assert owner.owner_of(TOKEN) == RECEIVER
 

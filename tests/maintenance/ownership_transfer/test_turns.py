@@ -18,6 +18,7 @@ class Cluster:
     def __init__(self, membership) -> None:
         self.membership, self.now_s = membership, 0.0
         self.arbiter = TurnArbiter(membership, lambda: self.now_s)
+        membership.observe(self.arbiter.on_view)
         self.now_s += NEW_ARBITER_S
 
     def grants(self, k: int) -> bool:
@@ -44,7 +45,9 @@ async def test_the_next_owner_gets_the_turn_with_the_moves_of_the_previous_owner
 async def test_a_turn_expires_and_its_late_end_does_not_end_the_next_turn(make_cluster):
     cluster = make_cluster(0)
     assert cluster.grants(1)
-    cluster.now_s += TURN_S
+    cluster.now_s += TURN_S / 2
+    assert cluster.grants(1)
+    cluster.now_s += TURN_S / 2
     assert cluster.grants(2)
     cluster.arbiter.record(TokensMoved(node(1), [], ends_turn=True))
     assert not cluster.grants(3)
