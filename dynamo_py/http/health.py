@@ -70,8 +70,13 @@ class Health(Resource):
             return self._readiness()
         status = await self.node.status()
         # Convert to dicts, because messages are otherwise encoded without their field names.
-        nodes = [msgspec.structs.asdict(node) for node in status.nodes]
-        return json_response(msgspec.structs.asdict(status) | {"nodes": nodes})
+        nodes = [
+            msgspec.structs.asdict(node) | {"jobs": [job._asdict() for job in node.jobs]}
+            for node in status.nodes
+        ]
+        lost = [each._asdict() for each in status.lost_majorities]
+        nested = {"nodes": nodes, "lost_majorities": lost}
+        return json_response(msgspec.structs.asdict(status) | nested)
 
     @route("GET", "/metrics", {200: PAGE})
     async def get_metrics(self, request: HttpRequest) -> HttpResponse:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+from types import GenericAlias
+from typing import Any, get_type_hints
 
 import msgspec
 
@@ -21,7 +22,7 @@ from dynamo_py.http.serving.descriptions import (
 )
 from dynamo_py.http.serving.resource import Resource, RouteDeclaration, route
 from dynamo_py.http.serving.routes import Routes
-from dynamo_py.wire.client.cluster import NodeStatus, Status
+from dynamo_py.wire.client.cluster import JobFigures, LostMajority, NodeStatus, Status
 from dynamo_py.wire.levels import RELEASES
 
 
@@ -43,7 +44,7 @@ def document_of(routes: Routes, replicas: int) -> dict[str, Any]:
     ``replicas`` is the cluster's N, which is the largest quorum that the document allows.
     """
     paths: dict[str, dict[str, Any]] = {}
-    types: list[type] = [_with_named_fields(Status, nodes=list[_with_named_fields(NodeStatus)])]  # type: ignore[misc]
+    types = [_status_type()]
     for path, method, handler in routes.all():
         declaration = getattr(handler, "declaration", None)
         if declaration is not None:
@@ -109,6 +110,17 @@ def _operation_of(path: str, method: str, handler: Any) -> dict[str, Any]:
     if is_legacy:
         described["deprecated"] = True
     return described
+
+
+def _status_type() -> type:
+    """Return the type of the JSON document that ``GET /status`` returns."""
+    job, lost = (
+        msgspec.defstruct(kind.__name__, list(get_type_hints(kind, include_extras=True).items()))
+        for kind in (JobFigures, LostMajority)
+    )
+    node = _with_named_fields(NodeStatus, jobs=GenericAlias(list, job))
+    nodes, lost_majorities = GenericAlias(list, node), GenericAlias(list, lost)
+    return _with_named_fields(Status, nodes=nodes, lost_majorities=lost_majorities)
 
 
 def _with_named_fields(kind: type, **replaced: Any) -> type:

@@ -11,6 +11,7 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 import dynamo_py
 from dynamo_py.config import NodeConfig
@@ -23,6 +24,7 @@ from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.engine import DiskSpace
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.node_storage import open_storage
+from dynamo_py.wire.client.cluster import JobFigures, LostMajority
 
 
 def _fetch(address: str, path: str) -> tuple[int, str]:
@@ -101,6 +103,21 @@ async def test_a_node_that_waits_for_its_seed_is_live_and_not_ready(tmp_path):
                     found = await trio.to_thread.run_sync(_fetch, node.addresses["http"], path)
                     assert found[0] == status, path
                     assert found[1].startswith(begin), path
+
+
+async def test_the_status_names_the_fields_of_jobs_and_lost_majorities(monkeypatch):
+    async with dynamo_py.open_node(data_dir=None, partitions=4, http_listen="127.0.0.1:0") as node:
+        status = await node.node.status()
+        job, lost = JobFigures("refill", "partition", 3, 0, None), LostMajority("main", 3, [], [])
+
+        async def degraded_status():
+            nodes = [replace(status.nodes[0], jobs=[job])]
+            return replace(status, nodes=nodes, lost_majorities=[lost])
+
+        monkeypatch.setattr(node.node, "status", degraded_status)
+        _, text = await trio.to_thread.run_sync(_fetch, node.addresses["http"], "/status")
+    found = json.loads(text)
+    assert found["nodes"][0]["jobs"][0]["left"] == found["lost_majorities"][0]["partitions"] == 3
 
 
 async def run(node: Node) -> None:
