@@ -108,12 +108,13 @@ def _replicas(found: Situation) -> str:
     keys = f"the keys in {found.region}" if found.region else "the keys"
     if loss.gone:
         return f"{share(loss.gone, loss.partitions)} of {keys} have no reachable replica"
+    lost = found.lost_majority([node for node in found.local if found.is_down(node)])
+    if lost and lost.partitions > loss.newest:
+        part = share(lost.partitions, found.status.partitions)
+        return f"{part} of {keys} have no majority of replicas that are up and in sync"
     if loss.newest:
         part = share(loss.newest, loss.partitions)
         return f"{part} of {keys} have most of their {copies} replicas on nodes that are down"
-    if lost := found.lost_majority([node for node in found.local if found.is_down(node)]):
-        part = share(lost.partitions, found.status.partitions)
-        return f"{part} of {keys} have no majority of replicas that are up and in sync"
     if loss.touched:
         return f"{share(loss.touched, loss.partitions)} of {keys} are missing a replica"
     bootstrapping = [node for node in found.nodes if node.incomplete > 0]

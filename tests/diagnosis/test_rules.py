@@ -92,6 +92,25 @@ def test_partitions_that_regain_their_majority_by_themselves_are_only_a_note():
     assert lines(THREE, vitals, lost_majorities=lost) == "note no_majority: nodes n2 and n3"
 
 
+def outage(*nodes):
+    """Return the finding about the nodes that are down among ``nodes`` and five healthy nodes."""
+    members = [*nodes, *(member(f"n{k}") for k in range(1, 6))]
+    status = Status("c", 1, "", True, members, [], 8 * len(members), 3)
+    return next(each for each in diagnose(Situation(status)) if each.code == "node_down")
+
+
+def test_a_recent_outage_hides_neither_the_duration_nor_the_remedy_of_a_long_outage():
+    dead = member("dead", state="down", state_ms=180_000)
+    found = outage(dead, member("restarting", state="down", state_ms=5000))
+    assert "for 5 s (dead for 3 min)" in found.evidence
+    assert "`dyn-cli cluster remove dead` if dead is permanently lost" in found.remedy
+
+
+def test_the_removal_advice_allows_for_a_bootstrap_on_an_earlier_release():
+    found = outage(member("dead", state="down"), member("old", release="0.4", incomplete=18))
+    assert "if the bootstrap of old does not finish, this needs --force" in found.remedy
+
+
 def requests(user, **fields):
     return ClientLoad(user, "h", "b", *[0] * 8)._replace(**fields)
 

@@ -91,8 +91,10 @@ def outage_ms(node: NodeStatus) -> int:
 
 
 def _outage(down: Sequence[NodeStatus]) -> str:
-    down_s = min(map(outage_ms, down)) / 1000
-    since = f" for {span(down_s)}" if down_s >= 1 else ""
+    shortest_ms, longest_ms = min(map(outage_ms, down)), max(map(outage_ms, down))
+    since = f" for {span(shortest_ms / 1000)}" if shortest_ms >= 1000 else ""
+    if longest_ms - shortest_ms >= BRIEF_OUTAGE_MS:
+        since += f" ({max(down, key=outage_ms).name} for {span(longest_ms / 1000)})"
     return f"{listed([n.name for n in down])} {'have' if down[1:] else 'has'} not answered{since}"
 
 
@@ -119,9 +121,11 @@ def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
     has_majority = 2 * len(down) < len(found.local)
     if not has_majority:
         remedy += ", because a node that restarts will not serve until a majority is up"
-    elif not down[1:] or min(map(outage_ms, down)) >= BRIEF_OUTAGE_MS:
-        # Removing several nodes can lose data, so they first get time to restart.
+    elif not down[1:]:
         remedy += removal_advice(down, found)
+    elif lasting := [node for node in down if outage_ms(node) >= BRIEF_OUTAGE_MS]:
+        # Removing several nodes can lose data, so each first gets time to restart.
+        remedy += removal_advice(lasting, found)
     severity = critical_if(not has_majority or bool(loss.gone or loss.newest or lost))
     return Finding(Code.NODE_DOWN, severity, named("node", names), evidence, remedy, names)
 
@@ -143,7 +147,9 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
     )
     force = ["--force"] if is_awaited else []
     name = "NODE" if down[1:] else down[0].name
-    when = "for each permanently lost node" if down[1:] else "if it is permanently lost"
+    has_others = len(members) - len(running) > 1
+    subject = down[0].name if has_others else "it"
+    when = "for each permanently lost node" if down[1:] else f"if {subject} is permanently lost"
     if sum(node.tokens > 0 for node in running) < found.copies:
         replace = command("cluster", "replace", name, "NEW", *force)
         advice = f"; if a node is permanently lost, start NEW with --stage and run {replace}"
@@ -151,8 +157,15 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
         advice = f", or run {command('cluster', 'remove', name, *force)} {when}"
     if is_awaited:
         return f"{advice}; this gives up the writes that no other node has"
-    if len(members) - len(running) > 1:
+    if has_others:
         return f"{advice}; while another node is down, this may need --force, and can lose writes"
+    # Earlier releases do not report the nodes that a bootstrap waits for.
+    older = RELEASES[:LEVEL_WITH_VITALS]
+    if unknown := [node.name for node in running if node.incomplete > 0 and node.release in older]:
+        return (
+            f"{advice}; if the bootstrap of {listed(unknown)} does not finish, this needs --force,"
+            " and can lose writes"
+        )
     return advice
 
 
