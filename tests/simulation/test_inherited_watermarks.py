@@ -14,18 +14,23 @@ pytestmark = pytest.mark.slow
 KEYS = [f"k{i}" for i in range(40)]
 
 
-async def until(condition):
+async def until(condition, every_s=0.1):
     with trio.fail_after(60):
         while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.1)
+            await trio.sleep(every_s)
 
 
-async def snapshot_before_purge(sim):
+def is_serving(node):
+    return node.background.rollback_detection.confirmed.is_set()
+
+
+async def snapshot_before_purge(sim, meanwhile=trio.lowlevel.checkpoint):
     """Write, delete and purge the keys. Return a snapshot of node 1 that has their values."""
     bucket = sim.store.bucket("b")
     await bucket.overwrite_many(dict.fromkeys(KEYS, b"v"))
     await trio.sleep(2)
     snapshot = sim.host(1).disk.snapshot()
+    await meanwhile()
     for key in KEYS:
         await bucket.delete(key, context=(await bucket.get(key)).context)
     await until(lambda: all(n.copies.store.is_empty(Space.RECORDS) for n in sim.nodes.values()))
@@ -62,6 +67,45 @@ def test_deleted_values_stay_deleted_if_all_other_members_have_joined_after_the_
         assert await returned_keys(sim) == []
 
     Simulation(nodes=3, partitions=16, forget_after_s=2.0).run(main)
+
+
+def test_deleted_values_stay_deleted_if_the_last_member_has_purged_them_alone():
+    async def main(sim):
+        async def shrink():
+            await sim.store.admin.leave("n2", force=True)
+            await until(lambda: 2 not in sim.nodes)
+            sim.crash(1)
+            sim.restart(1)
+            await trio.sleep(3)
+
+        snapshot = await snapshot_before_purge(sim, shrink)
+        sim.add(), sim.add()
+        await until(lambda: len(sim.nodes) == 3 and sim.is_converged())
+        await restore(sim, snapshot)
+        assert await returned_keys(sim) == []
+
+    Simulation(nodes=2, partitions=16, forget_after_s=2.0).run(main)
+
+
+def test_an_empty_node_waits_for_no_other_primary_even_if_its_first_start_was_interrupted():
+    async def main(sim):
+        await snapshot_before_purge(sim)
+        view = sim.nodes[1].view
+        primaries = view.preference_list(min(view.placement.partitions_of(view.me))).primaries
+        for k in [k for k, node in sim.nodes.items() if node.view.me in primaries]:
+            sim.crash(k)
+        sim.host(1).disk.wipe()
+        sim.host(1).config = replace(sim.host(1).config, seeds=sim.seeds_of(sim.host(1)))
+        await trio.sleep(8)
+        sim.restart(1)
+        await until(lambda: 1 in sim.nodes, every_s=0.01)
+        await trio.sleep(0.1)
+        assert not is_serving(sim.nodes[1])
+        sim.crash(1)
+        sim.restart(1)
+        await until(lambda: 1 in sim.nodes and is_serving(sim.nodes[1]))
+
+    Simulation(nodes=5, replicas=2, partitions=16, forget_after_s=2.0).run(main)
 
 
 def test_a_founder_stops_if_its_directory_predates_all_other_members():

@@ -194,7 +194,8 @@ class Handshakes:
         if hello.cluster_id != self._storage.cluster_id:
             return
         node = hello.node or b""
-        self._second_cluster.on_member(node, hello.name, terms.peer_address)
+        if terms.member == self._config.name:
+            self._second_cluster.on_member(node, hello.name, terms.peer_address)
         self._removal.on_hello(node, terms.standing)
         if node in self._membership.view.nodes:
             self._check_address(node, hello.name, terms.process, terms.peer_address)

@@ -83,8 +83,7 @@ class SecondCluster:
                     address=terms.peer_address,
                 )
             return
-        self._evidence = (_WIPED, hello.name, terms.peer_address)
-        self._detected.set()
+        self._stop(_WIPED, hello.name, terms.peer_address)
 
     def on_member(self, node: bytes, name: str, address: str) -> None:
         """Check a node with this node's cluster id. Raises `WrongState` if this node has to stop.
@@ -93,9 +92,12 @@ class SecondCluster:
         """
         view = self._view()
         if len(view.members.entries) == 1 and node != view.me:
-            self._evidence = self._evidence or (_ROLLED_BACK, name, address)
-            self._detected.set()
-            raise _error(self._config, *self._evidence)
+            self._stop(_ROLLED_BACK, name, address)
+            raise _error(self._config, _ROLLED_BACK, name, address)
+
+    def _stop(self, cause: bytes, name: str, address: str) -> None:
+        self._evidence = self._evidence or (cause, name, address)
+        self._detected.set()
 
     async def run(self) -> None:
         """Wait until a second cluster is detected. Then record that on disk, and raise an error."""
