@@ -315,3 +315,30 @@ def test_a_failing_survey_is_repeated_only_with_the_member_that_cannot_be_reache
         assert asked.count(f"n{reachable}") == 1
 
     Simulation(nodes=5, partitions=PARTITIONS).run(main)
+
+
+def test_a_restart_does_not_revive_the_handover_of_a_promise():
+    async def main(sim):
+        for number in range(40):
+            await sim.store.bucket(ORDERS).put(f"k{number}", b"v")
+        sim.add()
+        await eventually(lambda: len(sim.nodes) == 5 and sim.has_tokens_in_place())
+        await sim.wait_converged()
+        await eventually(lambda: not any(map(given_away, sim.nodes.values())))
+        former = [k for k, node in sim.nodes.items() if has_former_promise(node)]
+        sim.crash(5)
+        await commit(sim.nodes[former[0]].committer, (), durable=True)
+        sim.crash(former[0])
+        sim.restart(former[0])
+        await trio.sleep(5)
+        assert has_former_promise(sim.nodes[former[0]])
+        assert given_away(sim.nodes[former[0]]) == set()
+
+    def given_away(node):
+        return set(node.background._handover.held()) - set(node.in_sync_replicas.held())
+
+    def has_former_promise(node):
+        others = set(range(16)) - set(node.in_sync_replicas.held())
+        return any(node.proposals.promised(partition).ballot for partition in others)
+
+    Simulation(nodes=4, partitions=16).run(main)

@@ -339,7 +339,6 @@ class Bootstrap:
 
     def _check(self) -> None:
         self._refill._check()
-        self._copier._check()
         replicas, view = self._in_sync_replicas, self._view()
         assert set(replicas.held()) == view.placement.partitions_of(view.me)
         incomplete = replicas.incomplete()

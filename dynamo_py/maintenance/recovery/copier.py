@@ -106,6 +106,3 @@ class PartitionCopier:
     async def sync(self) -> None:
         """Wait until all received state is on disk, regardless of the durability setting."""
         await commit(self._store, (), durable=True)
-
-    def _check(self) -> None:
-        self._proposals._check()

@@ -18,7 +18,6 @@ from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.commits import Commits
 from dynamo_py.storage.engine import KeyRange
-from dynamo_py.strong.ballots import Promise
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
@@ -34,17 +33,13 @@ class ProposalHandover:
         self._proposals = proposals
         self._peers = peers
         self._view = view
-        self._handed_over: dict[int, Promise] = {}
-        """For each partition, this node's promise that the primaries are known to have taken
-        over."""
 
     def holds_any(self, partition: int) -> bool:
         """Return whether this node has proposals or a promise that the primaries may lack.
 
         The promise matters even if nothing is stored, because it keeps fencing tokens rising.
         """
-        promise = self._proposals.promised(partition)
-        is_handed_over = promise == self._handed_over.get(partition, Promise())
+        is_handed_over = self._proposals.is_handed_over(partition)
         return self._proposals.holds_any(partition) or not is_handed_over
 
     def held(self) -> list[int]:
@@ -74,7 +69,7 @@ class ProposalHandover:
         if self._view().placement.digest(partition) != digest:
             raise NodeUnavailable("the ring is changing")
         self._proposals.drop(partition)
-        self._handed_over[partition] = promise
+        self._proposals.mark_handed_over(partition, promise)
 
     async def drop_leftovers(self, giver: bytes, partition: int) -> bool:
         """Call `drop` and return True if this future primary has a proposal that ``giver`` lacks.
@@ -127,7 +122,3 @@ class ProposalHandover:
                 start = page.next_start
         await commits.wait()
         return taken
-
-    def _check(self) -> None:
-        for partition, promise in self._handed_over.items():
-            assert promise.ballot <= self._proposals.promised(partition).ballot
