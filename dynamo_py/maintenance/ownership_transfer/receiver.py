@@ -104,9 +104,9 @@ class TransferReceiver:
         self._uncopied: set[int] = set()
         """The partitions among those that may be waiting for their copy, or being copied."""
         self._checked_s = -math.inf
-        self._confirmed: dict[int, int] = {}
-        """For each confirmed partition, the digest of the placement under which its replica is in
-        sync immediately, without bootstrapping."""
+        self._confirmed: dict[int, tuple[bytes, int]] = {}
+        """For each confirmed partition, the giver, and the digest of the placement under which the
+        replica is in sync immediately, without bootstrapping."""
         self._confirming: dict[int, ConfirmCopy] = {}
         """The running confirmation of each partition. Removing an entry makes it fail."""
         self._busy_s: dict[bytes, float] = {}
@@ -165,6 +165,7 @@ class TransferReceiver:
         copy = self._copies.setdefault(
             partition, _IncomingPartition(request.giver, 0, 0, now_s, now_s)
         )
+        copy.sender = request.giver
         copy.requested_s = self._busy_s[request.giver] = now_s
         self._uncopied.add(partition)
         self._to_confirm.append(lambda: self._confirm(request, reply))
@@ -188,7 +189,9 @@ class TransferReceiver:
 
     def is_confirmed(self, partition: int, placement_digest: int) -> bool:
         """Return whether the replica was confirmed as complete for a transfer to this placement."""
-        return self._confirmed.get(partition) == placement_digest
+        giver, digest = self._confirmed.get(partition, (b"", None))
+        # A takeover can lead to the same placement, long after the giver has stopped mirroring.
+        return digest == placement_digest and not self._view().members.is_removed(giver)
 
     def is_receiving(self, partition: int) -> bool:
         """Return whether another node is transferring the partition to this node."""
@@ -278,13 +281,13 @@ class TransferReceiver:
             is_primary = view.is_primary(partition, view.me)
             if is_primary or now_s - copy.requested_s > ANSWER_WITHIN_S:
                 copy.answer()
-            is_over = is_primary or now_s - copy.requested_s > KEEP_S
-            if is_over and not copy.is_in_flight and partition not in self._confirming:
+            is_idle = now_s - copy.requested_s > KEEP_S and copy.sender not in self._busy_s
+            is_running = copy.is_in_flight or partition in self._confirming
+            if (is_primary or is_idle) and not is_running:
                 self._confirmed.pop(partition, None)
-                if is_primary or copy.sender not in self._busy_s:
-                    del self._copies[partition]  # From now on, `Cleanup` may delete the data.
-                    self._copier.end(partition)
-                    is_any_abandoned |= not is_primary
+                del self._copies[partition]  # From now on, `Cleanup` may delete the data.
+                self._copier.end(partition)
+                is_any_abandoned |= not is_primary
         if is_any_abandoned:
             self.on_abandoned()
 
@@ -322,7 +325,7 @@ class TransferReceiver:
             answer = error
         else:
             if request.next_placement:
-                self._confirmed[partition] = request.next_placement
+                self._confirmed[partition] = request.giver, request.next_placement
             self._copies[partition].requested_s = self._monotonic()
         finally:
             if self._confirming.get(partition) is request:

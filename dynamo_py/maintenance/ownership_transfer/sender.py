@@ -86,6 +86,9 @@ MIRRORED_S = 2.0
 nodes before this time is up."""
 CONFIRM_S = 5.0
 """Timeout for a receiver to confirm its copy. Writes wait for the receiver during this time."""
+CONFIRMED_S = 7.0
+"""While a member is down, a batch is split if a receiver has confirmed its last copy longer ago
+than this. The receiver would otherwise drop its confirmations after `receiver.KEEP_S`."""
 TRANSFER_PERMITS = 10
 """Number of throttle permits that one transfer costs. It is more than one because every node has to
 store and apply the new ring."""
@@ -431,7 +434,9 @@ class TransferSender:
         ]
         receivers = {change.partition: change.gainers for change in changes}
         with self._mirror.session(receivers, self._send_mirrored) as session:
-            await self._confirm_copies(view, requests)
+            idle_s = await self._confirm_copies(view, requests)
+            if idle_s > CONFIRMED_S and len(batch) > 1 and needs_turns(view):
+                raise NodeUnavailable("confirming the copies has taken too long")
             if session.is_broken:
                 raise NodeUnavailable("a receiver has not stored a mirrored write")
             if any(
@@ -493,16 +498,22 @@ class TransferSender:
 
     async def _confirm_copies(
         self, view: ClusterView, requests: Sequence[tuple[bytes, ConfirmCopy]]
-    ) -> None:
-        """Wait until every receiver has confirmed its copy. Raises the first error that occurs."""
+    ) -> float:
+        """Wait until every receiver has confirmed its copy. Raises the first error that occurs.
+
+        Return the longest time that has passed since a receiver's last confirmation.
+        """
+        confirmed_s: dict[bytes, float] = {}
 
         async def confirm(asked: tuple[bytes, ConfirmCopy]) -> None:
             await ask(self._peers, view, *asked, wait_s=CONFIRM_S)
+            confirmed_s[asked[0]] = trio.current_time()
 
         factor = self._widening(request.partition for _, request in requests)
         # All nodes may be confirming copies at the same receiver.
         at_once = min(CONFIRMATIONS_MAX * factor, RECEIVED_MAX // (2 * len(view.ring.nodes)))
         await for_each(requests, confirm, at_once=max(CONFIRMATIONS_MAX, at_once))
+        return max((trio.current_time() - at_s for at_s in confirmed_s.values()), default=0.0)
 
     async def _store(self, entries: Sequence[TableEntry]) -> None:
         """Write the new table entries to disk, and announce them."""

@@ -37,7 +37,7 @@ from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.transfers import AskTransferTurn, TokensMoved, TransferTurn
 
-TURN_S = 20.0
+TURN_S = 60.0
 """Time after which a turn expires, in case the message that ends it was lost."""
 NEW_ARBITER_S = 2.0
 """How long a new arbiter grants no turn, so that a turn from the previous arbiter can end."""

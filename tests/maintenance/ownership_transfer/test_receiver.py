@@ -242,6 +242,12 @@ async def test_a_copy_is_given_up_when_requests_for_it_stop(receiver, autojump_c
     assert receiver.abandoned == 1
 
 
+async def test_a_confirmation_does_not_count_once_its_giver_is_removed(receiver, autojump_clock):
+    await receiver.confirm()
+    receiver.home.see(removed=1)
+    assert not receiver.is_confirmed()
+
+
 async def test_a_copy_is_not_given_up_while_it_is_made(receiver, autojump_clock):
     receiver.anti_entropy.is_held = True
     receiver.request()
@@ -474,7 +480,6 @@ async def test_a_copy_is_kept_while_its_sender_confirms_others(receiver, autojum
     for _ in range(4):
         await trio.sleep(KEEP_S / 2)
         await receiver.confirm(partition=P + 1, giver=giver)
-    assert receiver.receiver.is_receiving(P) == (giver == 1)
-    assert not receiver.is_confirmed()
+    assert receiver.receiver.is_receiving(P) == receiver.is_confirmed() == (giver == 1)
     await trio.sleep(2 * KEEP_S)
     assert not receiver.receiver.is_receiving(P)

@@ -13,6 +13,7 @@ from dynamo_py.errors import NodeUnavailable, StorageError
 from dynamo_py.maintenance.ownership_transfer import widths
 from dynamo_py.maintenance.ownership_transfer.sender import (
     BATCH_WAIT_S,
+    CONFIRMED_S,
     COPYING_TOKENS_MAX,
     KEEP_ALIVE_S,
     RETRY_S,
@@ -216,6 +217,24 @@ async def test_an_owner_that_cannot_reach_the_arbiter_moves_without_a_turn_in_th
     await trio.sleep(SILENT_ARBITER_S)
     await owner.run_round()
     assert owner.owner_of(TOKEN) == RECEIVER
+
+
+async def test_a_batch_is_split_if_a_receiver_would_drop_its_early_confirmations(
+    make_owner, member, node_id, autojump_clock
+):
+    owner = make_owner((0, 1, 2, 0, 1, 2, 5, 6), replicas=1)
+    owner.state.merge([], [member(k) for k in range(7)])
+    owner.membership.see(node_id(6))
+    owner.membership.placements.clear()
+    owner.set_target({0: 3, 3: 4})
+    owner.receivers.held = {ConfirmCopy}
+    await owner.start_round()
+    owner.receivers.held = set()
+    owner.receivers.answer_held()
+    await trio.sleep(CONFIRMED_S + 1)
+    owner.receivers.answer_held()
+    await trio.sleep(1)
+    assert (owner.owner_of(0), owner.owner_of(3), len(owner.membership.placements)) == (3, 4, 2)
 
 
 async def test_a_batch_does_not_replace_both_its_owner_and_a_primary_that_is_down(
