@@ -59,10 +59,11 @@ retried immediately would keep the node busy.
 OVERDUE_AFTER_S = 0.3
 """An attempt that started longer ago than this has probably lost its first packet, which the
 operating system retransmits only after 1 s. It is replaced by a new attempt when the address
-appears to be reachable again."""
+appears to be reachable again. The time doubles with each replacement, because two slow nodes would
+otherwise restart each other's attempts forever."""
 FAR_OVERDUE_AFTER_S = 2.0
-"""Replaces `OVERDUE_AFTER_S` for a node in another region. Connecting takes up to three long round
-trips, and two nodes would otherwise restart each other's attempts forever."""
+"""Replaces `OVERDUE_AFTER_S` for a node in another region, because connecting takes up to three
+long round trips."""
 NEXT_ENDPOINT_S = 0.5
 """How long to wait for the pending endpoints of an address before also dialing the next endpoint.
 
@@ -93,6 +94,8 @@ class Dialer:
         """Whether the address is in another region."""
         self._new_until_s = monotonic() + HANDSHAKE_S
         self._is_looking_up = False
+        self._replaced = 0
+        """Number of consecutive attempts that were replaced before they ended."""
         self._started_s = -math.inf
         self._backoff_s = BACKOFF_FIRST_S
         self._dial_at = -math.inf
@@ -105,6 +108,7 @@ class Dialer:
         """Record the start of an attempt, which resolves the address and then dials its
         endpoints."""
         self._started_s = self._monotonic()
+        self._replaced = self._replaced + 1 if self.is_dialing else 0
         self.is_dialing = self._is_looking_up = True
 
     def found(self, endpoints: Iterable[P]) -> list[P]:
@@ -172,7 +176,8 @@ class Dialer:
         if self.reason is None or self._is_looking_up or self.is_busy:
             return False
         after_s = FAR_OVERDUE_AFTER_S if self.is_far else OVERDUE_AFTER_S
-        return self._monotonic() - self._started_s > after_s
+        doublings = self._replaced if self.is_dialing else 0
+        return self._monotonic() - self._started_s > after_s * (1 << doublings)
 
 
 class HappyEyeballs(Generic[T]):

@@ -164,6 +164,21 @@ def test_another_attempt_is_due_once_the_last_has_dialed_in_vain(dialer, clock):
     assert not dialer.is_overdue
 
 
+def test_each_replaced_attempt_gives_the_next_one_twice_as_long(dialer, clock):
+    for factor in (1, 2, 4):
+        dialer.start_attempt()
+        dialer.found(["n1:1"])
+        clock.now += 0.9 * factor * OVERDUE_AFTER_S
+        assert not dialer.is_overdue
+        clock.now += 0.2 * factor * OVERDUE_AFTER_S
+        assert dialer.is_overdue
+    dialer.failed(NodeUnavailable("no answer"))
+    dialer.start_attempt()
+    dialer.found(["n1:1"])
+    clock.now += 1.1 * OVERDUE_AFTER_S
+    assert dialer.is_overdue
+
+
 def test_an_address_that_was_given_up_is_never_dialed(dialer: Dialer):
     dialer.give_up("it is not known")
     assert (dialer.pause_s, dialer.is_new, dialer.reason) == (math.inf, False, "it is not known")
