@@ -317,6 +317,7 @@ def test_a_failing_survey_is_repeated_only_with_the_member_that_cannot_be_reache
     Simulation(nodes=5, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.slow
 def test_a_restart_does_not_revive_the_handover_of_a_promise():
     async def main(sim):
         for number in range(40):

@@ -242,3 +242,16 @@ def test_a_bootstrap_revokes_a_promise_that_may_be_outdated(disk, ballot, record
     promise(proposals, 5, OTHER)
     proposals.inherit(P, ballot, records, ignore)
     assert started(disk).promised(P) == after
+
+
+def test_a_promise_is_no_longer_handed_over_once_its_partition_returns(disk):
+    proposals = started(disk)
+    promise(proposals, 5, OTHER)
+    assert not proposals.is_handed_over(P)
+    proposals.mark_handed_over(P, proposals.promised(P))
+    proposals = started(disk)
+    assert proposals.is_handed_over(P)
+    proposals.inherit(P, 4, [], ignore)
+    assert proposals.promised(P) == Promise(5, OTHER)
+    assert not proposals.is_handed_over(P)
+    assert not started(disk).is_handed_over(P)
