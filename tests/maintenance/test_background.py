@@ -173,7 +173,7 @@ def background(world) -> Background:
     """Nodes 1 and 2 are the primaries of partition 1, and this node has a confirmed copy of it."""
     receiver = world.background.receiver
     receiver.copy_partition(CopyPartition(1, 1, bytes([2]) * 16, 1, 1), lambda reply: None)
-    receiver._confirmed[1] = b"giver", world.home.view.placement.digest(1)
+    receiver._confirmed[1] = world.home.view.placement.digest(1)
     return world.background
 
 
@@ -188,7 +188,7 @@ def confirm_for_next_placement(world) -> None:
     home, version = world.home, 2
     placement = home.placement
     home.give([0, 0, 2, 3], version=version)
-    world.background.receiver._confirmed[1] = b"giver", home.placement.digest(1)
+    world.background.receiver._confirmed[1] = home.placement.digest(1)
     home.placement = placement
     home.see()
 

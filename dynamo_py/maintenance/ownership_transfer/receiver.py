@@ -104,9 +104,9 @@ class TransferReceiver:
         self._uncopied: set[int] = set()
         """The partitions among those that may be waiting for their copy, or being copied."""
         self._checked_s = -math.inf
-        self._confirmed: dict[int, tuple[bytes, int]] = {}
-        """For each confirmed partition, the giver, and the digest of the placement under which the
-        replica is in sync immediately, without bootstrapping."""
+        self._confirmed: dict[int, int] = {}
+        """For each confirmed partition, the digest of the placement under which its replica is in
+        sync immediately, without bootstrapping."""
         self._confirming: dict[int, ConfirmCopy] = {}
         """The running confirmation of each partition. Removing an entry makes it fail."""
         self._busy_s: dict[bytes, float] = {}
@@ -189,9 +189,7 @@ class TransferReceiver:
 
     def is_confirmed(self, partition: int, placement_digest: int) -> bool:
         """Return whether the replica was confirmed as complete for a transfer to this placement."""
-        giver, digest = self._confirmed.get(partition, (b"", None))
-        # A takeover can lead to the same placement, long after the giver has stopped mirroring.
-        return digest == placement_digest and not self._view().members.is_removed(giver)
+        return self._confirmed.get(partition) == placement_digest
 
     def is_receiving(self, partition: int) -> bool:
         """Return whether another node is transferring the partition to this node."""
@@ -325,7 +323,7 @@ class TransferReceiver:
             answer = error
         else:
             if request.next_placement:
-                self._confirmed[partition] = request.giver, request.next_placement
+                self._confirmed[partition] = request.next_placement
             self._copies[partition].requested_s = self._monotonic()
         finally:
             if self._confirming.get(partition) is request:

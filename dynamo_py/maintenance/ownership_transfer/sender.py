@@ -231,7 +231,8 @@ class TransferSender:
             copies = frozenset(_new_primaries(placement.changes_to(state.placement_with(entries))))
             try:
                 await self._copy_all(self._by_receiver(sorted(copies)))
-                await self._try_transfer({at: _Copied(node, copies) for at, node in group.items()})
+                batch = {at: _Copied(node, copies) for at, node in group.items()}
+                await self._try_transfer(batch, can_split=False)
             except DynamoError as error:
                 for token in group:
                     self._record_blocked(token, error)
@@ -380,7 +381,7 @@ class TransferSender:
             while batches:
                 batch = batches.pop()
                 try:
-                    is_transferred = await self._try_transfer(dict(batch))
+                    is_transferred = await self._try_transfer(dict(batch), can_split=len(batch) > 1)
                 except DynamoError as error:
                     for token, each in chain(batch, *batches):
                         self._record_blocked(token, error)
@@ -390,14 +391,14 @@ class TransferSender:
                     half = len(batch) // 2
                     batches += [batch[half:], batch[:half]]
 
-    async def _try_transfer(self, batch: Mapping[int, _Copied]) -> bool:
+    async def _try_transfer(self, batch: Mapping[int, _Copied], *, can_split: bool) -> bool:
         """Transfer these tokens and return True, or record what blocks them and return False.
 
         Raises `DynamoError` if this node does not get its turn.
         """
         async with self._turns.hold() as moves:
             try:
-                await self._transfer(batch, moves)
+                await self._transfer(batch, moves, can_split=can_split)
             except DynamoError as error:
                 for token in batch:
                     self._record_blocked(token, error)
@@ -409,7 +410,9 @@ class TransferSender:
             await self._throttle.permit()
         return True
 
-    async def _transfer(self, batch: Mapping[int, _Copied], moves: Moves) -> None:
+    async def _transfer(
+        self, batch: Mapping[int, _Copied], moves: Moves, *, can_split: bool
+    ) -> None:
         """Have every copy confirmed, then change the owners. Raise if that is not possible now."""
         state, view = self._state, self._membership.view
         entries = [
@@ -435,7 +438,7 @@ class TransferSender:
         receivers = {change.partition: change.gainers for change in changes}
         with self._mirror.session(receivers, self._send_mirrored) as session:
             idle_s = await self._confirm_copies(view, requests)
-            if idle_s > CONFIRMED_S and len(batch) > 1 and needs_turns(view):
+            if idle_s > CONFIRMED_S and can_split and needs_turns(view):
                 raise NodeUnavailable("confirming the copies has taken too long")
             if session.is_broken:
                 raise NodeUnavailable("a receiver has not stored a mirrored write")

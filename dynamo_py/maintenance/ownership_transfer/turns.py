@@ -151,15 +151,18 @@ class OwnerTurns:
             view = self._membership.view
             arbiter, request = _arbiter(view), AskTransferTurn(view.me)
             since_s = self._silent_since_s.get(arbiter, trio.current_time())
+            reply: TransferTurn | DynamoError
             try:
                 reply = await ask(self._peers, view, arbiter, request, wait_s=REPLY_S)
             except DynamoError as error:
+                reply = error
+            if isinstance(reply, DynamoError):
                 self._silent_since_s = {arbiter: since_s}
                 if trio.current_time() - since_s >= SILENT_ARBITER_S:
                     return arbiter
                 await self._notify([], arbiter, ends_turn=True)  # Only the reply may be late.
                 name = view.name_of(arbiter)
-                raise NodeUnavailable(f"{name} has not granted a turn: {error.message}") from error
+                raise NodeUnavailable(f"{name} has not granted a turn: {reply.message}")
             self._silent_since_s.clear()
             if reply.is_granted:
                 self._membership.state.merge_entries(reply.entries)

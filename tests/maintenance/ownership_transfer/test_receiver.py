@@ -242,12 +242,6 @@ async def test_a_copy_is_given_up_when_requests_for_it_stop(receiver, autojump_c
     assert receiver.abandoned == 1
 
 
-async def test_a_confirmation_does_not_count_once_its_giver_is_removed(receiver, autojump_clock):
-    await receiver.confirm()
-    receiver.home.see(removed=1)
-    assert not receiver.is_confirmed()
-
-
 async def test_a_copy_is_not_given_up_while_it_is_made(receiver, autojump_clock):
     receiver.anti_entropy.is_held = True
     receiver.request()
