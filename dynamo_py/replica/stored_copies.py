@@ -173,15 +173,11 @@ class StoredCopies:
         """Whether the store may have entries of transactions, which can arrive before gossip."""
         return self._storage.has_transactions
 
-    def on_cluster(
-        self, nodes: Collection[bytes], buckets: IndexedBuckets, *, has_had_others: bool
-    ) -> None:
+    def on_cluster(self, nodes: Collection[bytes], buckets: IndexedBuckets) -> None:
         """Apply a new list of cluster members and new bucket properties."""
         self.index.buckets = buckets
         self._has_indexes = bool(buckets.indexed())
-        # A purge without rounds stores no watermark. That is safe only because a directory from
-        # before the first join is rejected altogether (`dynamo_py.cluster.joining.second_cluster`).
-        self.replica.records.is_alone &= not has_had_others
+        self.replica.records.is_alone &= len(nodes) == 1
         self.inspections.keep(nodes)
 
     def recover(self, *, has_lost_batches: bool) -> None:

@@ -448,7 +448,8 @@ class RollbackDetection:
     async def _discard_old_data(self) -> None:
         replicas, kept = self._in_sync_replicas, Kept()
         self.was_too_old = True
-        if replicas.established or not self._progress.store.is_empty(Space.RECORDS):
+        was_in_use = bool(replicas.established) and not self._was_blank
+        if was_in_use or not self._progress.store.is_empty(Space.RECORDS):
             stored = self._progress.store.occupied(Space.RECORDS, range(self._view.ring.partitions))
             kept = await last_replicas(self._peers, lambda: self._view, replicas, list(stored))
             # The other regions have nothing newer, so stopping would leave no node to serve it.
