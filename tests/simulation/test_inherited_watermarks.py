@@ -108,23 +108,6 @@ def test_an_empty_node_waits_for_no_other_primary_even_if_its_first_start_was_in
     Simulation(nodes=5, replicas=2, partitions=16, forget_after_s=2.0).run(main)
 
 
-def test_a_founder_stops_if_its_directory_predates_all_other_members():
-    async def main(sim):
-        snapshot = await snapshot_before_purge(sim)
-        await grow(sim, 3)
-        await restore(sim, snapshot)
-        assert "was the only member" in sim.host(1).exit_error.message
-        assert 1 not in sim.nodes
-        sim.crash(1)
-        sim.host(1).disk.wipe()
-        sim.host(1).config = replace(sim.host(1).config, seeds=sim.seeds_of(sim.host(1)))
-        sim.restart(1)
-        await until(lambda: 1 in sim.nodes)
-        assert await returned_keys(sim) == []
-
-    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
-
-
 def test_members_that_join_shortly_before_the_switch_know_of_earlier_purges():
     async def main(sim):
         await snapshot_before_purge(sim)

@@ -194,8 +194,6 @@ class Handshakes:
         if hello.cluster_id != self._storage.cluster_id:
             return
         node = hello.node or b""
-        if terms.member == self._config.name:
-            self._second_cluster.on_member(node, hello.name, terms.peer_address)
         self._removal.on_hello(node, terms.standing)
         if node in self._membership.view.nodes:
             self._check_address(node, hello.name, terms.process, terms.peer_address)
@@ -217,7 +215,6 @@ class Handshakes:
         self._processes[address] = (welcome.node, terms.process)
         self._learn_own_address(terms)
         if self._is_member and welcome.cluster_id == self._storage.cluster_id:
-            self._second_cluster.on_member(welcome.node, welcome.name, address)
             view = self._membership.view
             expected = view.node_at(address)
             if expected not in (None, welcome.node) and welcome.node in view.nodes:

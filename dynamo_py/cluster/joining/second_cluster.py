@@ -9,10 +9,6 @@ If the node kept running, its clients would not find older keys, and the origina
 see their writes. Any data that they have already written stays in the data directory. A node
 without a peer port may still serve that directory, because clients of the original cluster cannot
 mistake such a node for a member.
-
-A founder whose directory is rolled back to before the first join acts as a second cluster too, and
-is stopped in the same way. It knows no member that it could ask about a rollback, and its records
-may include values that have been deleted since.
 """
 
 from __future__ import annotations
@@ -32,9 +28,7 @@ from dynamo_py.storage.engine import Space
 from dynamo_py.wire.levels import decode_terms
 from dynamo_py.wire.messages import Hello
 
-_WIPED = b"second_cluster"
-_ROLLED_BACK = b"predates_members"
-"""These two are the keys of the rows that mark a store, one for each cause."""
+_KEY = b"second_cluster"
 REPORTED_MAX = 100
 """Maximum number of members of other clusters that are reported in the log."""
 
@@ -54,8 +48,8 @@ class SecondCluster:
         self._config = config
         self._store = store
         self._view = view
-        self._evidence: tuple[bytes, str, str] | None = None
-        """The cause, and the name and peer address of the member that has revealed it."""
+        self._original_member: tuple[str, str] | None = None
+        """The name and peer address of the original cluster's member that has connected."""
         self._detected = trio.Event()
         self._reported: set[str] = set()
         """The members of other clusters that were already logged, because each keeps
@@ -83,29 +77,15 @@ class SecondCluster:
                     address=terms.peer_address,
                 )
             return
-        self._stop(_WIPED, hello.name, terms.peer_address)
-
-    def on_member(self, node: bytes, name: str, address: str) -> None:
-        """Check a node with this node's cluster id. Raises `WrongState` if this node has to stop.
-
-        Only the founder can admit the second member, and stores that before it replies.
-        """
-        view = self._view()
-        if len(view.members.entries) == 1 and node != view.me:
-            self._stop(_ROLLED_BACK, name, address)
-            raise _error(self._config, _ROLLED_BACK, name, address)
-
-    def _stop(self, cause: bytes, name: str, address: str) -> None:
-        self._evidence = self._evidence or (cause, name, address)
+        self._original_member = (hello.name, terms.peer_address)
         self._detected.set()
 
     async def run(self) -> None:
         """Wait until a second cluster is detected. Then record that on disk, and raise an error."""
         await self._detected.wait()
-        assert self._evidence is not None
-        cause, name, address = self._evidence
-        await save_row(self._store, cause, _encode((name, address)))
-        error = _error(self._config, cause, name, address)
+        assert self._original_member is not None
+        await save_row(self._store, _KEY, _encode(self._original_member))
+        error = _error(self._config, *self._original_member)
         log.error("second cluster founded", reason=error.message)
         raise error
 
@@ -115,19 +95,12 @@ def refuse_second_cluster(config: NodeConfig, store: RowStore) -> None:
 
     A node without a peer port is allowed to start anyway.
     """
-    for cause in (_WIPED, _ROLLED_BACK):
-        row = store.get(Space.META, 0, cause)
-        if row is not None and config.peer_listen is not None:
-            raise _error(config, cause, *_decoder.decode(row))
+    row = store.get(Space.META, 0, _KEY)
+    if row is not None and config.peer_listen is not None:
+        raise _error(config, *_decoder.decode(row))
 
 
-def _error(config: NodeConfig, cause: bytes, name: str, address: str) -> WrongState:
-    if cause == _ROLLED_BACK:
-        return WrongState(
-            f"{config.data_dir} is from a time when {config.name} was the only member, but {name}"
-            f" has joined since. Start it on an empty directory with --seed {address}. A program"
-            " can still read this one by dynamo_py.open_node(data_dir=...), without seeds"
-        )
+def _error(config: NodeConfig, name: str, address: str) -> WrongState:
     return WrongState(
         f"{config.data_dir} holds a second cluster {config.cluster!r}, founded without a seed:"
         f" {config.name} is a member of the first one, as is {name} at {address}. Start it on an"

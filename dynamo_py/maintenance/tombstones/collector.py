@@ -220,8 +220,8 @@ class TombstoneCollector:
 
     async def _collect(self, keys: Mapping[int, Candidates]) -> dict[int, BatchResult]:
         """Purge or trim the ``keys`` that meet all conditions. Return each partition's result."""
-        # A purge without rounds stores no watermark. That is safe only because a directory from
-        # before the first join is rejected altogether (`dynamo_py.cluster.joining.second_cluster`).
+        # A purge without rounds stores no watermark, which a directory from a time with other
+        # members would be checked against.
         if self._replica.records.is_alone and len(self._view().members.entries) == 1:
             return {each: self._collect_locally(each, keys[each]) for each in keys}
         async with self._watch_for(min(keys)) as watch:
