@@ -532,7 +532,7 @@ def _check_keeps_majorities(
 
     A new primary that does not replace this node has to bootstrap from all others. With N = 3, the
     partition would have no majority in sync until the missing primary returns. The missing primary
-    itself may lose its place, provided that a majority keeps theirs.
+    itself may lose its place, provided that a majority of the primaries stays.
     """
     for change in changes:
         was = before.preference_list(change.partition).primaries

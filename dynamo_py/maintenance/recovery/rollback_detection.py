@@ -21,8 +21,8 @@ ownership table is out of date too, so the node first asks a majority for their 
 table, it might consider itself the only holder of partitions that it has since given away, and keep
 them.
 
-A node that has joined later, or has lost its disk, has missed collections, but is asked about them
-like any other member. So step 4 also stores the watermarks that the other members have reported.
+Step 4 also stores the watermarks that the other members have reported. A new or wiped node has
+missed earlier collections, and could otherwise not tell another node that its directory is too old.
 
 Only the members of this node's region are asked. `remote_check` asks the other regions later. If
 all local peers are bootstrapping, they may have lost their watermarks along with their disks, and
