@@ -113,6 +113,9 @@ class Background:
             *(replica, copies.due, proposals.floor, peers, self._view, throttle),
             clock=clock,
             random_=random.Random(environment.random.getrandbits(64)),
+            raise_own_watermark=lambda: copies.watermarks.raise_own(
+                self._view().me, progress.for_watermark()
+            ),
         )
         self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
         self._construct_ring_changes(in_sync_replicas)

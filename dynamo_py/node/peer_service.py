@@ -106,7 +106,7 @@ def replica_requests(
             Barriers(peers, view),
             view,
             process=process,
-            sequence=lambda: progress.now,
+            sequence=progress.for_watermark,
             is_checked=background.rollback_detection.remote_check.passed.is_set,
         ),
         transfers=TransferRequests(

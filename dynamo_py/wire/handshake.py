@@ -82,13 +82,14 @@ def process_name(number: int) -> str:
 
 
 def hello_from_peer(
-    identity: Identity, address: str = "", member: str = "", standing: str = ""
+    identity: Identity, address: str = "", member: str = "", standing: str = "", watermark: int = 0
 ) -> Hello:
     """Return the `Hello` that this node sends when it connects to the node at ``address``.
 
     ``member`` is the name of the member that this node expects at that address, or empty if it
     knows none. ``standing`` is this node's rank. Pass it only if the two nodes have removed each
-    other, and the other node must shut down because its rank is lower.
+    other, and the other node must shut down because its rank is lower. ``watermark`` is this node's
+    watermark for ``member``.
     """
     return Hello(
         PROTOCOL_VERSION,
@@ -103,6 +104,7 @@ def hello_from_peer(
             peer_address=identity.peer_address,
             process=identity.process,
             standing=standing,
+            watermark=watermark,
         ),
     )
 

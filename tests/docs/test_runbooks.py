@@ -44,6 +44,7 @@ SYMPTOMS = {
     "waiting for a seed": SEEDS,
     "has a node of the name": f"{SIMULATED}a_node_whose_name_is_taken_joins_by_another_one",
     "holds a second cluster": f"{ON_DISK}what_a_second_cluster_has_taken_is_copied_into_the_",
+    "was the only member": "simulation/test_inherited_watermarks.py::test_a_founder_stops_if_",
     "was joining a cluster": SEEDS,
     "runs already, at": "simulation/test_identity.py::test_a_copied_directory_beside_its_original_",
     "is removed from cluster": REMOVED,

@@ -151,6 +151,46 @@ async def test_a_snapshot_from_before_the_second_region_is_checked_too(sim, eu):
     assert records_in(sim, "us") == 0
 
 
+def restore_all(hosts):
+    for host in hosts:
+        host.crash()
+    for host in hosts:
+        host.roll_back(host.copies[-1])
+        host.start()
+
+
+async def assert_eu_stops(sim):
+    await eventually(lambda: any("is an old copy" in str(host.exit_error) for host in sim.hosts))
+    await trio.sleep(8)
+    assert records_in(sim, "us") == 0
+
+
+@pytest.mark.parametrize("size", [2, 13])
+def test_a_region_that_was_added_after_a_purge_recognizes_older_snapshots(size):
+    @in_regions({"eu": size}, replicas=2, forget_after_s=1)
+    async def run(sim, eu):
+        await copy_disks_with_a_key(sim, eu)
+        await purge_the_key(sim, eu)
+        sim.add(region="us")
+        await add_region(sim, eu, "us")
+        assert len(sim.nodes) == size + 2, "a purge since the start is no sign of a rollback"
+        restore_all(sim.hosts[:size])
+        await assert_eu_stops(sim)
+
+    run()
+
+
+@in_regions({"eu": 2, "us": 2}, replicas=2, forget_after_s=1)
+async def test_a_region_that_was_wiped_after_a_purge_recognizes_older_snapshots(sim, eu, us):
+    await copy_disks_with_a_key(sim, eu)
+    await purge_the_key(sim, eu)
+    for host in sim.hosts[2:]:
+        restart(host, is_wiped=True)
+    await caught_up(sim)
+    restore_all(sim.hosts[:2])
+    await assert_eu_stops(sim)
+
+
 @in_regions({"eu": 1, "us": 1}, replicas=1, forget_after_s=1)
 async def test_a_region_that_is_newer_than_a_snapshot_cannot_approve_it(sim, eu, us):
     await copy_disks_with_a_key(sim, eu)

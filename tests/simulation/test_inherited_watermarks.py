@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
+from tests.simulation.test_retries import embedded
 
 pytestmark = pytest.mark.slow
 
@@ -106,6 +107,44 @@ def test_an_empty_node_waits_for_no_other_primary_even_if_its_first_start_was_in
         await until(lambda: 1 in sim.nodes and is_serving(sim.nodes[1]))
 
     Simulation(nodes=5, replicas=2, partitions=16, forget_after_s=2.0).run(main)
+
+
+@pytest.mark.parametrize("is_purged_alone", [False, True])
+@pytest.mark.parametrize("has_seeds", [False, True])
+def test_a_founder_stops_if_its_directory_predates_all_members_and_a_purge(
+    is_purged_alone, has_seeds
+):
+    async def main(sim):
+        snapshot = await snapshot_before_purge(sim, lambda: grow(sim, 1 if is_purged_alone else 3))
+        await grow(sim, 3)
+        if has_seeds:
+            sim.host(1).config = replace(sim.host(1).config, seeds=sim.seeds_of(sim.host(1)))
+        await restore(sim, snapshot)
+        assert "was the only member" in sim.host(1).exit_error.message
+        assert 1 not in sim.nodes
+        sim.crash(1)
+        sim.host(1).disk.wipe()
+        sim.host(1).config = replace(sim.host(1).config, seeds=sim.seeds_of(sim.host(1)))
+        sim.restart(1)
+        await until(lambda: 1 in sim.nodes)
+        assert await returned_keys(sim) == []
+
+    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
+
+
+def test_a_founder_rejoins_with_its_new_writes_if_nothing_was_purged_since_its_snapshot():
+    async def main(sim):
+        await snapshot_before_purge(sim)
+        await trio.sleep(2)
+        snapshot = sim.host(1).disk.snapshot()
+        await grow(sim, 3)
+        sim.split([1], [2, 3])
+        await restore(sim, snapshot)
+        await embedded(sim, 1).bucket("b").put("k0", b"new")
+        sim.heal()
+        assert await returned_keys(sim) == ["k0"]
+
+    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
 
 
 def test_members_that_join_shortly_before_the_switch_know_of_earlier_purges():

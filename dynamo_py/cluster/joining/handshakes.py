@@ -159,8 +159,12 @@ class Handshakes:
     def hello(self, address: str) -> Hello:
         """Return the `Hello` that this node sends when it connects to ``address``."""
         member = self.node_at(address)
-        name = "" if member is None else self._membership.view.name_of(member)
-        return hello_from_peer(self.identity(), address, name, self._removal.standing_for(address))
+        identity, standing = self.identity(), self._removal.standing_for(address)
+        if member is None:
+            return hello_from_peer(identity, address, standing=standing)
+        name = self._membership.view.name_of(member)
+        watermark = self._second_cluster.watermark_of(member)
+        return hello_from_peer(identity, address, name, standing, watermark)
 
     def node_at(self, address: str) -> bytes | None:
         """Return the member that is expected to answer at ``address``, or None if unknown."""
@@ -194,6 +198,7 @@ class Handshakes:
         if hello.cluster_id != self._storage.cluster_id:
             return
         node = hello.node or b""
+        self._second_cluster.on_member_hello(hello.name, terms)
         self._removal.on_hello(node, terms.standing)
         if node in self._membership.view.nodes:
             self._check_address(node, hello.name, terms.process, terms.peer_address)
@@ -215,6 +220,7 @@ class Handshakes:
         self._processes[address] = (welcome.node, terms.process)
         self._learn_own_address(terms)
         if self._is_member and welcome.cluster_id == self._storage.cluster_id:
+            self._second_cluster.on_member_welcome()
             view = self._membership.view
             expected = view.node_at(address)
             if expected not in (None, welcome.node) and welcome.node in view.nodes:

@@ -9,6 +9,12 @@ If the node kept running, its clients would not find older keys, and the origina
 see their writes. Any data that they have already written stays in the data directory. A node
 without a peer port may still serve that directory, because clients of the original cluster cannot
 mistake such a node for a member.
+
+A founder whose directory is rolled back to before the first join acts as a second cluster too,
+because it knows no member that it could ask about a rollback. So it waits for the handshake of a
+member, which has the founder's watermark. If that differs from the watermark in the directory, one
+side has purged tombstones that the other may still need, and the founder stops in the same way.
+Otherwise, it rejoins the cluster.
 """
 
 from __future__ import annotations
@@ -21,14 +27,16 @@ import trio
 from dynamo_py.cluster.state import save_row
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
-from dynamo_py.errors import WrongState
+from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import Space
-from dynamo_py.wire.levels import decode_terms
+from dynamo_py.wire.levels import Terms, decode_terms
 from dynamo_py.wire.messages import Hello
 
-_KEY = b"second_cluster"
+_WIPED = b"second_cluster"
+_ROLLED_BACK = b"predates_members"
+"""These two are the keys of the rows that mark a store, one for each cause."""
 REPORTED_MAX = 100
 """Maximum number of members of other clusters that are reported in the log."""
 
@@ -43,13 +51,19 @@ class SecondCluster:
     name."""
 
     def __init__(
-        self, config: NodeConfig, store: RowStore, view: Callable[[], ClusterView]
+        self,
+        config: NodeConfig,
+        store: RowStore,
+        view: Callable[[], ClusterView],
+        watermark_of: Callable[[bytes], int],
     ) -> None:
+        self.watermark_of = watermark_of
+        self._may_rejoin = False
         self._config = config
         self._store = store
         self._view = view
-        self._original_member: tuple[str, str] | None = None
-        """The name and peer address of the original cluster's member that has connected."""
+        self._evidence: tuple[bytes, str, str] | None = None
+        """The cause, and the name and peer address of the member that has revealed it."""
         self._detected = trio.Event()
         self._reported: set[str] = set()
         """The members of other clusters that were already logged, because each keeps
@@ -77,15 +91,40 @@ class SecondCluster:
                     address=terms.peer_address,
                 )
             return
-        self._original_member = (hello.name, terms.peer_address)
+        self._stop(_WIPED, hello.name, terms.peer_address)
+
+    def on_member_hello(self, name: str, terms: Terms) -> None:
+        """Check a `Hello` with this node's cluster id. Raises `DynamoError` to reject it."""
+        # Release 0.1 names no member, and sends no watermark either.
+        if self._predates_members() and (terms.member == self._config.name or not terms.level):
+            if self._evidence or terms.watermark not in (0, self.watermark_of(self._view().me)):
+                self._stop(_ROLLED_BACK, name, terms.peer_address)
+                raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
+            self._may_rejoin = True
+        self.on_member_welcome()
+
+    def on_member_welcome(self) -> None:
+        """Check a `Welcome` with this node's cluster id. Raises `NodeUnavailable` to reject it."""
+        if self._predates_members() and not self._may_rejoin:
+            raise NodeUnavailable(
+                "this directory predates all other members, and is not checked yet"
+            )
+
+    def _predates_members(self) -> bool:
+        # Only the founder can admit the second member, and it stores that before it replies.
+        return len(self._view().members.entries) == 1
+
+    def _stop(self, cause: bytes, name: str, address: str) -> None:
+        self._evidence = self._evidence or (cause, name, address)
         self._detected.set()
 
     async def run(self) -> None:
         """Wait until a second cluster is detected. Then record that on disk, and raise an error."""
         await self._detected.wait()
-        assert self._original_member is not None
-        await save_row(self._store, _KEY, _encode(self._original_member))
-        error = _error(self._config, *self._original_member)
+        assert self._evidence is not None
+        cause, name, address = self._evidence
+        await save_row(self._store, cause, _encode((name, address)))
+        error = _error(self._config, cause, name, address)
         log.error("second cluster founded", reason=error.message)
         raise error
 
@@ -95,12 +134,20 @@ def refuse_second_cluster(config: NodeConfig, store: RowStore) -> None:
 
     A node without a peer port is allowed to start anyway.
     """
-    row = store.get(Space.META, 0, _KEY)
-    if row is not None and config.peer_listen is not None:
-        raise _error(config, *_decoder.decode(row))
+    for cause in (_WIPED, _ROLLED_BACK):
+        row = store.get(Space.META, 0, cause)
+        if row is not None and config.peer_listen is not None:
+            raise _error(config, cause, *_decoder.decode(row))
 
 
-def _error(config: NodeConfig, name: str, address: str) -> WrongState:
+def _error(config: NodeConfig, cause: bytes, name: str, address: str) -> WrongState:
+    if cause == _ROLLED_BACK:
+        return WrongState(
+            f"{config.data_dir} is from a time when {config.name} was the only member, but {name}"
+            " has joined since, and deleted keys have been purged, so it is an old copy. Start it"
+            f" on an empty directory with --seed {address}. A program can still"
+            " read this one by dynamo_py.open_node(data_dir=...), without seeds"
+        )
     return WrongState(
         f"{config.data_dir} holds a second cluster {config.cluster!r}, founded without a seed:"
         f" {config.name} is a member of the first one, as is {name} at {address}. Start it on an"

@@ -54,11 +54,18 @@ class OwnProgress:
         If an earlier start ended before its rollback check finished, this is the progress that the
         earlier start found.
         """
+        self.watermark_max = self.opened
+        """The highest watermark that the collections of this directory can have stored."""
 
     @property
     def now(self) -> int:
         """The store's current progress, not counting changes that are not committed yet."""
         return self._row.base + self.store.sequence
+
+    def for_watermark(self) -> int:
+        """Return the current progress to a tombstone collection."""
+        self.watermark_max = self.now
+        return self.watermark_max
 
     @property
     def is_unconfirmed(self) -> bool:

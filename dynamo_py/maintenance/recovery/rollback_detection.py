@@ -136,7 +136,10 @@ class RollbackDetection:
         self._is_with_substitutes = False
         """Whether the last report has also been sent to substitutes for silent partners."""
         self._was_blank = not in_sync_replicas.held()
-        self.remote_check = RemoteCheck(progress, peers, lambda: membership.view, sponsors)
+        self.remote_check = RemoteCheck(
+            *(progress, peers, lambda: membership.view, sponsors, watermarks),
+            needs_watermarks=lambda: self._needs_watermarks,
+        )
         # If the last start did not finish its check, the check is needed even if the other members
         # have disappeared since.
         if len(self._view.nodes) > 1 or progress.is_unconfirmed:

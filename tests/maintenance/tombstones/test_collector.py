@@ -289,6 +289,7 @@ class Member:
             self.peers,
             lambda: self.view,
             Throttle(),
+            raise_own_watermark=lambda: None,
             clock=clock,
             random_=random.Random(number),
         )
