@@ -155,7 +155,7 @@ class Cleanup:
                 checked += 1
                 if self._holds_any(partition):
                     found.append(partition)
-                else:
+                elif self._is_unneeded(partition):
                     self._trees.drop(partition)
                     self._empty.add(partition)
         return found
@@ -187,13 +187,16 @@ class Cleanup:
 
     async def _remove(self, partition: int) -> None:
         """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
+        self._check_placed(partition, None)  # It may have returned since the list was made.
         if self._receiver.is_recently_started():
             raise NodeUnavailable("this node has just started: the copy may be needed")
         view = self._view()
         if is_handing_over(view.regions[view.region].current):
             raise NodeUnavailable("the remaining primaries may still need the copy")
         if self._proposals.holds_any(partition):
-            await self._proposals.drop(partition)
+            await self._proposals.drop(
+                partition, is_needed=lambda: not self._is_unneeded(partition)
+            )
         compared_placement = None
         root = self._root(partition)
         # The successor may be the node that holds a hint, and that hint may have counted towards

@@ -50,11 +50,12 @@ class ProposalHandover:
         """Return whether `holds_any` is False for all partitions."""
         return not self.held()
 
-    async def drop(self, partition: int) -> None:
+    async def drop(self, partition: int, *, is_needed: Callable[[], bool]) -> None:
         """Delete the Paxos proposals of a partition for which this node is not a primary.
 
         Raises `DynamoError` unless every primary has taken them over, which a primary shows by
-        being in sync.
+        being in sync. Also raises if ``is_needed`` is true by then, because the partition may
+        return while the primaries are being asked.
         """
         view, promise = self._view(), self._proposals.promised(partition)
         digest = view.placement.digest(partition)
@@ -66,8 +67,9 @@ class ProposalHandover:
             )
             if not page.complete:
                 raise NodeUnavailable(f"{view.name_of(primary)} has not taken over all proposals")
-        if self._view().placement.digest(partition) != digest:
+        if self._view().placement.digest(partition) != digest or is_needed():
             raise NodeUnavailable("the ring is changing")
+        assert not view.is_primary(partition, view.me)
         self._proposals.drop(partition)
         self._proposals.mark_handed_over(partition, promise)
 
@@ -90,7 +92,7 @@ class ProposalHandover:
             start = page.next_start
         if not any(self._proposals.is_undecided(partition, key) for key, _ in own):
             return False
-        await self.drop(partition)
+        await self.drop(partition, is_needed=lambda: self._view().is_primary(partition, view.me))
         return True
 
     async def take_over(self, source: bytes, partitions: Collection[int]) -> Collection[int]:
