@@ -13,7 +13,7 @@ coordinator tries other nodes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from dynamo_py.errors import DynamoError, StorageError
@@ -35,6 +35,8 @@ class Session:
     def __init__(self, receivers: Mapping[int, tuple[bytes, ...]], send: Send) -> None:
         self.receivers = receivers
         self.send = send
+        self.replaced: Container[int] = ()
+        """The partitions in which the receiver inherits this node's vote."""
         self.is_broken = False
         """Whether this node has acknowledged a write that a receiver may have missed."""
         self.is_committing = False
@@ -120,6 +122,10 @@ class WriteMirror:
     def covers(self, partition: int) -> bool:
         """Return whether writes to ``partition`` are currently mirrored."""
         return self._session is not None and partition in self._session.receivers
+
+    def is_replaced(self, partition: int) -> bool:
+        """Return whether a receiver is about to take this node's place in the quorums."""
+        return self._session is not None and partition in self._session.replaced
 
     def mirrored(self, records: Iterable[Row], on_commit: OnCommit) -> MirroredWrite | None:
         """Prepare to mirror the records of one commit, or return None if none needs mirroring.

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from dynamo_py.cluster.changes.replica_count import is_handing_over
+from dynamo_py.errors import NodeUnavailable
 from dynamo_py.replica.commits import commit
 from dynamo_py.storage.engine import Space
 from dynamo_py.strong.coordinator import SETTLE_S
@@ -343,3 +344,62 @@ def test_a_restart_does_not_revive_the_handover_of_a_promise():
         return any(node.proposals.promised(partition).ballot for partition in others)
 
     Simulation(nodes=4, partitions=16).run(main)
+
+
+@pytest.mark.slow
+def test_a_cleanup_with_an_outdated_list_keeps_the_proposals_of_a_primary():
+    async def main(sim):
+        await sim.store.bucket(ORDERS).put("1", b"open")
+        node, partition = sim.nodes[await hide_proposal(sim, "1")], partition_of(sim, "1")
+        await eventually(lambda: not node.background.receiver.is_recently_started())
+        with pytest.raises(NodeUnavailable, match="the ring is changing"):
+            await node.background.cleanup._remove(partition)
+        assert node.proposals.holds_any(partition)
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_a_cleanup_keeps_the_proposals_of_a_partition_that_returns_while_it_asks_the_primaries():
+    async def main(sim):
+        await sim.store.bucket(ORDERS).put("1", b"open")
+        holder, partition = sim.nodes[await hide_proposal(sim, "1")], partition_of(sim, "1")
+        (number,) = sim.nodes.keys() - set(primaries_of(sim, "1"))
+        node, (proposed, _) = sim.nodes[number], holder.proposals.page(partition, b"")
+        receiver = node.background.receiver
+        await eventually(lambda: not receiver.is_recently_started())
+        node.proposals.inherit(partition, 1, proposed, lambda error: None)
+
+        async def start_receiving():
+            receiver.is_receiving = {partition}.__contains__
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(start_receiving)  # It runs while the first request is in flight.
+            with pytest.raises(NodeUnavailable, match="the ring is changing"):
+                await node.background.cleanup._remove(partition)
+        assert node.proposals.holds_any(partition)
+        assert not node.proposals.is_handed_over(partition)
+        del receiver.is_receiving
+
+    Simulation(nodes=4, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_strong_puts_go_on_while_an_additional_primary_confirms_its_copies():
+    async def main(sim):
+        orders, durations_s = sim.store.bucket(ORDERS), []
+        await orders.put("0", b"open")
+        sim.add()
+        sim.host(3).disk_delays_s.append(0.3)
+        await eventually(
+            lambda: any(n.replica.mirror.partitions for n in sim.nodes.values()), 60, 0.01
+        )
+        while not sim.has_tokens_in_place():
+            started_s = sim.now
+            await orders.overwrite(str(len(durations_s)), b"paid")
+            durations_s.append(sim.now - started_s)
+            await trio.sleep(0.1)
+        assert len(durations_s) > 5
+        assert max(durations_s) < 1
+
+    Simulation(nodes=2, partitions=32).run(main)

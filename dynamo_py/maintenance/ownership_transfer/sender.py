@@ -437,6 +437,7 @@ class TransferSender:
         ]
         receivers = {change.partition: change.gainers for change in changes}
         with self._mirror.session(receivers, self._send_mirrored) as session:
+            session.replaced = {asked.partition for _, asked in requests if asked.next_placement}
             idle_s = await self._confirm_copies(view, requests)
             if idle_s > CONFIRMED_S and can_split and needs_turns(view):
                 raise NodeUnavailable("confirming the copies has taken too long")

@@ -59,7 +59,7 @@ class PartitionCopier:
         await self._logs.copy(partition, giver)
 
     async def take_over(self, partition: int, giver: bytes, *, replaces_giver: bool) -> bool:
-        """Copy the rest, while ``giver`` mirrors its writes and accepts no Paxos proposals.
+        """Copy the rest, while ``giver`` mirrors its writes, and does not vote if it is replaced.
 
         Return False if this node had to drop all its proposals, including those from other givers.
         """
