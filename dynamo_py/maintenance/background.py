@@ -113,9 +113,6 @@ class Background:
             *(replica, copies.due, proposals.floor, peers, self._view, throttle),
             clock=clock,
             random_=random.Random(environment.random.getrandbits(64)),
-            raise_own_watermark=lambda: copies.watermarks.raise_own(
-                self._view().me, progress.for_watermark()
-            ),
         )
         self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
         self._construct_ring_changes(in_sync_replicas)
@@ -137,6 +134,11 @@ class Background:
             is_checked = self.rollback_detection.remote_check.passed.is_set()
             return is_checked and not self.scrubber.damage.exists
 
+        def raise_own_watermark() -> None:
+            # The write that is being trimmed may itself replace the value that a snapshot has.
+            copies.watermarks.raise_own(self._view().me, progress.for_watermark(pending=1))
+
+        copies.replica.records.before_forgetting.subscribe(raise_own_watermark)
         self.neighbourhoods = NeighbourhoodService(
             copies,
             membership,

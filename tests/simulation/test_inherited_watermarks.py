@@ -88,6 +88,30 @@ def test_deleted_values_stay_deleted_if_the_last_member_has_purged_them_alone():
     Simulation(nodes=2, partitions=16, forget_after_s=2.0).run(main)
 
 
+def test_a_replaced_value_stays_replaced_if_the_last_member_has_trimmed_its_record_alone():
+    async def main(sim):
+        bucket = sim.store.bucket("b")
+        await bucket.put("k0", b"replaced")
+        await trio.sleep(2)
+        snapshot = sim.host(1).disk.snapshot()
+        await sim.store.admin.leave("n2", force=True)
+        await until(lambda: 2 not in sim.nodes)
+        while not sim.nodes[1].copies.watermarks.of(sim.nodes[1].view.me):
+            assert sim.now < 60
+            sim.crash(1)
+            sim.restart(1)
+            await until(lambda: 1 in sim.nodes and is_serving(sim.nodes[1]))
+            await embedded(sim, 1).bucket("b").overwrite("k0", b"new")
+        sim.add(), sim.add()
+        await until(lambda: len(sim.nodes) == 3 and sim.is_converged())
+        await restore(sim, snapshot)
+        assert sim.nodes[1].background.rollback_detection.was_too_old
+        await sim.wait_converged()
+        assert (await embedded(sim, 1).bucket("b").get("k0", r="all")).values == (b"new",)
+
+    Simulation(nodes=2, partitions=16).run(main)
+
+
 def test_an_empty_node_waits_for_no_other_primary_even_if_its_first_start_was_interrupted():
     async def main(sim):
         await snapshot_before_purge(sim)

@@ -62,10 +62,10 @@ class OwnProgress:
         """The store's current progress, not counting changes that are not committed yet."""
         return self._row.base + self.store.sequence
 
-    def for_watermark(self) -> int:
-        """Return the current progress to a tombstone collection."""
-        self.watermark_max = self.now
-        return self.watermark_max
+    def for_watermark(self, *, pending: int = 0) -> int:
+        """Return the progress after ``pending`` more batches, for use as a watermark."""
+        self.watermark_max = max(self.watermark_max, self.now + pending)
+        return self.now + pending
 
     @property
     def is_unconfirmed(self) -> bool:

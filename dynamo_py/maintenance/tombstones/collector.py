@@ -195,10 +195,8 @@ class TombstoneCollector:
         *,
         clock: Clock,
         random_: random.Random,
-        raise_own_watermark: Callable[[], None],
     ) -> None:
         self._replica = replica
-        self._raise_own_watermark = raise_own_watermark
         self._due = due
         self._floor = floor
         self._rounds = PurgeRounds(peers)
@@ -222,7 +220,7 @@ class TombstoneCollector:
 
     async def _collect(self, keys: Mapping[int, Candidates]) -> dict[int, BatchResult]:
         """Purge or trim the ``keys`` that meet all conditions. Return each partition's result."""
-        if self._replica.records.is_alone and len(self._view().members.entries) == 1:
+        if self._replica.records.is_alone:
             return {each: self._collect_locally(each, keys[each]) for each in keys}
         async with self._watch_for(min(keys)) as watch:
             view = self._view()
@@ -291,8 +289,8 @@ class TombstoneCollector:
                 continue
             self._floor.raise_to(floor, _ignore)
             rows.append(row)
-        if rows:  # Later members inherit the watermark.
-            self._raise_own_watermark()
+        if rows:
+            self._replica.records.before_forgetting()
         collected = [rows[index] for index in self._replica.collect(partition, rows)]
         self.dropped += sum(row.is_dropped for row in collected)
         self.trimmed += sum(not row.is_dropped for row in collected)

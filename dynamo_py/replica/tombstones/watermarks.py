@@ -99,8 +99,8 @@ class Watermarks(WatermarkTable):
         return max(self.of(node), self.copied.of(node))
 
     def raise_own(self, me: bytes, progress: int) -> None:
-        """Submit the watermark of a purge on the only member, ahead of the purge itself."""
-        with suppress(DynamoError):  # A full disk must not stop the purge.
+        """Submit the watermark of the only member, ahead of the purge or trim that needs it."""
+        with suppress(DynamoError):  # A full disk must not stop a purge.
             self.advance(
                 [(me, progress)], lambda _: None, is_removed=lambda _: False, durable=False
             )

@@ -289,7 +289,6 @@ class Member:
             self.peers,
             lambda: self.view,
             Throttle(),
-            raise_own_watermark=lambda: None,
             clock=clock,
             random_=random.Random(number),
         )
