@@ -388,3 +388,13 @@ def test_damage_that_is_found_after_the_probes_is_reported():
             assert await warnings(sim) == [("damage", "disk of n1")]
 
     simulation(nodes=1, partitions=8).run(main)
+
+
+def test_fewer_partitions_than_replicas_are_not_blamed_on_the_number_of_nodes():
+    async def main(sim):
+        await sim.wait_converged()
+        codes = {each.code for each in await findings(sim)}
+        assert "too_few_partitions" in codes
+        assert "too_few_nodes" not in codes
+
+    simulation(nodes=3, partitions=2).run(main)

@@ -54,14 +54,15 @@ def findings(found: Situation) -> Iterator[Finding]:
             evidence = f"the members {ids} have the same name"
             remedy = f"run `dyn-cli cluster leave ID` for one of the nodes named {name}"
             yield Finding(Code.DUPLICATE_NAME, Severity.WARNING, f"node {name}", evidence, remedy)
-    if (missing := found.status.replicas - found.copies) > 0:
+    # Each replica needs a node with a token, so more nodes do not help a very small ring.
+    replicas = min(found.status.replicas, found.status.partitions)
+    if (missing := replicas - found.copies) > 0:
         yield Finding(
             Code.TOO_FEW_NODES,
             Severity.NOTE,
             "cluster",
             f"every key has only {counted(found.copies, 'replica')}",
-            f"add {counted(missing, 'node')} so that every key can have"
-            f" {found.status.replicas} replicas",
+            f"add {counted(missing, 'node')} so that every key can have {replicas} replicas",
         )
 
 
@@ -70,7 +71,7 @@ def _too_few_partitions(found: Situation) -> Iterator[Finding]:
     sizes = Counter(n.region for n in found.nodes if n.weight and n.membership != "leaving")
     nodes, partitions = max(sizes.values(), default=0), found.status.partitions
     needed = nodes * EVEN_TOKENS_MIN if is_large(range(nodes)) else nodes
-    if nodes <= found.status.replicas or partitions >= min(needed, PARTITIONS_MAX):
+    if nodes <= found.copies or partitions >= min(needed, PARTITIONS_MAX):
         return
     advised = min(PARTITIONS_MAX, 1 << (nodes * ADVISED_TOKENS - 1).bit_length())
     effect = "some nodes store nothing" if partitions < nodes else "their loads can differ widely"
