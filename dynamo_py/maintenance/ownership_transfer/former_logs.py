@@ -101,12 +101,12 @@ class FormerLogs:
 
     async def _offer_to_primaries(self, view: ClusterView, former: Sequence[int]) -> None:
         offered = {partition: self._log.coverage[partition] for partition in former}
-        left = [p for p in former if all(map(view.is_up, view.route(p).primaries))]
+        left = [p for p in former if all(map(view.is_up, view.preference_list(p).primaries))]
         # A log goes to one primary after another, so that only one of them inherits its downtimes.
         for rank in range(view.ring.replicas_in_force):
             by_node: defaultdict[bytes, list[int]] = defaultdict(list)
             for partition in left:
-                for node in view.route(partition).primaries[rank : rank + 1]:
+                for node in view.preference_list(partition).primaries[rank : rank + 1]:
                     by_node[node].append(partition)
             for node, partitions in sorted(by_node.items()):
                 starts = [(each, self._log.start_of(offered[each])) for each in partitions]
