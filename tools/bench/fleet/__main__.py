@@ -116,7 +116,7 @@ def table(results: Mapping[int, Mapping[str, FleetRow | None]]) -> str:
 )
 @click.option(
     "--partitions",
-    type=int,
+    type=click.IntRange(min=1),
     help=f"By default, the power of two that is nearest to {TOKENS_PER_NODE} per node.",
 )
 @click.option("--seed", default=1, help="Seed that determines every event.")
@@ -124,6 +124,8 @@ def main(
     *, sizes: tuple[int, ...], names: tuple[str, ...], partitions: int | None, seed: int
 ) -> None:
     """Measure the bytes, messages and CPU time of each operation in simulated clusters."""
+    if partitions is not None and partitions < max(sizes):
+        raise click.BadParameter("must be at least the number of nodes", param_hint="--partitions")
     silence_logs()
     results = {}
     for nodes in sizes:
