@@ -141,14 +141,15 @@ def test_a_founder_stops_if_its_directory_predates_all_members_and_a_purge(
     async def main(sim):
         snapshot = await snapshot_before_purge(sim, lambda: grow(sim, 1 if is_purged_alone else 3))
         await grow(sim, 3)
-        if has_seeds:
-            sim.host(1).config = replace(sim.host(1).config, seeds=sim.seeds_of(sim.host(1)))
+        if has_seeds:  # The members still know it under its first name.
+            seeds = sim.seeds_of(sim.host(1))
+            sim.host(1).config = replace(sim.host(1).config, seeds=seeds, name="renamed")
         await restore(sim, snapshot)
         assert "was the only member" in sim.host(1).exit_error.message
         assert 1 not in sim.nodes
         sim.crash(1)
         sim.host(1).disk.wipe()
-        sim.host(1).config = replace(sim.host(1).config, seeds=sim.seeds_of(sim.host(1)))
+        sim.host(1).config = replace(sim.host(1).config, seeds=sim.seeds_of(sim.host(1)), name="n1")
         sim.restart(1)
         await until(lambda: 1 in sim.nodes)
         assert await returned_keys(sim) == []
@@ -167,6 +168,22 @@ def test_a_founder_rejoins_with_its_new_writes_if_nothing_was_purged_since_its_s
         await embedded(sim, 1).bucket("b").put("k0", b"new")
         sim.heal()
         assert await returned_keys(sim) == ["k0"]
+
+    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
+
+
+def test_a_founder_stops_if_it_has_purged_alone_since_its_rollback():
+    async def main(sim):
+        await sim.store.bucket("b").put("k0", b"v")
+        await trio.sleep(2)
+        snapshot = sim.host(1).disk.snapshot()
+        await grow(sim, 3)
+        sim.split([1], [2, 3])
+        await restore(sim, snapshot)
+        await embedded(sim, 1).bucket("b").delete("k0")
+        await until(lambda: sim.nodes[1].copies.store.is_empty(Space.RECORDS))
+        sim.heal()
+        await until(lambda: "was the only member" in str(sim.host(1).exit_error))
 
     Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
 

@@ -58,6 +58,7 @@ class SecondCluster:
         watermark_of: Callable[[bytes], int],
     ) -> None:
         self.watermark_of = watermark_of
+        self._watermark_at_start = watermark_of(view().me)
         self._may_rejoin = False
         self._config = config
         self._store = store
@@ -95,9 +96,11 @@ class SecondCluster:
 
     def on_member_hello(self, name: str, terms: Terms) -> None:
         """Check a `Hello` with this node's cluster id. Raises `DynamoError` to reject it."""
+        view = self._view()
         # Release 0.1 names no member, and sends no watermark either.
-        if self._predates_members() and (terms.member == self._config.name or not terms.level):
-            if self._evidence or terms.watermark not in (0, self.watermark_of(self._view().me)):
+        if self._predates_members() and (terms.member == view.name_of(view.me) or not terms.level):
+            expected = terms.watermark or self._watermark_at_start
+            if self._evidence or self.watermark_of(view.me) != expected:
                 self._stop(_ROLLED_BACK, name, terms.peer_address)
                 raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
             self._may_rejoin = True
@@ -144,8 +147,8 @@ def _error(config: NodeConfig, cause: bytes, name: str, address: str) -> WrongSt
     if cause == _ROLLED_BACK:
         return WrongState(
             f"{config.data_dir} is from a time when {config.name} was the only member, but {name}"
-            " has joined since, and deleted keys have been purged, so it is an old copy. Start it"
-            f" on an empty directory with --seed {address}. A program can still"
+            " has joined since, and keys have been purged or trimmed, so it is an old copy."
+            f" Start it on an empty directory with --seed {address}. A program can still"
             " read this one by dynamo_py.open_node(data_dir=...), without seeds"
         )
     return WrongState(

@@ -55,7 +55,7 @@ class OwnProgress:
         earlier start found.
         """
         self.watermark_max = self.opened
-        """The highest watermark that the collections of this directory can have stored."""
+        """The highest watermark that any node can have for this directory, unless it is too old."""
 
     @property
     def now(self) -> int:

@@ -14,7 +14,8 @@ check when it first learns of one.
 
 A region that was added or wiped has missed collections, so the check also copies the other regions'
 watermarks. A copy may come from a collection in which this node has taken part since its start,
-before it learned of the second region. Only a higher copy shows a rollback.
+before it learned of the second region. So only a copy above `OwnProgress.watermark_max` shows a
+rollback.
 
 In a large region, the sponsors of the node's partitions normally answer for all members. That holds
 for the watermarks of another region, and for the checks of an empty node's peers.
@@ -68,14 +69,8 @@ class _Unchecked(msgspec.Struct, frozen=True, array_like=True):
     """The other regions that it listed. They have taken part in all later collections."""
     suspects: frozenset[bytes] = frozenset()
     """The unchecked nodes of this region from which an empty store may have copied records."""
-    watermark_max: int | None = None
-    """`OwnProgress.watermark_max` when the node learned of another region, if it has."""
-
-    def predates(self, found: _RemoteWatermarks) -> bool:
-        """Return whether the directory is older than a collection."""
-        if self.progress is None:
-            return False
-        return found.own > self.progress or found.copied > (self.watermark_max or self.progress)
+    stopped_at: int | None = None
+    """`OwnProgress.watermark_max` when the check first failed, because a restart would raise it."""
 
 
 class _RemoteWatermarks(NamedTuple):
@@ -151,20 +146,11 @@ class RemoteCheck:
         if is_empty or self.has_only_last_replicas:
             suspects = frozenset(local_peers if has_remotes else ())
             self._state = replace(self._state, progress=None, suspects=suspects)
-        if has_remotes:
-            self._note_watermark_max()
-        else:  # The node takes part in collections again.
-            self._state = replace(self._state, watermark_max=None)
         if has_remotes or self._stored:
             await self._save(self._state)
 
-    def _note_watermark_max(self) -> None:
-        if self._state.watermark_max is None:
-            self._state = replace(self._state, watermark_max=self._progress.watermark_max)
-
     async def run(self) -> None:
         """Set `passed` once another region has answered. Raises `WrongState` if it is too old."""
-        self._note_watermark_max()
         for attempt in count():
             view = self._view()
             if self._state.progress is None:
@@ -172,7 +158,9 @@ class RemoteCheck:
             with suppress(DynamoError):
                 await self._save(self._state)
             found = await self._ask(view, copies=self._needs_watermarks())
-            if found is not None and self._state.predates(found):
+            if found is not None and self._predates(found):
+                with suppress(DynamoError):
+                    await self._save(replace(self._state, stopped_at=self._watermark_max))
                 raise WrongState(
                     "this data directory is an old copy, and may hold values that the other regions"
                     f" have deleted: stop all nodes of {view.regions[view.region].name}, then start"
@@ -189,6 +177,17 @@ class RemoteCheck:
                     nodes=sorted(map(view.name_of, self._state.suspects)),
                 )
             await trio.sleep(max(RETRY_S, RETRY_PER_MEMBER_S * len(view.nodes)))
+
+    def _predates(self, found: _RemoteWatermarks) -> bool:
+        """Return whether the directory is older than a collection."""
+        if self._state.progress is None:
+            return False
+        return found.own > self._state.progress or found.copied > self._watermark_max
+
+    @property
+    def _watermark_max(self) -> int:
+        stopped_at = self._state.stopped_at
+        return self._progress.watermark_max if stopped_at is None else stopped_at
 
     async def wait_for_watermark(self) -> int:
         """Return this node's watermark in the other regions, once enough nodes have answered."""

@@ -428,12 +428,16 @@ class RollbackDetection:
                 self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
         if self._is_too_old:
             await self._discard_old_data()
+            self._progress.watermark_max = self._highest(Watermark)
         if recorded > found:
             await self._follow_clocks()
         peers = {node for node, _ in self._answers}
         await self.remote_check.prepare(peers | self._answered_sponsors)
+        replies = [each for each in self._answers.values() if isinstance(each, Watermark)]
+        if copied := [pair for reply in replies for pair in reply.all_copied]:
+            await self._watermarks.copy(copied, is_removed=self._view.members.is_removed)
         commits = Commits()
-        if missed := self._missed_watermarks():
+        if missed := self._missed_watermarks(replies):
             self._watermarks.advance(
                 missed, commits.add(), is_removed=self._view.members.is_removed
             )
@@ -442,9 +446,8 @@ class RollbackDetection:
         await commits.wait()
         self._in_sync_replicas.resume()
 
-    def _missed_watermarks(self) -> list[tuple[bytes, int]]:
+    def _missed_watermarks(self, replies: list[Watermark]) -> list[tuple[bytes, int]]:
         """Return the reported watermarks that are higher than the stored ones, in rising order."""
-        replies = (each for each in self._answers.values() if isinstance(each, Watermark))
         reported = {pair for reply in replies for pair in reply.all_nodes}
         return sorted((node, at) for node, at in reported if at > self._watermarks.of(node))
 
