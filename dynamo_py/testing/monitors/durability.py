@@ -192,8 +192,20 @@ class DurabilityMonitor:
                     continue
                 required = self.quorums.least(region, put.began_s) - lost
                 self._report(key, check_on_enough_disks([write], disks, required=required))
-            if readable:
+            # Finding the voters is expensive, and usually every primary has every value.
+            if readable and self._is_missing_on_a_primary(number, readable, members):
                 self._check_quorums(number, key, readable, members)
+
+    def _is_missing_on_a_primary(
+        self, number: int, expected: Sequence[str], members: Iterable[Node]
+    ) -> bool:
+        """Return whether a member that is a primary of a key lacks one of the expected writes."""
+        partition = self._keys[number].partition
+        for node in members:
+            held = self._held.get((node.config.name, number)) or NOTHING
+            if not held.issuperset(expected) and node.view.is_primary(partition, node.view.me):
+                return True
+        return False
 
     def _members(self) -> dict[str, list[Node]]:
         """Return the running nodes that belong to the simulation's original cluster, by region.
