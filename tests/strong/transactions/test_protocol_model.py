@@ -56,13 +56,16 @@ class Model:
         self.start = State(keys, tuple(first), frozenset(), frozenset(), puts, (), frozenset())
 
     def change(self, s, k, **fields):
-        return s._replace(keys=put_at(s.keys, k, s.keys[k]._replace(**fields)))
+        return State(put_at(s.keys, k, s.keys[k]._replace(**fields)), *s[1:])
 
+    # Most steps repeat an earlier step. Returning the same state avoids copying and hashing it.
     def receipt(self, s, k, t, what):
+        if s.keys[k].receipts[t] == what:
+            return s
         return self.change(s, k, receipts=put_at(s.keys[k].receipts, t, what))
 
     def learn(self, s, *fact):
-        return s._replace(known=s.known | {fact})
+        return s if fact in s.known else s._replace(known=s.known | {fact})
 
     def with_ghost(self, s, ghost):
         return s._replace(ghost=ghost, instants=s.instants | {ghost} if s.reads else s.instants)
@@ -204,7 +207,7 @@ class Model:
             try:
                 self.check(s)
                 for label, following in self.successors(s):
-                    if following not in parents:
+                    if following is not s and following not in parents:
                         parents[following] = s, label
                         queue.append(following)
             except Violation as violation:
