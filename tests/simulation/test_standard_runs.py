@@ -17,6 +17,12 @@ from dynamo_py.wire.frames import Frame
 
 ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, *SCENARIOS, *DRILLS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
+TRANSIENT = {
+    *("split", "one-way", "isolation", "majorities", "cut", "replies", "loss", "delay", "firewall"),
+    *("slow", "reads", "cpu", "pause", "stall", "memory", "founding", "far", "zones"),
+}
+"""The kinds that only delay or refuse messages and work. They get a short run, because a longer run
+repeats the same situation. The effects of faults of disks, clocks and members add up instead."""
 SEEDS_ALONE = (1, 2)
 """The second seed runs only if the first has caused no fault. A violation fails immediately."""
 OPERATIONS_MIN = 50
@@ -115,7 +121,8 @@ def test_all_ways_of_reading_agree_on_keys_with_conflicts():
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ALONE)
 def test_one_kind_of_fault_by_itself_breaks_no_promise(kind):
-    runs = [StandardRun(seed, duration_s=30.0, faults=kind) for seed in SEEDS_ALONE]
+    duration_s = 12.0 if kind in TRANSIENT else 30.0
+    runs = [StandardRun(seed, duration_s=duration_s, faults=kind) for seed in SEEDS_ALONE]
     assert any(map(faults_of, runs)), "no fault has happened"
 
 
