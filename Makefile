@@ -25,14 +25,27 @@ ANALYSIS_READY := $(VENV)/ready-for-analysis
 PYRIGHT_READY := $(VENV)/ready-for-pyright
 
 # A separate environment with the lowest dependency versions that pyproject.toml allows.
-LOWEST := $(VENV)/lowest
+# `with-lowest` sets LOWEST_PYTHON.
+LOWEST := $(VENV)/lowest-$(notdir $(LOWEST_PYTHON))
 LOWEST_READY := $(LOWEST)/ready-to-test
 LOWEST_INSTALL := $(BIN)/python -m pip --python $(LOWEST)/bin/python install -qq --no-compile \
 	--no-input --disable-pip-version-check
 
-# test_virtual_time.py is included because it covers the code that uses trio's private names.
+# One interpreter for each installed version. The search takes seconds, so it runs on first use.
+PYTHONS = $(eval PYTHONS := $$(shell tools/fastest-python each))$(PYTHONS)
+# The newest of them for which the lowest versions have wheels.
+PYTHON_FOR_LOWEST = $(lastword $(filter %/python3.11 %/python3.12,$(PYTHONS)))
+VENV_PYTHON = $(shell $(BIN)/python -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
+# Makes `test-pythons` skip the Pythons with which `test` and `test-lowest` test the client.
+EACH_PYTHON_ONCE = PYTHON_FOR_LOWEST=$(PYTHON_FOR_LOWEST) \
+	PYTHONS="$(filter-out %/$(VENV_PYTHON) $(PYTHON_FOR_LOWEST),$(PYTHONS))"
+
+# test_virtual_time.py is included because it covers the code that uses trio's private names. The
+# ignored tests check the console's JavaScript and the type checkers' findings, which depend on
+# neither the interpreter nor the client's dependencies.
 CLIENT_TESTS := tests/client tests/caches tests/celery_backend tests/http \
-	tests/testing/test_virtual_time.py
+	tests/testing/test_virtual_time.py \
+	--ignore=tests/http/console/test_page.py --ignore=tests/client/typing/test_type_checkers.py
 
 ASYNC_CHECKED := $(VENV)/async-checked
 ASYNC_SOURCES := $(shell grep -rl 'async ' --include='*.py' dynamo_py ring gossip tools)
@@ -47,7 +60,9 @@ PYTEST := $(BIN)/python -m pytest $(PYTEST_OPTIONS)
 PYTHON = $(shell tools/fastest-python)
 
 .PHONY: help bench bench-analysis bench-compare bench-peers demo shop test test-all test-rest test-long tests check lint ruff types \
-	imports compiled up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client
+	imports compiled up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
+	test-lowest-client install-tests install-pythons install-client install-long \
+	compiled-clients compiled-client compiled-lowest-client
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -58,41 +73,61 @@ demo: $(RUN_READY) ## run a shopping cart on three real nodes, and kill and rest
 shop: $(RUN_READY) ## serve the cart as a web page: split the network and watch carts merge
 	@$(BIN)/shopping-cart web
 
-test: ## run `make check` and the quick tests (about three minutes)
+test: ## run `make check` and the quick tests (about five minutes)
 	@$(MAKE) --jobs=2 --output-sync check compiled
 	@$(MAKE) tests
 
 test-all: ## run every check and every test (about 40 minutes)
+	@$(MAKE) install-tests
 	@$(MAKE) test
 	@$(MAKE) test-rest
 
-# Everything that `make test` leaves out. The client has already been tested with the version of
-# Python in .venv.
-test-rest:
-	@$(MAKE) --jobs=1 docs test-long
-	@$(MAKE) --jobs=1 test-pythons test-lowest \
-		TESTED=$$($(BIN)/python -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
+# pip uses only one core, so this target and `test-rest` install two environments at a time.
+install-tests: $(BIN)/python
+	@$(MAKE) --jobs=2 --silent $(EACH_PYTHON_ONCE) $(TEST_READY) install-pythons
+
+# Everything that `make test` leaves out.
+test-rest: $(BIN)/python
+	@$(MAKE) --jobs=2 --output-sync $(EACH_PYTHON_ONCE) install-long compiled-clients
+	@$(MAKE) --jobs=1 $(EACH_PYTHON_ONCE) test-long test-pythons test-lowest
 
 test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) $(ANALYSIS_READY) ## run the slow and the long tests: real nodes, the manual, more simulations
 	@$(PYTEST) -m "slow or long"
 
-# Skipped from Python 3.13 on, because the lowest versions have no wheels for it.
 test-lowest: $(BIN)/python ## test the client with the lowest allowed dependency versions
-	@if $(BIN)/python -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then \
-		$(MAKE) $(LOWEST_READY) && \
-		$(LOWEST)/bin/python -m pytest $(PYTEST_OPTIONS) $(CLIENT_TESTS); \
-	else \
-		echo "The lowest versions of the dependencies are tested with Python 3.11 or 3.12 alone"; \
-	fi
+	+@$(call with-lowest,test-lowest-client)
 
 test-pythons: ## test the client with every installed Python from 3.11 on
-	@for python in $$(tools/fastest-python each); do \
-		test "$${python##*/}" = "$(TESTED)" && continue; \
-		$(MAKE) VENV=$(VENV)/$${python##*/} PYTHON=$$python test-client || exit; \
-	done
+	+@$(call with-each-python,test-client)
 
 test-client: $(TEST_READY)
 	@$(PYTEST) $(CLIENT_TESTS)
+
+test-lowest-client: $(LOWEST_READY)
+	@$(LOWEST)/bin/python -m pytest $(PYTEST_OPTIONS) $(CLIENT_TESTS)
+
+install-pythons:
+	+@$(call with-each-python,install-client)
+
+install-client: $(TEST_READY)
+
+# These installations share .venv, so they must run one after the other.
+install-long:
+	@$(MAKE) docs
+	@$(MAKE) --silent $(PYRIGHT_READY)
+	@$(MAKE) --silent $(ANALYSIS_READY)
+
+compiled-clients:
+	+@$(call with-lowest,compiled-lowest-client)
+	+@$(call with-each-python,compiled-client)
+
+# Makes a target in a separate environment for each of PYTHONS.
+with-each-python = $(foreach python,$(PYTHONS), \
+	$(MAKE) VENV=$(VENV)/$(notdir $(python)) PYTHON=$(python) $(1) &&) true
+
+# Makes a target that uses the environment with the lowest versions.
+with-lowest = $(if $(PYTHON_FOR_LOWEST),$(MAKE) LOWEST_PYTHON=$(PYTHON_FOR_LOWEST) $(1), \
+	echo "The lowest versions of the dependencies are tested only with Python 3.11 or 3.12")
 
 check: lint types imports ## run the linters, the type checker and the import rules
 
@@ -161,7 +196,16 @@ imports: $(TEST_READY)
 
 # Compiles the tests once. Otherwise, every test process would compile all of them.
 compiled: $(TEST_READY)
-	@found=$$($(BIN)/python -m pytest -qq --collect-only 2>&1) || { echo "$$found"; exit 1; }
+	@$(call collect,$(VENV))
+
+compiled-client: $(TEST_READY)
+	@$(call collect,$(VENV),$(CLIENT_TESTS))
+
+compiled-lowest-client: $(LOWEST_READY)
+	@$(call collect,$(LOWEST),$(CLIENT_TESTS))
+
+collect = found=$$($(1)/bin/python -m pytest -qq --collect-only $(2) 2>&1) \
+	|| { echo "$$found"; exit 1; }
 
 tests: $(TEST_READY)
 	@$(PYTEST) -m "not (slow or long)"
@@ -205,7 +249,7 @@ $(ANALYSIS_READY): requirements-analysis.txt $(TEST_READY)
 	@touch $@
 
 $(LOWEST_READY): $(BIN)/python pyproject.toml requirements-dev.txt
-	@$(BIN)/python -m venv --clear --without-pip $(LOWEST)
+	@$(LOWEST_PYTHON) -m venv --clear --without-pip $(LOWEST)
 	@sed -n -e '/^dask = /d; /^ray = /d' \
 		-e '/^dependencies = /,/^.project.entry/s/.*"\([^">]*\)>=\([0-9.]*\)".*/\1==\2/p' \
 		pyproject.toml > $(LOWEST)/requirements.txt
