@@ -403,3 +403,27 @@ def test_strong_puts_go_on_while_an_additional_primary_confirms_its_copies():
         assert max(durations_s) < 1
 
     Simulation(nodes=2, partitions=32).run(main)
+
+
+@pytest.mark.slow
+def test_a_join_finishes_although_a_giver_that_keeps_its_vote_keeps_replacing_proposals():
+    async def main(sim):
+        async def overwrite(key):
+            while True:
+                await sim.store.bucket(ORDERS).overwrite(key, b"paid")
+
+        await sim.store.bucket("b").overwrite_many({str(number): b"v" for number in range(60)})
+        names = ["n1", "n2", "n3", "n4"]
+        sim.network.slow({(a, b): 0.03 for a in names for b in names if a != b})
+        keys = [key for key in map(str, range(1000)) if partition_of(sim, key) == 7]
+        async with trio.open_nursery() as nursery:
+            for key in keys[:3]:
+                nursery.start_soon(overwrite, key)
+            await trio.sleep(0.3)
+            sim.add()
+            await eventually(
+                lambda: 4 in sim.nodes and sim.is_converged() and sim.has_tokens_in_place(), 20
+            )
+            nursery.cancel_scope.cancel()
+
+    Simulation(nodes=3).run(main)

@@ -63,12 +63,13 @@ class PartitionCopier:
 
         Return False if this node had to drop all its proposals, including those from other givers.
         """
+        earlier = self._proposals.proposed(partition)
         if not await self._proposals.take_over(giver, [partition]):
             raise NodeUnavailable("the ring is changing")
         # Bypass the throttle, because writes are waiting on the giver until this finishes.
         if (await self.anti_entropy.exchange(partition, giver, is_urgent=True)).failed:
             raise NodeUnavailable("some records could not be copied")
-        if await self._proposals.drop_leftovers(giver, partition):
+        if await self._proposals.drop_leftovers(giver, partition, earlier):
             return False
         await self._logs.take_over(partition, giver, replaces_giver=replaces_giver)
         await self.sync()

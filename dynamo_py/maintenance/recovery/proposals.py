@@ -73,17 +73,26 @@ class ProposalHandover:
         self._proposals.drop(partition)
         self._proposals.mark_handed_over(partition, promise)
 
-    async def drop_leftovers(self, giver: bytes, partition: int) -> bool:
+    def proposed(self, partition: int) -> set[tuple[bytes, bytes]]:
+        """Return the key and the record of each proposal that this node has."""
+        return {(key, each.record) for key, each in self._proposals.among(KeyRange(), partition)}
+
+    async def drop_leftovers(
+        self, giver: bytes, partition: int, earlier: set[tuple[bytes, bytes]]
+    ) -> bool:
         """Call `drop` and return True if this future primary has a proposal that ``giver`` lacks.
 
         Such a proposal is left from an abandoned transfer, or from an earlier time as a primary. If
-        the primaries have lost it, a get may already have shown that it was not applied.
+        the primaries have lost it, a get may already have shown that it was not applied. Only the
+        ``earlier`` proposals count, from before the latest `take_over`, because a giver that keeps
+        its vote may already have replaced the others.
+
         Raises `DynamoError`, like `drop`.
         """
         view = self._view()
         if view.is_primary(partition, view.me):
             return False
-        own = {(key, each.record) for key, each in self._proposals.among(KeyRange(), partition)}
+        own = earlier & self.proposed(partition)
         start: bytes | None = b""
         while own and start is not None:
             request = AskPromise(partition, view.placement.digest(partition), 0, view.me, start)
