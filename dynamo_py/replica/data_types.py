@@ -43,12 +43,14 @@ def changed(
     now_ms: int,
     expires_ms: int,
     is_alone: bool = False,
+    on_fold: Callable[[], None] | None = None,
 ) -> ChangedValue:
     """Apply a CRDT ``change`` to the stored record ``held``, and return the new value.
 
     The value keeps its expiry time, unless ``expires_ms`` sets a new time. A counter that already
     has an expiry time always keeps it, so that it counts the events of one fixed time window.
-    ``is_alone`` means that no other node has a replica of the key.
+    ``is_alone`` means that no other node has a replica of the key. ``on_fold`` is called if the
+    parts of earlier actors are combined for that reason.
 
     Raises `WrongState` if the key holds a value of another type, and `InvalidRequest` if the change
     is invalid or the result is too large.
@@ -64,7 +66,9 @@ def changed(
     state = current_state(held, data_type, now_ms)
     seen = state.seen(actor)
     if is_alone:
-        state = state.folded(actor)
+        state, before = state.folded(actor), state
+        if on_fold and state is not before:
+            on_fold()
         # The per-actor parts may be combined, so the change must be newer than all of them.
         seen = max(state.seen_times.values(), default=0)
     now = later(timestamp, seen)

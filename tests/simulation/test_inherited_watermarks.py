@@ -6,6 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from dynamo_py.causality.data_types import PARTS_MAX
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from tests.simulation.test_retries import embedded
@@ -186,6 +187,23 @@ def test_a_founder_stops_if_it_has_purged_alone_since_its_rollback():
         await until(lambda: "was the only member" in str(sim.host(1).exit_error))
 
     Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
+
+
+def test_a_single_node_stores_a_watermark_when_it_folds_a_counter():
+    async def main(sim):
+        is_raised = []
+        for _ in range(PARTS_MAX + 2):
+            sim.crash(1)
+            sim.restart(1)
+            await until(lambda: 1 in sim.nodes and is_serving(sim.nodes[1]))
+            node = sim.nodes[1]
+            node.replica.records._trimmed = lambda record: record  # A trim raises it too.
+            before = node.copies.watermarks.of(node.view.me)
+            await embedded(sim, 1).bucket("b").counter("c").add(1)
+            is_raised.append(node.copies.watermarks.of(node.view.me) > before)
+        assert is_raised == [False] * (PARTS_MAX + 1) + [True]
+
+    Simulation(nodes=1, partitions=16).run(main)
 
 
 def test_members_that_join_shortly_before_the_switch_know_of_earlier_purges():
