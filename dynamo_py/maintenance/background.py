@@ -136,7 +136,7 @@ class Background:
 
         def raise_own_watermark() -> None:
             # The write that is being trimmed may itself replace the value that a snapshot has.
-            copies.watermarks.raise_own(self._view().me, progress.for_watermark(pending=1))
+            copies.watermarks.raise_own(self._view().me, progress.now + 1)
 
         copies.replica.records.before_forgetting.subscribe(raise_own_watermark)
         self.neighbourhoods = NeighbourhoodService(

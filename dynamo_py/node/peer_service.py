@@ -106,7 +106,7 @@ def replica_requests(
             Barriers(peers, view),
             view,
             process=process,
-            sequence=progress.for_watermark,
+            sequence=lambda: progress.now,
             is_checked=background.rollback_detection.remote_check.passed.is_set,
         ),
         transfers=TransferRequests(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.storage.engine import Space
@@ -150,81 +149,6 @@ async def test_a_snapshot_from_before_the_second_region_is_checked_too(sim, eu):
     restart(sim.host(1), is_wiped=False)
     await eventually(lambda: "is an old copy" in str(sim.host(1).exit_error))
     assert records_in(sim, "us") == 0
-
-
-def restore_all(hosts):
-    for host in hosts:
-        host.crash()
-    for host in hosts:
-        host.roll_back(host.copies[-1])
-        host.start()
-
-
-async def assert_eu_stops(sim):
-    await eventually(lambda: any("is an old copy" in str(host.exit_error) for host in sim.hosts))
-    await trio.sleep(8)
-    assert records_in(sim, "us") == 0
-
-
-@pytest.mark.parametrize("size", [2, 13])
-def test_a_region_that_was_added_after_a_purge_recognizes_older_snapshots(size):
-    @in_regions({"eu": size}, replicas=2, forget_after_s=1)
-    async def run(sim, eu):
-        await copy_disks_with_a_key(sim, eu)
-        await purge_the_key(sim, eu)
-        sim.add(region="us")
-        await add_region(sim, eu, "us")
-        assert len(sim.nodes) == size + 2, "a purge since the start is no sign of a rollback"
-        restore_all(sim.hosts[:size])
-        await assert_eu_stops(sim)
-
-    run()
-
-
-@in_regions({"eu": 2, "us": 2}, replicas=2, forget_after_s=1)
-async def test_a_region_that_was_wiped_after_a_purge_recognizes_older_snapshots(sim, eu, us):
-    await copy_disks_with_a_key(sim, eu)
-    await purge_the_key(sim, eu)
-    for host in sim.hosts[2:]:
-        restart(host, is_wiped=True)
-    await caught_up(sim)
-    restore_all(sim.hosts[:2])
-    await assert_eu_stops(sim)
-
-
-@in_regions({"eu": 2}, replicas=2, forget_after_s=1)
-async def test_wiped_nodes_inherit_the_copied_watermarks_within_their_region(sim, eu):
-    await copy_disks_with_a_key(sim, eu)
-    await purge_the_key(sim, eu)
-    sim.add(region="us")
-    await add_region(sim, eu, "us")
-    sim.crash(1), sim.crash(2)
-    for host in sim.hosts[2:]:
-        host.config = replace(host.config, seeds=sim.seeds_of(host))
-        restart(host, is_wiped=True)
-        await trio.sleep(12)
-    restore_all(sim.hosts[:2])
-    await assert_eu_stops(sim)
-
-
-@in_regions({"eu": 2}, replicas=1, forget_after_s=1)
-async def test_a_new_region_does_not_stop_a_node_that_has_kept_the_last_replicas(sim, eu):
-    await eu.bucket("kept").overwrite_many({f"k{number}": b"v" for number in range(20)})
-    await copy_disks_with_a_key(sim, eu)
-    await eu.bucket("b").delete("gone")
-    await eu.bucket("kept").overwrite_many({f"k{number}": b"w" for number in range(20)})
-    await eventually(lambda: records_in(sim, "eu") == 20)
-    restart(sim.host(1), is_wiped=False)
-    await trio.sleep(8)
-    assert sim.nodes[1].background.rollback_detection.was_too_old
-    sim.add(region="us")
-    await trio.sleep(3)
-    await eu.admin.add_region("us")
-    sim.network.block([("n1", "n3"), ("n3", "n1")])  # n3 copies the watermarks before n1 asks.
-    await trio.sleep(6)
-    sim.heal()
-    await eventually(lambda: sim.host(1).exit_error or records_in(sim, "us") >= 20)
-    assert sim.host(1).exit_error is None
 
 
 @in_regions({"eu": 1, "us": 1}, replicas=1, forget_after_s=1)

@@ -206,6 +206,25 @@ def test_a_single_node_stores_a_watermark_when_it_folds_a_counter():
     Simulation(nodes=1, partitions=16).run(main)
 
 
+def test_a_single_node_that_has_lost_its_count_continues_above_its_watermark():
+    async def main(sim):
+        await snapshot_before_purge(sim)
+        me, host = sim.nodes[1].view.me, sim.host(1)
+        # A salvaged store keeps this row, but counts its batches from zero.
+        sim.nodes[1].copies.watermarks.raise_own(me, 10_000)
+        await trio.sleep(1)
+        sim.crash(1)
+        sim.restart(1)
+        await grow(sim, 3)
+        assert sim.nodes[2].copies.watermarks.of(me) == 10_000
+        host.crash()
+        host.start()
+        await until(lambda: 1 in sim.nodes and is_serving(sim.nodes[1]))
+        assert not sim.nodes[1].background.rollback_detection.was_too_old
+
+    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
+
+
 def test_members_that_join_shortly_before_the_switch_know_of_earlier_purges():
     async def main(sim):
         await snapshot_before_purge(sim)

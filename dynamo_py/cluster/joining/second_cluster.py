@@ -12,9 +12,8 @@ mistake such a node for a member.
 
 A founder whose directory is rolled back to before the first join acts as a second cluster too,
 because it knows no member that it could ask about a rollback. So it waits for the handshake of a
-member, which has the founder's watermark. If that differs from the watermark in the directory, one
-side has purged tombstones that the other may still need, and the founder stops in the same way.
-Otherwise, it rejoins the cluster.
+member, which has the founder's watermark. If either side has purged tombstones that the other may
+still need, the founder stops in the same way. Otherwise, it rejoins the cluster.
 """
 
 from __future__ import annotations
@@ -99,8 +98,8 @@ class SecondCluster:
         view = self._view()
         # Release 0.1 names no member, and sends no watermark either.
         if self._predates_members() and (terms.member == view.name_of(view.me) or not terms.level):
-            expected = terms.watermark or self._watermark_at_start
-            if self._evidence or self.watermark_of(view.me) != expected:
+            has_purged = self.watermark_of(view.me) != self._watermark_at_start
+            if self._evidence or has_purged or terms.watermark not in (0, self._watermark_at_start):
                 self._stop(_ROLLED_BACK, name, terms.peer_address)
                 raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
             self._may_rejoin = True
@@ -128,7 +127,8 @@ class SecondCluster:
         cause, name, address = self._evidence
         await save_row(self._store, cause, _encode((name, address)))
         error = _error(self._config, cause, name, address)
-        log.error("second cluster founded", reason=error.message)
+        event = "second cluster founded" if cause == _WIPED else "rolled back to before all joins"
+        log.error(event, reason=error.message)
         raise error
 
 
@@ -137,9 +137,10 @@ def refuse_second_cluster(config: NodeConfig, store: RowStore) -> None:
 
     A node without a peer port is allowed to start anyway.
     """
+    if config.peer_listen is None:
+        return
     for cause in (_WIPED, _ROLLED_BACK):
-        row = store.get(Space.META, 0, cause)
-        if row is not None and config.peer_listen is not None:
+        if (row := store.get(Space.META, 0, cause)) is not None:
             raise _error(config, cause, *_decoder.decode(row))
 
 

@@ -20,7 +20,7 @@ from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.roster.masks import Mask, decode_mask, encode_mask
 from dynamo_py.replica.roster.stored import StoredRoster
-from dynamo_py.replica.tombstones.watermarks import Watermarks, WatermarkTable
+from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.strong.floor import RetryFloor
@@ -42,8 +42,6 @@ BASES = 6
 """Number of its own recent digests that a node offers as bases for the reply."""
 ATTEMPTS_MAX = 3
 """Maximum number of requests in one exchange. The last one carries the whole roster."""
-
-_Marks = list[tuple[bytes, int]]
 
 
 class RosterSharing:
@@ -92,41 +90,32 @@ class RosterSharing:
         is_stored = await self._merge(asked.roster)
         if is_stored:
             self._shared[asked.node] = (asked.roster.digest, *self._shared.get(asked.node, ())[:2])
-        marks, copied = self._watermarks_for(asked.node, partitions) if partitions else ([], [])
         return RosterShared(
             is_stored,
             self._roster.delta((asked.roster.digest, asked.roster.base, *asked.included)),
             encode_mask(partitions & self._stored.gate.admitted),
             self._is_starting(),
-            marks,
+            self._watermarks_for(asked.node, partitions) if partitions else [],
             self._membership.progress_of(asked.node),
             self._floor.value,
             self._is_cleared(),
             self._membership.view.members.digest,
-            copied,
         )
 
-    def _watermarks_for(self, sender: bytes, partitions: Mask) -> tuple[_Marks, _Marks]:
-        """Return the watermarks that the sender stores as they are, and those that it copies."""
+    def _watermarks_for(self, sender: bytes, partitions: Mask) -> list[tuple[bytes, int]]:
         view = self._membership.view
         entry = view.members.get(sender)
         if entry is None:
             raise NodeUnavailable("the sender is not known as a member here")
-
-        def relevant(table: WatermarkTable) -> _Marks:
-            listed = self._roster.partitions_of
-            return [
-                (node, at)
-                for node, at in table.items()
-                if node == sender or listed(node) & partitions
-            ]
-
-        marks, copied = relevant(self._watermarks), relevant(self._watermarks.copied)
-        if entry.region == view.region:
-            return marks, copied
-        its_nodes = view.nodes_in(entry.region)
-        copied += [(node, at) for node, at in marks if node not in its_nodes]
-        return [(node, at) for node, at in marks if node in its_nodes], copied
+        # A new region must get no watermarks of the older regions, whose nodes are about to ask it
+        # whether they were rolled back before their last start.
+        is_local, its_nodes = entry.region == view.region, view.nodes_in(entry.region)
+        return [
+            (node, sequence)
+            for node, sequence in self._watermarks.items()
+            if is_local or node in its_nodes
+            if node == sender or self._roster.partitions_of(node) & partitions
+        ]
 
     async def exchange(
         self, node: bytes, partitions: Mask = 0, *, removed: Sequence[bytes] = ()
@@ -178,8 +167,6 @@ class RosterSharing:
         self._watermarks.advance(highest.items(), commits.add(), is_removed=members.is_removed)
         self._floor.raise_to(max((each.retry_floor for each in replies), default=0), commits.add())
         await commits.wait()
-        copied = (pair for each in replies for pair in each.copied)
-        await self._watermarks.copy(copied, is_removed=members.is_removed)
 
     @property
     def is_shared(self) -> bool:

@@ -95,7 +95,6 @@ class RosterSponsors:
             and tally.confirmed == tally.partitions,
             not tally.partitions & ~(informed | tally.with_majority),
             tuple(tally.replies),
-            max((at for each in replies for node, at in each.copied if node == view.me), default=0),
         )
 
     async def are_cleared(self) -> bool:

@@ -54,18 +54,11 @@ class OwnProgress:
         If an earlier start ended before its rollback check finished, this is the progress that the
         earlier start found.
         """
-        self.watermark_max = self.opened
-        """The highest watermark that any node can have for this directory, unless it is too old."""
 
     @property
     def now(self) -> int:
         """The store's current progress, not counting changes that are not committed yet."""
         return self._row.base + self.store.sequence
-
-    def for_watermark(self, *, pending: int = 0) -> int:
-        """Return the progress after ``pending`` more batches, for use as a watermark."""
-        self.watermark_max = max(self.watermark_max, self.now + pending)
-        return self.now + pending
 
     @property
     def is_unconfirmed(self) -> bool:

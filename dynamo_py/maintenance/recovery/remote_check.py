@@ -12,11 +12,6 @@ A node that starts empty copies the records of its local peers, so it waits for 
 snapshot may be older than the second region, so a node that starts without other regions runs the
 check when it first learns of one.
 
-A region that was added or wiped has missed collections, so the check also copies the other regions'
-watermarks. A copy may come from a collection in which this node has taken part since its start,
-before it learned of the second region. So only a copy above `OwnProgress.watermark_max` shows a
-rollback.
-
 In a large region, the sponsors of the node's partitions normally answer for all members. That holds
 for the watermarks of another region, and for the checks of an empty node's peers.
 """
@@ -26,7 +21,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count
-from typing import NamedTuple
 
 import msgspec
 import trio
@@ -41,7 +35,6 @@ from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.testimony import Sponsors, Testimony
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits, commit
-from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.peer.regions import GetDelivered
@@ -69,20 +62,6 @@ class _Unchecked(msgspec.Struct, frozen=True, array_like=True):
     """The other regions that it listed. They have taken part in all later collections."""
     suspects: frozenset[bytes] = frozenset()
     """The unchecked nodes of this region from which an empty store may have copied records."""
-    stopped_at: int | None = None
-    """`OwnProgress.watermark_max` when the check first failed, because a restart would raise it."""
-
-
-class _RemoteWatermarks(NamedTuple):
-    """This node's highest watermarks in other regions."""
-
-    own: int = 0
-    """From a collection in which the answering region has taken part."""
-    copied: int = 0
-
-
-def _highest(found: Iterable[_RemoteWatermarks]) -> _RemoteWatermarks:
-    return _RemoteWatermarks(*map(max, zip(*found, strict=True)))
 
 
 class Clearance:
@@ -110,13 +89,8 @@ class RemoteCheck:
         peers: PeerAsking,
         view: Callable[[], ClusterView],
         sponsors: Sponsors,
-        watermarks: Watermarks,
-        *,
-        needs_watermarks: Callable[[], bool],
     ) -> None:
-        """``needs_watermarks`` returns whether no sponsor will pass watermarks on to this node."""
         self._sponsors = sponsors
-        self._watermarks, self._needs_watermarks = watermarks, needs_watermarks
         self._store = progress.store
         self._progress = progress
         self._peers = peers
@@ -157,43 +131,30 @@ class RemoteCheck:
                 await self._ask_local_peers(view)
             with suppress(DynamoError):
                 await self._save(self._state)
-            found = await self._ask(view, copies=self._needs_watermarks())
-            if found is not None and self._predates(found):
-                with suppress(DynamoError):
-                    await self._save(replace(self._state, stopped_at=self._watermark_max))
+            watermark, opened = await self._ask(view), self._state.progress
+            if watermark is not None and opened is not None and watermark > opened:
                 raise WrongState(
                     "this data directory is an old copy, and may hold values that the other regions"
                     f" have deleted: stop all nodes of {view.regions[view.region].name}, then start"
                     " them with empty directories, which they fill from the other regions. If all"
                     " other nodes have kept their current directories, empty only this directory"
                 )
-            if found is not None and not self._state.suspects:
+            if watermark is not None and not self._state.suspects:
                 with suppress(DynamoError):
-                    await self._pass(max(found))
+                    await self._pass(watermark)
                     return
-            elif found is not None and attempt % WARN_ATTEMPTS == WARN_ATTEMPTS - 1:
+            elif watermark is not None and attempt % WARN_ATTEMPTS == WARN_ATTEMPTS - 1:
                 log.warning(
                     "nothing is sent to other regions until these nodes have ruled out a rollback",
                     nodes=sorted(map(view.name_of, self._state.suspects)),
                 )
             await trio.sleep(max(RETRY_S, RETRY_PER_MEMBER_S * len(view.nodes)))
 
-    def _predates(self, found: _RemoteWatermarks) -> bool:
-        """Return whether the directory is older than a collection."""
-        if self._state.progress is None:
-            return False
-        return found.own > self._state.progress or found.copied > self._watermark_max
-
-    @property
-    def _watermark_max(self) -> int:
-        stopped_at = self._state.stopped_at
-        return self._progress.watermark_max if stopped_at is None else stopped_at
-
     async def wait_for_watermark(self) -> int:
         """Return this node's watermark in the other regions, once enough nodes have answered."""
-        while (found := await self._ask(self._view(), copies=False)) is None:  # noqa: ASYNC110
+        while (watermark := await self._ask(self._view())) is None:  # noqa: ASYNC110
             await trio.sleep(RETRY_S)
-        return max(found)
+        return watermark
 
     async def _pass(self, watermark: int) -> None:
         if watermark >= self._progress.now:  # A new directory has to count on from it.
@@ -221,47 +182,38 @@ class RemoteCheck:
         await for_each(sorted(view.local_up - {view.me}), ask_node, at_once=len(view.up))
         self._state = replace(self._state, suspects=frozenset(suspects))
 
-    async def _ask(self, view: ClusterView, *, copies: bool) -> _RemoteWatermarks | None:
-        """Return this node's watermarks, or None if the answers may have missed a collection."""
-        results: dict[str, tuple[_RemoteWatermarks, bool]] = {}
+    async def _ask(self, view: ClusterView) -> int | None:
+        """Return the highest watermark, or None if the answers may have missed a collection."""
+        results: dict[str, tuple[int, bool]] = {}
 
         async def ask_region(region: str) -> None:
-            results[region] = await self._ask_region(view, region, copies=copies)
+            results[region] = await self._ask_region(view, region)
 
         await for_each(sorted(view.remote), ask_region, at_once=len(view.regions))
         answered = {region for region, (_, is_complete) in results.items() if is_complete}
         # A region that is newer than the directory may also be newer than the last collection.
         if answered & self._state.regions or answered == view.remote.keys():
-            return _highest(found for found, _ in results.values())
+            return max((watermark for watermark, _ in results.values()), default=0)
         return None
 
-    async def _ask_region(
-        self, view: ClusterView, region: str, *, copies: bool
-    ) -> tuple[_RemoteWatermarks, bool]:
-        """Return a region's watermarks for this node, and whether enough nodes have answered.
-
-        If ``copies`` is true, also store its watermarks for all other nodes.
-        """
+    async def _ask_region(self, view: ClusterView, region: str) -> tuple[int, bool]:
+        """Return a region's highest watermark, and whether enough of its nodes have answered."""
         nodes, has_sponsors = view.nodes_in(region), self._sponsors.are_needed
         up, needed = sorted(view.up.intersection(nodes)), majority(len(nodes))
         testimony = await self._sponsors.ask(region) if has_sponsors else Testimony()
-        found = _RemoteWatermarks(testimony.watermark, testimony.copied)
-        if testimony.awaited or (testimony.is_conclusive and not copies):
-            return found, testimony.is_conclusive and len(up) >= needed
-        answers: list[_RemoteWatermarks] = []
+        if testimony.is_conclusive or testimony.awaited:
+            return testimony.watermark, testimony.is_conclusive and len(up) >= needed
+        answers: list[int] = []
 
         async def ask_node(node: bytes) -> None:
             with suppress(DynamoError):
-                asked = AskWatermark(view.me, copies)
-                reply = await ask(self._peers, view, node, asked, wait_s=ASK_S)
-                marks = (*reply.all_nodes, *reply.all_copied)
-                await self._watermarks.copy(marks, is_removed=view.members.is_removed)
+                reply = await ask(self._peers, view, node, AskWatermark(view.me), wait_s=ASK_S)
                 # A directory from before the switch has to learn of it first.
                 if has_sponsors or not reply.has_neighbourhoods:
-                    answers.append(_RemoteWatermarks(reply.sequence, reply.copied))
+                    answers.append(reply.sequence)
 
         await for_each(up, ask_node, at_once=len(view.up))
-        return _highest((found, *answers)), len(answers) >= needed
+        return max((testimony.watermark, *answers)), len(answers) >= needed
 
     async def _save(self, state: _Unchecked | None) -> None:
         if state != self._stored:

@@ -136,13 +136,12 @@ class RollbackDetection:
         self._is_with_substitutes = False
         """Whether the last report has also been sent to substitutes for silent partners."""
         self._was_blank = not in_sync_replicas.held()
-        self.remote_check = RemoteCheck(
-            *(progress, peers, lambda: membership.view, sponsors, watermarks),
-            needs_watermarks=lambda: self._needs_watermarks,
-        )
+        self.remote_check = RemoteCheck(progress, peers, lambda: membership.view, sponsors)
+        # A salvaged store counts from zero again, and later members would inherit its watermark.
+        has_lost_count = watermarks.of(self._view.me) > progress.opened
         # If the last start did not finish its check, the check is needed even if the other members
         # have disappeared since.
-        if len(self._view.nodes) > 1 or progress.is_unconfirmed:
+        if len(self._view.nodes) > 1 or progress.is_unconfirmed or has_lost_count:
             progress.mark_unconfirmed()
             in_sync_replicas.suspend()
 
@@ -428,26 +427,24 @@ class RollbackDetection:
                 self._in_sync_replicas.mark_lost(range(self._view.ring.partitions))
         if self._is_too_old:
             await self._discard_old_data()
-            self._progress.watermark_max = self._highest(Watermark)
         if recorded > found:
             await self._follow_clocks()
         peers = {node for node, _ in self._answers}
         await self.remote_check.prepare(peers | self._answered_sponsors)
-        replies = [each for each in self._answers.values() if isinstance(each, Watermark)]
-        if copied := [pair for reply in replies for pair in reply.all_copied]:
-            await self._watermarks.copy(copied, is_removed=self._view.members.is_removed)
         commits = Commits()
-        if missed := self._missed_watermarks(replies):
+        if missed := self._missed_watermarks():
             self._watermarks.advance(
                 missed, commits.add(), is_removed=self._view.members.is_removed
             )
+        floor = max(self._watermarks.of(self._view.me), recorded if recorded > found else 0)
         # This is submitted after the replicas' new states, so they reach the disk no later.
-        self._progress.confirm(recorded if recorded > found else 0, commits.add())
+        self._progress.confirm(floor, commits.add())
         await commits.wait()
         self._in_sync_replicas.resume()
 
-    def _missed_watermarks(self, replies: list[Watermark]) -> list[tuple[bytes, int]]:
+    def _missed_watermarks(self) -> list[tuple[bytes, int]]:
         """Return the reported watermarks that are higher than the stored ones, in rising order."""
+        replies = (each for each in self._answers.values() if isinstance(each, Watermark))
         reported = {pair for reply in replies for pair in reply.all_nodes}
         return sorted((node, at) for node, at in reported if at > self._watermarks.of(node))
 

@@ -18,8 +18,6 @@ class Testimony(NamedTuple):
     has_majorities: bool = False
     """Whether most listed nodes have answered for each partition that lacks sponsors."""
     answered: Collection[bytes] = ()
-    copied: int = 0
-    """The watermark that the sponsors' region has copied from another region."""
 
 
 class Sponsors(Protocol):

@@ -6,10 +6,6 @@ purged, each participant writes the sequence number of every participant's store
 starts with a sequence number below its watermark, it was rolled back to before a collection, and
 must discard its records.
 
-A region that is added or wiped after a collection *copies* the watermarks from another region. The
-copies are kept apart, because a node may have raised such a watermark since the start that it asks
-about (`dynamo_py.maintenance.recovery.remote_check`).
-
 This module does not depend on how a store counts its progress.
 """
 
@@ -21,25 +17,23 @@ from contextlib import suppress
 import msgspec
 
 from dynamo_py.errors import Damaged, DynamoError, StorageError
-from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.storage.engine import RowChange, Space
 
 _KEY = b"promises"  # This name is stored on disk, so it must not change.
-_COPIED_KEY = b"copied_watermarks"
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(dict[bytes, int])
 
 
-class WatermarkTable:
+class Watermarks:
     """The store sequence number of each member at its last tombstone collection, kept on disk.
 
     A damaged row is treated as if no watermarks were stored.
     """
 
-    def __init__(self, store: RowStore, key: bytes) -> None:
-        self._store, self._key = store, key
-        stored = _stored(store, key)
+    def __init__(self, store: RowStore) -> None:
+        self._store = store
+        stored = _stored(store)
         self.was_damaged = stored is None
         self._sequences = stored or {}
         self._is_stored = True
@@ -83,41 +77,20 @@ class WatermarkTable:
             on_commit(error)
 
         row = _encode(dict(sorted(known.items())))
-        self._store.submit((RowChange(Space.META, 0, self._key, row),), on_stored, durable=durable)
+        self._store.submit((RowChange(Space.META, 0, _KEY, row),), on_stored, durable=durable)
         self._is_stored = True
 
-
-class Watermarks(WatermarkTable):
-    """The watermarks of the collections that this node's region has taken part in, and copies."""
-
-    def __init__(self, store: RowStore) -> None:
-        super().__init__(store, _KEY)
-        self.copied = WatermarkTable(store, _COPIED_KEY)
-
-    def highest(self, node: bytes) -> int:
-        """Return a node's watermark or its copy, whichever is higher."""
-        return max(self.of(node), self.copied.of(node))
-
     def raise_own(self, me: bytes, progress: int) -> None:
-        """Submit the watermark of the only member, ahead of the purge or trim that needs it."""
+        """Submit the watermark of the only member, ahead of the change that needs it."""
         with suppress(DynamoError):  # A full disk must not stop a purge.
             self.advance(
                 [(me, progress)], lambda _: None, is_removed=lambda _: False, durable=False
             )
 
-    async def copy(
-        self, sequences: Iterable[tuple[bytes, int]], *, is_removed: Callable[[bytes], bool]
-    ) -> None:
-        """Store the watermarks that are news as copies. Raises `StorageError`."""
-        if news := sorted(pair for pair in sequences if pair[1] > self.of(pair[0])):
-            commits = Commits()
-            self.copied.advance(news, commits.add(), is_removed=is_removed)
-            await commits.wait()
 
-
-def _stored(store: RowStore, key: bytes) -> dict[bytes, int] | None:
+def _stored(store: RowStore) -> dict[bytes, int] | None:
     try:
-        row = store.get(Space.META, 0, key)
+        row = store.get(Space.META, 0, _KEY)
         return {} if row is None else _decoder.decode(row)
     except (Damaged, msgspec.MsgspecError):
         return None

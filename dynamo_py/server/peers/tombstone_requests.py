@@ -89,16 +89,9 @@ class TombstoneRequests:
         }
 
     def _report_watermark(self, asked: AskWatermark, reply: OnReply) -> None:
-        marks, includes_all = self._watermarks, asked.includes_all
-        reply(
-            Watermark(
-                marks.of(asked.node),
-                self._view().members.has_neighbourhoods,
-                list(marks.items()) if includes_all else [],
-                marks.copied.of(asked.node),
-                list(marks.copied.items()) if includes_all else [],
-            )
-        )
+        all_nodes = list(self._watermarks.items()) if asked.includes_all else []
+        has_neighbourhoods = self._view().members.has_neighbourhoods
+        reply(Watermark(self._watermarks.of(asked.node), has_neighbourhoods, all_nodes))
 
     def _inspect_one(self, asked: InspectKeys, reply: OnReply) -> None:
         keys = InspectedKeys(asked.partition, asked.placement_digest, asked.keys)

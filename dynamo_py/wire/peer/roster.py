@@ -62,8 +62,6 @@ class RosterShared(Message, frozen=True):
     members: Counter = 0
     """A hash of the node's list of members. The reply confirms a removal only to a sender that has
     the same list."""
-    copied: list[tuple[NodeId, Counter]] = []
-    """Like `watermarks`, for the collections that the sender's region may have missed."""
 
 
 @node_request(234, changes_state=True, since=4)

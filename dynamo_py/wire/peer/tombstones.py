@@ -319,10 +319,6 @@ class Watermark(Message, frozen=True):
     """Whether the cluster uses neighbourhoods, so that this node may have missed collections."""
     all_nodes: list[tuple[NodeId, Counter]] = []
     """All watermarks that the replying node has recorded, if the request has asked for them."""
-    copied: Counter = 0
-    """Like `sequence`, for a collection that the replying node knows of from another region."""
-    all_copied: list[tuple[NodeId, Counter]] = []
-    """All such watermarks, if the request has asked for them."""
 
 
 @node_request(70, changes_state=False, fields_before=(1, 1, 1, 1))

@@ -15,6 +15,7 @@ async def steps_of(copy) -> str:
     parts.records.compare_roots.return_value = RootComparison()
     parts.records.view = lambda: Mock(members={})
     parts.paxos.take_over.return_value = [0]
+    parts.paxos.proposed = Mock(return_value=set())
     parts.paxos.drop_leftovers.return_value = False
     parts.store.submit = Mock(side_effect=lambda changes, on_commit, durable: on_commit(None))
     await copy(PartitionCopier(parts.records, parts.store, parts.paxos, parts.log))
@@ -27,7 +28,8 @@ async def test_records_are_copied_before_their_log_entries():
 
 async def test_a_takeover_starts_with_the_paxos_state_and_ends_with_a_sync():
     assert await steps_of(lambda it: it.take_over(0, b"b", replaces_giver=True)) == (
-        "paxos.take_over records.exchange paxos.drop_leftovers log.take_over store.submit"
+        "paxos.proposed paxos.take_over records.exchange paxos.drop_leftovers log.take_over"
+        " store.submit"
     )
 
 
