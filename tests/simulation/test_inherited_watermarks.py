@@ -206,6 +206,30 @@ def test_a_single_node_stores_a_watermark_when_it_folds_a_counter():
     Simulation(nodes=1, partitions=16).run(main)
 
 
+def test_a_founder_neither_folds_nor_purges_between_the_handshake_and_the_list_of_members():
+    async def main(sim):
+        await sim.store.bucket("b").put("k0", b"v")
+        await trio.sleep(2)
+        snapshot = sim.host(1).disk.snapshot()
+        await grow(sim, 2)
+        sim.split([1], [2])
+        await restore(sim, snapshot)
+        founder = sim.nodes[1]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(founder.membership.state, "merge_table", lambda news: False)
+            sim.heal()
+            await until(founder._second_cluster.is_rejoining)
+            await embedded(sim, 1).bucket("b").delete("k0")
+            await trio.sleep(8)
+            assert len(founder.view.nodes) == 1
+            assert not founder.replica.records.is_alone
+            assert not founder.copies.watermarks.of(founder.view.me)
+        await until(lambda: len(founder.view.nodes) == 2)
+        assert await returned_keys(sim) == []
+
+    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
+
+
 def test_a_single_node_that_has_lost_its_count_continues_above_its_watermark():
     async def main(sim):
         await snapshot_before_purge(sim)

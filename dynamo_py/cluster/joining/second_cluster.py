@@ -55,10 +55,13 @@ class SecondCluster:
         store: RowStore,
         view: Callable[[], ClusterView],
         watermark_of: Callable[[bytes], int],
+        on_rejoin: Callable[[], None],
     ) -> None:
+        """``on_rejoin`` is called when a rolled-back founder has passed the check."""
         self.watermark_of = watermark_of
         self._watermark_at_start = watermark_of(view().me)
         self._may_rejoin = False
+        self._on_rejoin = on_rejoin
         self._config = config
         self._store = store
         self._view = view
@@ -103,6 +106,7 @@ class SecondCluster:
                 self._stop(_ROLLED_BACK, name, terms.peer_address)
                 raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
             self._may_rejoin = True
+            self._on_rejoin()
         self.on_member_welcome()
 
     def on_member_welcome(self) -> None:
@@ -111,6 +115,13 @@ class SecondCluster:
             raise NodeUnavailable(
                 "this directory predates all other members, and is not checked yet"
             )
+
+    def is_rejoining(self) -> bool:
+        """Return whether a member has connected, but the list of members has not arrived yet.
+
+        The node must purge nothing meanwhile, because its watermark has already been checked.
+        """
+        return self._may_rejoin and self._predates_members()
 
     def _predates_members(self) -> bool:
         # Only the founder can admit the second member, and it stores that before it replies.
