@@ -12,7 +12,7 @@ async def _take_over(source: bytes, partitions: Any) -> Any:
     return partitions
 
 
-async def _drop_leftovers(giver: bytes, partition: int) -> bool:
+async def _drop_leftovers(giver: bytes, partition: int, earlier: Any) -> bool:
     return False
 
 
@@ -20,6 +20,7 @@ NO_PROPOSALS = cast(
     Any,
     SimpleNamespace(
         take_over=_take_over,
+        proposed=lambda partition: set(),
         drop_leftovers=_drop_leftovers,
         holds_any=lambda partition: False,
         held=list,

@@ -99,8 +99,9 @@ class SecondCluster:
     def on_member_hello(self, name: str, terms: Terms) -> None:
         """Check a `Hello` with this node's cluster id. Raises `DynamoError` to reject it."""
         view = self._view()
-        # Release 0.1 names no member, and sends no watermark either.
-        if self._predates_members() and (terms.member == view.name_of(view.me) or not terms.level):
+        # A sender without terms, such as release 0.1, names neither its process nor a member.
+        is_addressed = terms.member == view.name_of(view.me) or not terms.process
+        if self._predates_members() and is_addressed:
             has_purged = self.watermark_of(view.me) != self._watermark_at_start
             if self._evidence or has_purged or terms.watermark not in (0, self._watermark_at_start):
                 self._stop(_ROLLED_BACK, name, terms.peer_address)
