@@ -77,7 +77,7 @@ test: ## run `make check` and the quick tests (about five minutes)
 	@$(MAKE) --jobs=2 --output-sync check compiled
 	@$(MAKE) tests
 
-test-all: ## run every check and every test (about 40 minutes)
+test-all: ## run every check and every test (about 45 minutes)
 	@$(MAKE) install-tests
 	@$(MAKE) test
 	@$(MAKE) test-rest
