@@ -60,7 +60,8 @@ class Watermarks:
         The watermarks of removed nodes are dropped, because a removed node never returns and its
         watermark is never requested.
 
-        ``on_commit`` is called once all watermarks are committed. Store errors propagate.
+        ``on_commit`` is called once all watermarks are committed, and on disk if ``durable`` is
+        true. Store errors propagate.
         """
         known = self._sequences
         advanced = {node: seen for node, seen in sequences if seen > known.get(node, 0)}
