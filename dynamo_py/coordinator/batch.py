@@ -72,7 +72,7 @@ class Outcomes(dict[int, Message | DynamoError]):
 
 
 class Pace(Protocol):
-    """The throttle for background work. See `dynamo_py.maintenance.throttle.Throttle`."""
+    """The throttle for background work. See `dynamo_py.background.throttle.Throttle`."""
 
     async def deferrable_permit(self) -> None:
         """Wait until the next small step of background work may run."""

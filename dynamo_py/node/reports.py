@@ -10,7 +10,7 @@ from dynamo_py.cluster.joining.lasting_settings import settings_in_force
 from dynamo_py.cluster.maps.members import LEAVING
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig
-from dynamo_py.maintenance.background import Background
+from dynamo_py.node.background import Background
 from dynamo_py.node.connections import Connections
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas

@@ -21,17 +21,17 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.peer_calls import ask, while_up
+from dynamo_py.background.roll_call import RollCall
 from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.planning import is_first_primary_up
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError
-from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
-from dynamo_py.maintenance.peer_calls import ask, while_up
-from dynamo_py.maintenance.roll_call import RollCall
 from dynamo_py.regions.backlog import RegionBacklog
 from dynamo_py.regions.missed_writes import Digests, MissedWrites
 from dynamo_py.regions.pulls import Pulls
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.peer.regions import PullPartition
 

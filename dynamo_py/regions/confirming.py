@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import trio
 
+from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.other_regions import OtherRegions
@@ -19,7 +20,6 @@ from dynamo_py.coordinator.put import REGIONS_SHARE
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import NodeUnavailable, QuorumNotMet
-from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.regions.delivery import why_undelivered
 from dynamo_py.regions.everywhere import NO_RECORD, MajorityWrite
 from dynamo_py.runtime.lifetimes import for_each

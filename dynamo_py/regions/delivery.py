@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection
 
 import trio
 
+from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import Damaged, DynamoError
-from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.peer.regions import GetDelivered
 

@@ -25,14 +25,14 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.peer_calls import ask
+from dynamo_py.background.roll_call import RollCall
 from dynamo_py.cluster.maps.regions import ACTIVE, FILLING, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, StorageError
-from dynamo_py.maintenance.peer_calls import ask
-from dynamo_py.maintenance.roll_call import RollCall
 from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.delivery import why_undelivered
 from dynamo_py.runtime.lifetimes import for_each

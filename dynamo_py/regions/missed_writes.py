@@ -16,7 +16,7 @@ import trio
 from dynamo_py.causality import decode_outline
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.errors import Damaged
-from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.trees.hash_tree import digest_of
 

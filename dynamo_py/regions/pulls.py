@@ -12,12 +12,12 @@ from collections.abc import Sequence
 
 import trio
 
+from dynamo_py.background.peer_calls import while_up
 from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
-from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
-from dynamo_py.maintenance.peer_calls import while_up
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.regions.missed_writes import read_digests
 from dynamo_py.regions.relay import Relay, check_source
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.messages import Done, Message

@@ -8,15 +8,14 @@ from typing import Any, NamedTuple
 
 import trio
 
+from dynamo_py.background.supervise import Supervisor
 from dynamo_py.cluster.joining.waiting_nodes import WaitingNodes
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.planning import is_first_primary_up
 from dynamo_py.errors import NodeUnavailable, WrongState
-from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
-from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
-from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.recovery.rollback_detection import RollbackDetection
 from dynamo_py.regions.backlog import RegionBacklog
 from dynamo_py.regions.catch_up import CatchUp
 from dynamo_py.regions.everywhere import MajorityWrite
@@ -25,6 +24,7 @@ from dynamo_py.regions.missed_writes import MissedWrites
 from dynamo_py.regions.pulls import Pulls
 from dynamo_py.regions.relay import Relay
 from dynamo_py.regions.streaming import RegionStream
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.messages import Message

@@ -1,7 +1,7 @@
 """The stored marker that all keys of a node's sorted buckets are in their groups' partitions.
 
 It lets a restart skip the search for misplaced keys
-(`dynamo_py.maintenance.ownership_transfer.regrouping`). An earlier release may store such keys
+(`dynamo_py.ownership_transfer.regrouping`). An earlier release may store such keys
 without removing the marker, so any write by an earlier release invalidates the marker.
 """
 

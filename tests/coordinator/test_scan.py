@@ -15,6 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from builders import idle_phases
+from dynamo_py.background.rate_control import RATE_MIN
+from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of, with_fields
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS
 from dynamo_py.config import CoordinatorConfig
@@ -26,8 +28,6 @@ from dynamo_py.coordinator.scan import (
     ScanCoordinator,
 )
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet
-from dynamo_py.maintenance.rate_control import RATE_MIN
-from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.wire.client.values import ALL, Quorum, Scan
 from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
 

@@ -71,10 +71,10 @@ SYMPTOMS = {
         f"{SIMULATED}a_directory_that_is_too_old_waits_for_the_nodes_that_have_its_data"
     ),
     "not discarded: no other node has a copy": (
-        "maintenance/test_background.py::test_discard_keeps_copies_that_no_other_node_has"
+        "node/test_background.py::test_discard_keeps_copies_that_no_other_node_has"
     ),
     "one dot has two values": (
-        "maintenance/anti_entropy/test_exchange.py::test_a_dot_with_two_values_is_logged_and_"
+        "repair/anti_entropy/test_exchange.py::test_a_dot_with_two_values_is_logged_and_"
     ),
     "many siblings": SIBLINGS,
     "value exceeds the index limits": "node/test_index_limits.py::test_pages_are_the_same_however_",
@@ -89,7 +89,7 @@ SYMPTOMS = {
     "slow request": f"{ON_DISK}a_slow_request_over_http_is_explained",
     "request failed": QUORUM,
     "background work failed": (
-        "maintenance/test_supervise.py::test_a_failed_loop_is_restarted_and_its_failure_logged"
+        "background/test_supervise.py::test_a_failed_loop_is_restarted_and_its_failure_logged"
     ),
 }
 """The test for each symptom, by a quotation from its heading."""
@@ -117,7 +117,7 @@ ALERTS = {
     "DynamoCopiesIncomplete": PAGES,
     "DynamoReplicasDiffer": PAGES,
     "DynamoRegionBehind": PAGES,
-    "DynamoPurgingBehind": "maintenance/tombstones/test_sweeps.py::test_the_metrics_show_the_back",
+    "DynamoPurgingBehind": "purging/tombstones/test_sweeps.py::test_the_metrics_show_the_back",
     "DynamoHintsRefused": f"{SIMULATED}hints_are_taken_again_once_the_node_that_they_are_for_is_",
     "DynamoDataDamaged": HINTS,
     "DynamoClockWrong": CLOCKS,

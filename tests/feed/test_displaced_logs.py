@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_py.maintenance.ownership_transfer.departing_logs import DepartingLogs
+from dynamo_py.copying.departing_logs import DepartingLogs
 from dynamo_py.replica.change_log.clock import LogClock
 from dynamo_py.replica.change_log.rows import Coverage
 from dynamo_py.wire.peer.change_log import LogEntries

@@ -12,10 +12,10 @@ from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cuts.gate import ReplyGate
-from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import Listener
 from dynamo_py.observability.unexpected_errors import raise_again
+from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.runtime.loop.timers import Timers

@@ -14,6 +14,7 @@ import trio
 import trio.testing
 
 from builders import build_committer, build_leaf_reader, build_replica, build_replica_requests
+from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import (
     NOTHING_SEEN,
     Context,
@@ -27,10 +28,9 @@ from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import UP, ClusterView, NodeView, Placement
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError, StorageError
-from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
-from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
-from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
+from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.replica.writes import Write, Written

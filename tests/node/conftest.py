@@ -22,6 +22,7 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.node_storage import open_storage
+from home_node import _node_id, make_home  # noqa: F401
 
 WAIT_S = 20.0
 """How long any condition may take to come true. None takes a tenth of it."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.regions.missed_writes import EARLIER_S
+from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.replica.change_log.entries import EntryStore, LogPage
 from simulated_regions import caught_up, contents, eventually, in_regions, records_in
 

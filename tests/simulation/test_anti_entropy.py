@@ -9,8 +9,8 @@ import trio
 
 from dyn_cli.cluster.in_sync import InSync
 from dynamo_py.errors import DiskFull
-from dynamo_py.maintenance.anti_entropy import tree_builder
 from dynamo_py.node.node import Node
+from dynamo_py.repair.anti_entropy import tree_builder
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.index.index import ENTRIES

@@ -9,7 +9,7 @@ import trio
 from msgspec import structs
 
 from dynamo_py.causality.codec import number_of
-from dynamo_py.maintenance.neighbourhoods.sharing import RosterSharing
+from dynamo_py.purging.neighbourhoods.sharing import RosterSharing
 from dynamo_py.replica.commits import Commits
 from dynamo_py.strong.transactions.switch import GOSSIP_S, allow_transactions
 from dynamo_py.testing import Simulation, formation

@@ -7,7 +7,7 @@ import trio
 
 from dynamo_py.cluster import membership
 from dynamo_py.cluster.maps import versioned_map
-from dynamo_py.maintenance.neighbourhoods.sponsors import RosterSponsors
+from dynamo_py.purging.neighbourhoods.sponsors import RosterSponsors
 from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.testing import Simulation, formation
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties, IndexChange, SetBucket

@@ -10,7 +10,7 @@ import trio
 
 from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.maintenance.neighbourhoods.admissions import WITHDRAW_S
+from dynamo_py.purging.neighbourhoods.admissions import WITHDRAW_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.peer.replicas import ReplicaPut

@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from dynamo_py import DynamoError, NodeUnavailable, QuorumNotMet
-from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
-from dynamo_py.maintenance.roll_call import RollCall
+from dynamo_py.background.roll_call import RollCall
 from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.recovery.rollback_detection import RollbackDetection
 from dynamo_py.regions import relay
 from dynamo_py.regions.home.fencing import ReplicaFencing
 from dynamo_py.regions.lifecycle import RegionLifecycle

@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from dynamo_py.errors import InvalidRequest, WrongState
-from dynamo_py.maintenance.anti_entropy.root_sums import answer_root_sums
-from dynamo_py.maintenance.ownership_transfer import joint_moves, receiver
-from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.ownership_transfer import joint_moves, receiver
+from dynamo_py.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.repair.anti_entropy.root_sums import answer_root_sums
 from dynamo_py.server.clients import tasks
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.testing import Simulation

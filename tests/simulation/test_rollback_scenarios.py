@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dynamo_py.cluster import membership
-from dynamo_py.maintenance.neighbourhoods.sponsors import RosterSponsors
-from dynamo_py.maintenance.recovery import remote_check
+from dynamo_py.purging.neighbourhoods.sponsors import RosterSponsors
+from dynamo_py.recovery import remote_check
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation, formation
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_py.coordinator import put
-from dynamo_py.maintenance.anti_entropy import exchange
+from dynamo_py.repair.anti_entropy import exchange
 from dynamo_py.storage import pending
 from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.small_bounds import small_bounds

@@ -19,7 +19,7 @@ from bench.backups import run, until_idle
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
 from dynamo_py import Bucket, connect
-from dynamo_py.maintenance.rate_control import QUIET_S, p99_of
+from dynamo_py.background.rate_control import QUIET_S, p99_of
 
 VALUE_BYTES = 1024
 BATCH_KEYS = 1000

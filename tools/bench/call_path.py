@@ -29,7 +29,7 @@ import click
 import trio
 
 import dynamo_py
-from dynamo_py.maintenance.anti_entropy.tree_builder import SAVE_S
+from dynamo_py.repair.anti_entropy.tree_builder import SAVE_S
 from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.small_bounds import small_bounds

@@ -29,7 +29,7 @@ from dyn_cli.dev.temporary import (
 )
 from dyn_cli.framework.failures import Failed
 from dynamo_py import Store, connect
-from dynamo_py.maintenance.anti_entropy.tree_builder import SAVE_S
+from dynamo_py.repair.anti_entropy.tree_builder import SAVE_S
 
 PARTITIONS = 256
 BATCH_KEYS = 500

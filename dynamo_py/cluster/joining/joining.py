@@ -9,7 +9,7 @@
 - A removed node that uses its old id is rejected permanently.
 
 If a lost data directory turns up again, it is treated as an outdated version of that node's
-directory, like a restored backup (see `dynamo_py.maintenance.recovery`).
+directory, like a restored backup (see `dynamo_py.recovery`).
 """
 
 from __future__ import annotations

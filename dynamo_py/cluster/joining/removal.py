@@ -6,7 +6,7 @@ handshake. It must not serve requests after that. The other nodes reject its han
 its links, because they may have collected tombstones without it, and its old records would bring
 the deleted values back (see docs/design/tombstones.md).
 
-A node that has left voluntarily (see `maintenance.ownership_transfer.leave`) exits without an
+A node that has left voluntarily (see `ownership_transfer.leave`) exits without an
 error. So does a node of a region that was leaving, unless it was cut off from the other regions.
 They could not confirm that they have its data then, so the removal must have been forced.
 

@@ -3,7 +3,7 @@
 Operators can change the map on any node (see `dynamo_py.cluster.changes.staging`), and nodes merge
 their maps member by member. The map does not record whether a member is up. It does record which
 rule the cluster uses to place replicas in zones (see
-`dynamo_py.maintenance.ownership_transfer.zone_switch`), and whether the cluster has used
+`dynamo_py.ownership_transfer.zone_switch`), and whether the cluster has used
 transactions (see `dynamo_py.strong.transactions.switch`) or neighbourhoods.
 """
 

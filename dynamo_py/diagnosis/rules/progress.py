@@ -21,7 +21,7 @@ DIFFERING_MS_MAX = 3_600_000
 """Maximum time for which two replicas may differ, as in the alert `DynamoReplicasDiffer`."""
 _UNSETTLED = re.compile(r": cannot settle the removal of (.+) without (.+?)( and others)?, so ")
 _NOT_ADMITTED = re.compile(r"(\S+): cannot store \d+ of its partitions yet")
-"""These two match the warnings of `dynamo_py.maintenance.neighbourhoods.service`."""
+"""These two match the warnings of `dynamo_py.purging.neighbourhoods.service`."""
 
 
 def findings(found: Situation) -> Iterator[Finding]:

@@ -16,7 +16,7 @@ from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.resource import route
-from dynamo_py.maintenance.anti_entropy.scheduler import NOT_COMPARED
+from dynamo_py.repair.anti_entropy.scheduler import NOT_COMPARED
 from dynamo_py.wire.client.activity import GetActivity
 from dynamo_py.wire.client.cluster import (
     GetRing,

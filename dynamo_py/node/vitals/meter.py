@@ -14,7 +14,7 @@ from dynamo_py.cluster.maps.members import LEAVING
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig, value_of
 from dynamo_py.diagnosis.rules.settings import COMPARED_SETTINGS
-from dynamo_py.maintenance.background import Background
+from dynamo_py.node.background import Background
 from dynamo_py.node.connections import Connections
 from dynamo_py.node.vitals.disk import DiskMeter
 from dynamo_py.node.vitals.last_backup import LastBackup

@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import trio
 
+from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.regions.home.recent_changes import RecentChanges
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.replica import Replica

@@ -7,10 +7,10 @@ its result again, as it does while a primary has not promised (`Proposer.plan`).
 
 from __future__ import annotations
 
+from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
-from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.levels import LEVEL_WITH_NEIGHBOURHOODS
 from dynamo_py.wire.peer.ballots import AskPromise, GetBallots

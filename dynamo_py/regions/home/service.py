@@ -8,12 +8,12 @@ from typing import Any
 
 import trio
 
+from dynamo_py.background.supervise import Supervisor
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking, Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
-from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.regions.home.fencing import ReplicaFencing

@@ -20,14 +20,14 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
+from dynamo_py.background.peer_calls import ask, wait_reply
+from dynamo_py.background.roll_call import RollCall
 from dynamo_py.cluster.maps.regions import RegionMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
-from dynamo_py.maintenance.peer_calls import ask, wait_reply
-from dynamo_py.maintenance.roll_call import RollCall
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.delivery import why_undelivered

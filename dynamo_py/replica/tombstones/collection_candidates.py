@@ -6,7 +6,7 @@ Three kinds of data in a record are needed only while older writes may still arr
 - Version vector entries of actors that wrote none of the live values. They are trimmed.
 - The ids of retired and superseded writes. They are trimmed too.
 
-`dynamo_py.maintenance.tombstones.collector` decides whether older writes may still arrive. Elapsed
+`dynamo_py.purging.tombstones.collector` decides whether older writes may still arrive. Elapsed
 time alone never decides that. All functions here are pure. A trimmed record has the same values as
 before, and its version vector still covers their dots.
 """

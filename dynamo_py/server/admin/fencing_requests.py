@@ -16,6 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from dynamo_py.background.peer_calls import send
+from dynamo_py.background.roll_call import RollCall
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.coordinator.home import home_unavailable
 from dynamo_py.coordinator.replicas.peers import PeerAsking
@@ -29,8 +31,6 @@ from dynamo_py.errors import (
     after_earlier_step,
     only_replica_damaged,
 )
-from dynamo_py.maintenance.peer_calls import send
-from dynamo_py.maintenance.roll_call import RollCall
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.strong.ballots import COUNT_BITS, ballot_of

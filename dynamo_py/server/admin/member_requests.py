@@ -2,7 +2,7 @@
 
 Before a change, the node asks all members for their status, and rejects the change if it could lose
 data (see `dynamo_py.cluster.changes.staging`). After a change is committed, the nodes transfer
-tokens automatically (see `dynamo_py.maintenance.ownership_transfer`).
+tokens automatically (see `dynamo_py.ownership_transfer`).
 
 All checks apply to the region of the changed member, whichever node receives the request. Requests
 to change a region's number of replicas are handled here too, because each kind of change limits the

@@ -1,6 +1,6 @@
 """Handles the four rounds of tombstone collection: inspect, barrier, confirm and collect.
 
-`dynamo_py.maintenance.tombstones.collector` sends these requests. Collection cannot proceed if this
+`dynamo_py.purging.tombstones.collector` sends these requests. Collection cannot proceed if this
 node and the collector disagree about the partition's placement or the membership, because one of
 them then does not know all the nodes that must be asked.
 
@@ -14,9 +14,9 @@ from functools import partial
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, InvalidRequest, StorageError, WrongState
-from dynamo_py.maintenance.tombstones.barrier import Barriers
-from dynamo_py.maintenance.tombstones.participants import members_digest
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.purging.tombstones.barrier import Barriers
+from dynamo_py.purging.tombstones.participants import members_digest
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.tombstones.inspections import KEYS_MAX, Inspections
 from dynamo_py.replica.tombstones.watermarks import Watermarks

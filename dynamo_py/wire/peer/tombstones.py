@@ -14,7 +14,7 @@ member that takes part in the partition:
 These requests name one partition. From level 4, the collector sends `InspectBatch`, `BatchBarrier`,
 `ConfirmBatch` and `CollectBatch` instead, which do the same for several partitions.
 
-`dynamo_py.maintenance.tombstones.collector` explains why each round is needed. A ``digest`` is a
+`dynamo_py.purging.tombstones.collector` explains why each round is needed. A ``digest`` is a
 hash of a key and its record. A node's ``boot`` is a number that changes whenever its process
 restarts or a commit fails.
 """

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from dynamo_py import DynamoError, Overloaded, QuorumNotMet, WrongState
-from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.background.peer_calls import ask
 from dynamo_py.regions.home import fencing, recent_changes
 from dynamo_py.regions.service import RegionService
 from dynamo_py.strong.proposals import Proposals

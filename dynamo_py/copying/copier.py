@@ -1,0 +1,109 @@
+"""The order in which a partition's Paxos state, records and change log are copied from a node.
+
+    method        used for                       steps, in order
+    copy_ahead    a transfer, a step up of N     records, log entries
+    take_over     confirming a transfer          Paxos, records, leftover proposals, log, fsync
+    catch_up      a bootstrap, a step down of N  log clock, Paxos, records
+
+These rules determine the order:
+
+- Paxos state comes before records. A proposal that is chosen in between is then found either as a
+  proposal or as a record.
+- Leftover proposals are dropped after the records have arrived, which show the chosen ones.
+- Records come before log entries, so that a log never covers a change that its replica lacks.
+- The log's clock comes before the replica can be in sync. A new log then starts after all cursors
+  that the source has issued.
+- The fsync comes last, because the source may delete its replica afterwards.
+
+All methods raise `DynamoError`, and are safe to repeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+
+from dynamo_py.copying.log_handover import LogHandover
+from dynamo_py.copying.proposal_handover import ProposalHandover
+from dynamo_py.copying.remote_puller import RemotePuller, is_remote
+from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.observability.log import get_logger
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.commits import commit
+from dynamo_py.replica.store import RowStore
+from dynamo_py.runtime.lifetimes import for_each
+
+PARTITIONS_MAX = 3
+"""Maximum number of partitions that catch up concurrently."""
+
+log = get_logger(__name__)
+
+
+class PartitionCopier:
+    """Copies all state of partitions from other nodes to this node."""
+
+    def __init__(
+        self,
+        anti_entropy: AntiEntropy,
+        store: RowStore,
+        proposals: ProposalHandover,
+        logs: LogHandover,
+    ) -> None:
+        self.anti_entropy = anti_entropy
+        self._store = store
+        self._proposals = proposals
+        self._logs = logs
+
+    async def copy_ahead(self, partition: int, giver: bytes) -> None:
+        """Copy most of a partition of which this node will become a primary."""
+        await self.anti_entropy.exchange(partition, giver)
+        await self._logs.copy(partition, giver)
+
+    async def take_over(self, partition: int, giver: bytes, *, replaces_giver: bool) -> bool:
+        """Copy the rest, while ``giver`` mirrors its writes, and does not vote if it is replaced.
+
+        Return False if this node had to drop all its proposals, including those from other givers.
+        """
+        earlier = self._proposals.proposed(partition)
+        if not await self._proposals.take_over(giver, [partition]):
+            raise NodeUnavailable("the ring is changing")
+        # Bypass the throttle, because writes are waiting on the giver until this finishes.
+        if (await self.anti_entropy.exchange(partition, giver, is_urgent=True)).failed:
+            raise NodeUnavailable("some records could not be copied")
+        if await self._proposals.drop_leftovers(giver, partition, earlier):
+            return False
+        await self._logs.take_over(partition, giver, replaces_giver=replaces_giver)
+        await self.sync()
+        return True
+
+    def end(self, partition: int) -> None:
+        """Drop the state of a transfer that has finished or was abandoned."""
+        self._logs.end(partition)
+
+    async def catch_up(
+        self,
+        source: bytes,
+        partitions: Collection[int],
+        on_fetched: Callable[[list[int]], Awaitable[None]],
+    ) -> None:
+        """Fetch partitions as their primary, and call ``on_fetched`` with those that succeed."""
+        await self._logs.follow_clock(source)
+        taken = await self._proposals.take_over(source, partitions)
+        roots = await self.anti_entropy.compare_roots(source, list(taken))
+        await on_fetched(list(roots.equal))
+
+        async def exchange(partition: int) -> None:
+            try:
+                if is_remote(self.anti_entropy.view(), source):
+                    await RemotePuller(self.anti_entropy).pull(partition, source)
+                else:
+                    await self.anti_entropy.exchange(partition, source)
+                await on_fetched([partition])
+            except DynamoError as error:
+                log.debug("not exchanged", partition=partition, reason=error.message)
+
+        equal = set(roots.equal)
+        await for_each([p for p in taken if p not in equal], exchange, at_once=PARTITIONS_MAX)
+
+    async def sync(self) -> None:
+        """Wait until all received state is on disk, regardless of the durability setting."""
+        await commit(self._store, (), durable=True)

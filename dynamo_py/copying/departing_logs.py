@@ -1,0 +1,305 @@
+"""Hands a departing primary's change log to the remaining primaries, before N is lowered.
+
+In an ownership transfer, the receiver has no log yet (`dynamo_py.copying.log_handover`).
+A remaining primary does have one, which readers are using. If the departing primary's log starts
+earlier, the remaining primary extends its own log backwards:
+
+1. It exchanges records with the departing primary. That node has then logged every change that
+   this node stored before its own log started.
+2. It replaces any entries from before its own start with the departing primary's entries.
+3. It logs the keys of that node's later entries now, unless they are already in its own log. Such a
+   change may have arrived here before the own log started, and there only afterwards.
+4. When all these entries are on disk, it declares its log complete from the earlier start.
+
+An interrupted attempt leaves the start of the log unchanged, so readers cannot miss a change.
+
+A log that starts no earlier can still have served readers during a gap of the own log, or have a
+downtime that no primary knows. The node then only updates its coverage, after step 1.
+
+The receiver of a transfer takes the same steps if the giver may not be the primary that departs.
+Otherwise, a giver that has recently lost its disk could replace a long log with its short log. So
+does a primary to which a former primary offers its log (former_logs.py).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from dynamo_py.background.peer_calls import ask
+from dynamo_py.causality.hlc import timestamp_at
+from dynamo_py.cluster.view import Placement
+from dynamo_py.copying.log_handover import inherit_clock_and_restores
+from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.change_log.rows import (
+    OPEN,
+    PACKED_ENTRIES,
+    Coverage,
+    Entry,
+    Period,
+    as_gaps,
+    left_at,
+    overlaps,
+)
+from dynamo_py.upkeep.log_trimming import STEP_ROWS, flush
+from dynamo_py.wire.peer.change_log import GetLogEntries, LogEntries
+
+SEARCH_MARGIN = timestamp_at(5000)
+"""How far beyond the period of a fetched page the own log is searched for the page's keys. If a key
+is not found, readers receive it once more."""
+
+TRANSFER_S_MAX = 1.0
+"""Maximum time for which a transfer waits for a longer log, because strong writes wait too."""
+GAIN_MIN = 0.1
+"""A transfer copies a second log only if it reaches back further by this share. Nodes trim their
+logs at different times, so the starts nearly always differ slightly."""
+
+
+class _Takeover(NamedTuple):
+    """A log that this node has taken over in a transfer, before it has become a primary."""
+
+    taken_over: int
+    """The log's `Coverage.taken_over`, which shows whether it has been replaced since."""
+    giver: bytes
+    logs: dict[bytes, LogEntries]
+    """The logs of the other primaries that have answered so far, without their entries."""
+
+
+class DepartingLogs:
+    """Extends this node's change logs with the logs of departing primaries."""
+
+    def __init__(self, log: ChangeLog, anti_entropy: AntiEntropy) -> None:
+        self._log, self._entries = log, log.entries
+        self._anti_entropy = anti_entropy
+        self._permit = anti_entropy.throttle.permit
+        self._finished: dict[tuple[int, bytes], Coverage] = {}
+        """The own coverage after each successful `extend`, by partition and source."""
+        self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+        """One lock per partition, because each attempt clears the entries of the others."""
+        self._displaceable: dict[int, _Takeover] = {}
+
+    def reset(self) -> None:
+        """Compare all logs again, because the step or the placement has changed."""
+        self._finished.clear()
+
+    async def extend(self, partition: int, source: bytes) -> None:
+        """Call `inherit`, unless that has succeeded since the last `reset`."""
+        own = self._log.coverage.get(partition)
+        if own is None or self._finished.get((partition, source)) is not own:
+            self._finished[partition, source] = await self.inherit(partition, source)
+
+    def is_extending(self, partition: int) -> bool:
+        """Return whether `inherit` is running for the partition."""
+        return partition in self._locks and self._locks[partition].locked()
+
+    async def inherit(self, partition: int, source: bytes) -> Coverage:
+        """Make the partition's log cover all that ``source``'s covers, and return its coverage.
+
+        Raises `DynamoError`.
+        """
+        async with self._locks[partition]:
+            own = self._log.coverage.get(partition)
+            if own is None:
+                raise NodeUnavailable("a replica is not in sync yet")
+            peers, view = self._anti_entropy.peers, self._anti_entropy.view()
+            await inherit_clock_and_restores(self._log, peers, view, source)
+            theirs = await self._page(source, partition, self._log.clock.now())
+            start = max(theirs.start, self._entries.trimmed)
+            downtimes = await self._inherited_downtimes(partition, own, source, theirs)
+            if self._combined(own, theirs, start, downtimes) is own:
+                return own
+            if (await self._anti_entropy.exchange(partition, source, repairs_former=True)).failed:
+                raise NodeUnavailable("some records could not be copied")
+            if start < own.start:
+                await self._clear_before_start(partition, own)
+                start = await self._copy(partition, own, source, theirs)
+            elif (await self._page(source, partition, self._log.clock.now())).start > start:
+                raise NodeUnavailable("the other node may have lost its records meanwhile")
+            self._check_unchanged(partition, own)
+            own = self._combined(own, theirs, start, downtimes)
+            self._log.cover(partition, own)
+            await flush(self._log)
+            return own
+
+    def _combined(
+        self, own: Coverage, theirs: LogEntries, start: int, downtimes: list[Period]
+    ) -> Coverage:
+        """Return ``own`` with another log from ``start`` on, or ``own`` if that adds nothing.
+
+        A gap remains where neither log has served readers. That includes each of the other log's
+        downtimes that is not among the inherited ``downtimes``.
+        """
+        inherited = _bounds(downtimes)
+        unserved = [(0, start), *theirs.gaps, (theirs.until, OPEN), (left_at(own.gaps), OPEN)]
+        unserved += (each for each in theirs.downtimes if inherited.isdisjoint(each))
+        start = min(start, own.start)
+        kept_from = max(start, self._entries.trimmed)
+        gaps = as_gaps(overlaps([(0, own.start), *own.gaps], unserved), kept_from)
+        if start == own.start and gaps == as_gaps(own.gaps, kept_from) and not downtimes:
+            return own
+        return Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes), gaps)
+
+    def note_takeover(self, partition: int, giver: bytes) -> None:
+        """Record that the partition's log has just received the downtimes of ``giver``."""
+        taken_over = self._log.coverage[partition].taken_over
+        self._displaceable[partition] = _Takeover(taken_over, giver, {})
+
+    async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
+        """Note the other primaries' downtimes, and copy their clearly longer logs if ``may_copy``.
+
+        The downtimes are always needed, because a concurrent transfer can change which primary this
+        node displaces.
+        """
+        view, own = self._anti_entropy.view(), self._log.coverage.get(partition)
+        if own is None:
+            return
+        others = set(view.preference_list(partition).primaries) - {giver, view.me}
+        self.note_takeover(partition, giver)
+        logs = self._displaceable[partition].logs
+        now = self._log.clock.now()
+        with trio.move_on_after(TRANSFER_S_MAX):
+            for node in sorted(others & view.up):
+                with suppress(DynamoError):
+                    logs[node] = replace(await self._page(node, partition, now), entries=[])
+            for node in sorted(logs, key=lambda each: logs[each].start) if may_copy else ():
+                own = self._log.coverage.get(partition)
+                if own and own.start - logs[node].start > GAIN_MIN * (now - own.start):
+                    with suppress(DynamoError):
+                        await self.inherit(partition, node)
+
+    def on_placement(self, before: Placement) -> None:
+        """Give each transferred log the downtimes of the primary that this node has displaced.
+
+        If the giver remains a primary, its downtimes would otherwise count twice, and the displaced
+        primary's not at all. An outage could then look like a rollback, or the reverse.
+        """
+        view = self._anti_entropy.view()
+        for partition in sorted(view.placement.partitions_of(view.me) & self._displaceable.keys()):
+            taken_over, giver, logs = self._displaceable.pop(partition)
+            own = self._log.coverage.get(partition)
+            was, now = (
+                set(each.preference_list(partition).primaries) for each in (before, view.placement)
+            )
+            # If several nodes join together, each stands in for a different primary.
+            displaced = dict(zip(sorted(now - was), sorted(was - now), strict=False))
+            if own is None or own.taken_over != taken_over or view.me not in displaced:
+                continue
+            if theirs := logs.get(displaced[view.me]):
+                # That node's clock may be ahead, and this node must not serve within its downtimes.
+                self._log.clock.observe(max((end for _, end in theirs.downtimes), default=0))
+                downtimes = (*overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
+                gaps = as_gaps((*own.gaps, *overlaps(own.downtimes, theirs.gaps)), own.start)
+                self._log.cover(partition, own._replace(downtimes=downtimes, gaps=gaps))
+            elif own.downtimes and giver in now:
+                # The displaced primary seemed to be down, or has not answered in time. It later
+                # offers its former log, which fills these gaps and brings its own downtimes.
+                gaps = as_gaps((*own.gaps, *own.downtimes), own.start)
+                self._log.cover(partition, own._replace(downtimes=(), gaps=gaps))
+
+    async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
+        peers, view = self._anti_entropy.peers, self._anti_entropy.view()
+        return await ask(peers, view, node, GetLogEntries(partition, after))
+
+    def _check_unchanged(self, partition: int, own: Coverage) -> None:
+        if self._log.coverage.get(partition) is not own:
+            raise NodeUnavailable("the change log has been restarted meanwhile")
+
+    async def _clear_before_start(self, partition: int, own: Coverage) -> None:
+        """Delete the entries that an earlier replica or an interrupted attempt has left."""
+        entries, after, deleted = self._entries, b"", 0
+        self._check_unchanged(partition, own)
+        entries.drop_unpacked(partition, until=own.start)
+        while (row := entries.first_row(partition, after)) and row.last <= own.start:
+            entries.delete(row)
+            after, deleted = row.key, deleted + 1
+            if deleted % STEP_ROWS == 0:
+                await flush(self._log)
+                await self._permit()
+                self._check_unchanged(partition, own)
+        if row is not None:  # This row may have entries from both sides of the start.
+            kept = entries.read(partition, own.start, row.last, PACKED_ENTRIES)
+            if not kept.lost and kept.until == row.last and entries.delete(row):
+                entries.pack(partition, kept.entries)
+        await flush(self._log)
+
+    async def _copy(self, partition: int, own: Coverage, source: bytes, theirs: LogEntries) -> int:
+        """Store the source's entries, and return the time after which they are complete."""
+        start = after = max(theirs.start, self._entries.trimmed)
+        packed_until = 0
+        while True:
+            page = await self._page(source, partition, after)
+            if page.downtimes != theirs.downtimes:  # A crash may have undone the exchange.
+                raise NodeUnavailable("the departing primary has restarted meanwhile")
+            earlier = [entry for entry in page.entries if entry[0] <= own.start]
+            unlogged = await self._unlogged(partition, own, page.entries[len(earlier) :])
+            self._check_unchanged(partition, own)
+            if earlier:
+                # Rows must not overlap, and a failed commit can bring cleared entries back.
+                if self._entries.read(partition, packed_until, own.start, 1).entries:
+                    raise NodeUnavailable("the change log has been reloaded meanwhile")
+                self._entries.pack(partition, earlier)
+                packed_until = earlier[-1][0]
+            if unlogged:
+                self._entries.add([(partition, key) for key in unlogged])
+            if earlier or unlogged:
+                await flush(self._log)
+            start, after = max(start, page.start), page.until
+            if not page.has_more:
+                return start
+            await self._permit()
+
+    async def _unlogged(self, partition: int, own: Coverage, later: list[Entry]) -> list[bytes]:
+        """Return the keys of ``later`` that this node has not logged at about the same time."""
+        if not later:
+            return []
+        keys = {key for _, key in later}
+        since, until = max(own.start, later[0][0] - SEARCH_MARGIN), later[-1][0] + SEARCH_MARGIN
+        while keys and since < until:
+            await self._permit()
+            page = self._entries.read(partition, since, until, PACKED_ENTRIES)
+            keys.difference_update(key for _, key in page.entries)
+            since = page.until
+        return sorted(keys)
+
+    async def _inherited_downtimes(
+        self, partition: int, own: Coverage, source: bytes, theirs: LogEntries
+    ) -> list[Period]:
+        """Return the source's downtimes that no primary has, and that the own log has room for.
+
+        A sweep counts the logs that were down, so each downtime belongs in exactly one log. More
+        copies would make an outage look like the rollback of a majority. No copy, or one log with
+        the simultaneous downtimes of two nodes, would make such a rollback look like an outage.
+        """
+        view, mine = self._anti_entropy.view(), self._log.downtimes_of(own)
+        primaries = view.preference_list(partition).primaries
+        if source in primaries:
+            return []
+        as_primary = [each for each in theirs.downtimes if each[0] < left_at(theirs.gaps)]
+        # A single log has no other log to outvote a downtime, so its own evidence takes precedence.
+        room = [(0, own.start), *own.gaps] if len(primaries) == 1 else [(0, OPEN)]
+        inherited = [
+            each
+            for each in overlaps(overlaps(as_primary, room), [(0, max(own.start, own.taken_over))])
+            if each[1] > self._entries.trimmed and not overlaps([each], mine)
+        ]
+        for node in primaries:
+            if inherited and node != view.me:
+                other = await self._page(node, partition, self._log.clock.now())
+                if other.start >= other.until or left_at(other.gaps) != OPEN:
+                    # Its successor, which this node does not know yet, may have the downtimes.
+                    raise NodeUnavailable("another primary has no log in use")
+                known = _bounds(other.downtimes)
+                inherited = [each for each in inherited if known.isdisjoint(each)]
+        return inherited
+
+
+def _bounds(downtimes: Iterable[Period]) -> set[int]:
+    """Return the times that identify ``downtimes``. A copy is rarely cut short at both ends."""
+    return {timestamp for period in downtimes for timestamp in period}

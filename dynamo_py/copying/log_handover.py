@@ -1,0 +1,243 @@
+"""Copies a partition's change log to the node that takes the partition over.
+
+1. `LogHandover.copy` fetches most of the giver's entries while the records are being copied.
+2. `LogHandover.take_over` runs while the giver mirrors its writes to this node. It starts this
+   node's own log, fetches the remaining entries, and only then declares the log complete from the
+   start of the giver's log.
+
+So each change is either among the giver's entries, or is stored here after the own log has started.
+
+This node may already be logging the partition, as a former primary or after an earlier attempt.
+That log may be the only copy of another node's log, so it is extended instead of being replaced.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Protocol
+
+import msgspec
+import trio
+
+from dynamo_py.background.peer_calls import ask, send, wait_reply
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
+from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.change_log.rows import OPEN, Coverage, Entry, Period, as_gaps, overlaps
+from dynamo_py.upkeep.log_trimming import STEP_ROWS, flush
+from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime, LogTime
+
+CLOCKS_S = 1.0
+"""Timeout for the clocks of the other nodes."""
+
+Permit = Callable[[], Awaitable[object]]
+
+
+async def inherit_clock_and_restores(
+    log: ChangeLog, peers: PeerAsking, view: ClusterView, source: bytes
+) -> None:
+    """Advance the log's clock to ``source``'s, and copy that node's restore marks.
+
+    The marks keep cursors expired after ``source`` has left. Raises `DynamoError`.
+    """
+    try:
+        reply = await ask(peers, view, source, GetLogTime(with_restores=True))
+    except ProtocolError:
+        return  # The source runs a release without a log.
+    log.clock.observe(reply.now)
+    if source in view.local_nodes:  # Each region has its own cursors.
+        log.add_restores(reply.restores)
+
+
+class OlderLogs(Protocol):
+    """Extends a running log backwards, as `DepartingLogs` does."""
+
+    async def inherit(self, partition: int, source: bytes) -> Coverage:
+        """Add the older entries of ``source``, and return the resulting coverage."""
+        ...
+
+    def note_takeover(self, partition: int, giver: bytes) -> None:
+        """Record that the partition's log has just received the downtimes of ``giver``."""
+        ...
+
+    async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
+        """Prepare to displace a primary other than ``giver``, with its entries if ``may_copy``."""
+        ...
+
+
+class _Copied(msgspec.Struct):
+    """The period of a giver's log that is stored on this node."""
+
+    giver: bytes
+    start: int = 0
+    until: int = 0
+    downtimes: tuple[Period, ...] = ()
+    gaps: tuple[Period, ...] = ()
+
+
+class LogHandover:
+    """Receives the change logs of the partitions that are transferred to this node."""
+
+    def __init__(
+        self,
+        log: ChangeLog,
+        peers: PeerAsking,
+        view: Callable[[], ClusterView],
+        permit: Permit,
+        older: OlderLogs,
+    ) -> None:
+        self._older = older
+        self._log = log
+        self._peers = peers
+        self._view = view
+        self._permit = permit
+        self._copied: dict[int, _Copied] = {}
+        self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+        """One lock per partition, because two givers can transfer the same partition."""
+
+    async def follow_clock(self, source: bytes) -> None:
+        """Advance the log's clock to a source's clock, and copy the source's restore marks.
+
+        A new log then starts after all cursors that the source has issued, so it never claims to
+        cover one of them.
+        """
+        await inherit_clock_and_restores(self._log, self._peers, self._view(), source)
+
+    async def follow_all_clocks(self) -> None:
+        """Advance the log's clock to the clocks of all nodes in this region that answer.
+
+        Any of them can have set the time of a cursor, and a lost replica may have no intact source.
+        """
+        view = self._view()
+        others = sorted(set(view.local_up) - {view.me})
+        replies = [send(self._peers, view, node, GetLogTime(), wait_s=CLOCKS_S) for node in others]
+        for reply in replies:
+            with suppress(DynamoError):
+                self._log.clock.observe((await wait_reply(reply, LogTime)).now)
+
+    async def copy(self, partition: int, giver: bytes) -> None:
+        """Fetch the entries that ``giver`` has so far. Raises `DynamoError`."""
+        async with self._locks[partition]:
+            if partition in self._log.coverage:
+                with suppress(ProtocolError):  # The giver runs a release without a log.
+                    await self._older.inherit(partition, giver)
+            elif copied := await self._resume(partition, giver, self._permit):
+                self._copied[partition] = copied
+
+    async def take_over(self, partition: int, giver: bytes, *, replaces_giver: bool) -> None:
+        """Continue the giver's log on this node. Raises `DynamoError`."""
+        async with self._locks[partition]:
+            if self._is_primary(partition):
+                return
+            is_running = partition in self._log.coverage
+            if is_running:
+                with suppress(ProtocolError):
+                    await self._continue_own(partition, giver)
+            elif copied := await self._resume(partition, giver, trio.lowlevel.checkpoint):
+                await self._continue_copy(partition, copied)
+            may_copy = is_running or not replaces_giver  # Another giver's transfer may win.
+            await self._older.extend_in_transfer(partition, giver, may_copy=may_copy)
+
+    def end(self, partition: int) -> None:
+        """Drop the state of a transfer that has finished or was abandoned.
+
+        The log keeps running, because the transfer may have finished without this node's knowledge.
+        """
+        self._copied.pop(partition, None)
+
+    async def _continue_copy(self, partition: int, copied: _Copied) -> None:
+        self._log.start_early(partition)
+        own = self._log.coverage[partition]
+        latest_start = await self._fetch(partition, copied, trio.lowlevel.checkpoint)
+        start = min(copied.start, own.start)
+        gaps = as_gaps((*copied.gaps, *own.gaps), start)
+        coverage = Coverage(start, own.start, copied.downtimes, gaps)
+        await self._replace(partition, copied.giver, own, coverage)
+        if latest_start < start:  # The giver has extended its log since the copy began.
+            await self._older.inherit(partition, copied.giver)
+
+    async def _continue_own(self, partition: int, giver: bytes) -> None:
+        own = await self._older.inherit(partition, giver)
+        # No reader has advanced this node's clock for the partition since then, so the own entries
+        # for the giver's later changes may be behind a cursor.
+        copied = _Copied(giver, until=max(own.start, own.taken_over))
+        await self._fetch(partition, copied, trio.lowlevel.checkpoint)
+        downtimes = (*overlaps(own.downtimes, [(0, copied.start)]), *copied.downtimes)
+        theirs = [(0, copied.start), *copied.gaps, (copied.until, OPEN)]
+        replaced = overlaps(own.downtimes, copied.gaps)
+        gaps = as_gaps((*overlaps(own.gaps, theirs), *replaced), own.start)
+        now = self._log.clock.now()
+        await self._replace(partition, giver, own, Coverage(own.start, now, downtimes, gaps))
+
+    async def _replace(
+        self, partition: int, giver: bytes, own: Coverage, coverage: Coverage
+    ) -> None:
+        if self._log.coverage.get(partition) is not own:
+            raise NodeUnavailable("the change log has been restarted meanwhile")
+        self._log.cover(partition, coverage)
+        self._older.note_takeover(partition, giver)
+        await flush(self._log)
+
+    def _is_primary(self, partition: int) -> bool:
+        view = self._view()
+        return view.is_primary(partition, view.me)
+
+    async def _resume(self, partition: int, giver: bytes, permit: Permit) -> _Copied | None:
+        """Bring the copy of the giver's log up to date. Return None if there is none to use."""
+        copied = self._copied.pop(partition, None)  # After a failure, the copy starts again.
+        if copied is None or copied.giver != giver:
+            copied = _Copied(giver)
+            if not await self._clear(partition, permit):
+                return None
+        try:
+            await self._fetch(partition, copied, permit)
+        except ProtocolError:
+            return None  # The giver runs a release without a log.
+        return copied
+
+    async def _clear(self, partition: int, permit: Permit) -> bool:
+        """Delete the partition's old entries. Return False if its log has started meanwhile."""
+        entries, after, deleted = self._log.entries, b"", 0
+        while partition not in self._log.coverage:
+            entries.drop_unpacked(partition)
+            row = entries.first_row(partition, after)
+            if row is None:
+                return True
+            entries.delete(row)
+            after, deleted = row.key, deleted + 1
+            if deleted % STEP_ROWS == 0:
+                await flush(self._log)
+                await permit()
+        return False
+
+    async def _fetch(self, partition: int, copied: _Copied, permit: Permit) -> int:
+        """Store the giver's further entries, and return the current start of its log."""
+        while True:
+            asked = GetLogEntries(partition, copied.until)
+            page = await ask(self._peers, self._view(), copied.giver, asked)
+            self._log.clock.observe(page.until)
+            self._log.add_restores(page.restores)
+            if page.entries:
+                self._store(partition, page.entries)
+                await flush(self._log)
+            copied.start, copied.until = max(copied.start, page.start), page.until
+            copied.downtimes, copied.gaps = page.downtimes, page.gaps
+            if not page.has_more:
+                return page.start
+            await permit()
+
+    def _store(self, partition: int, entries: list[Entry]) -> None:
+        """Store the giver's entries. Those that overlap the own log get the current time."""
+        own = self._log.coverage.get(partition)
+        earlier = [entry for entry in entries if own is None or entry[0] <= own.start]
+        self._log.entries.pack(partition, earlier)
+        if later := [(partition, key) for _, key in entries[len(earlier) :]]:
+            self._log.entries.add(later)
+
+    def _check(self) -> None:
+        # The own log must start after all copied entries, because packed rows must not overlap.
+        assert all(0 < each.until <= self._log.clock.floor for each in self._copied.values())
+        assert all(each.giver != self._view().me for each in self._copied.values())

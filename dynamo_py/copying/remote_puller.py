@@ -1,0 +1,44 @@
+"""Copies the records of a partition from another region, without sending any back."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dynamo_py.background.peer_calls import ask, while_up
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.repair.anti_entropy.exchange import PAGE_ROWS, AntiEntropy
+from dynamo_py.replica.store import OnCommit
+from dynamo_py.wire.peer.regions import GetDelivered
+from dynamo_py.wire.peer.replicas import ReplicaPut
+
+
+def is_remote(view: ClusterView, node: bytes) -> bool:
+    """Return whether ``node`` is or was a member of another region."""
+    entry = view.members.get(node)
+    return entry is not None and entry.region != view.region
+
+
+class RemotePuller:
+    """Fetches records from another region into this node's replica alone."""
+
+    rows_max = PAGE_ROWS
+    """See `Puller.rows_max`."""
+
+    def __init__(self, anti_entropy: AntiEntropy) -> None:
+        self._anti_entropy = anti_entropy
+        self._view = anti_entropy.view
+
+    async def pull(self, partition: int, source: bytes) -> None:
+        """Fetch the records that this replica lacks from ``source``. Raises `DynamoError`."""
+        async with while_up(self._view, source):
+            view = self._view()
+            if seen := view.nodes.get(source):  # It rejects this request while it `may_be_old`.
+                await ask(self._anti_entropy.peers, view, source, GetDelivered(seen.region, 0))
+            await self._anti_entropy.pull(partition, source, self)
+
+    def on_fetched(self, took_s: float) -> None:
+        """Keep the same pace. See `Puller.on_fetched`."""
+
+    def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
+        """See `Puller.store`."""
+        self._anti_entropy.replica.merge_many(puts, on_commit)

@@ -1,1 +1,0 @@
-"""A node's background work. Each loop is supervised, and all loops share one throttle."""

@@ -1,1 +1,0 @@
-"""Background work on the change log: trimming it, and moving it with its partition."""

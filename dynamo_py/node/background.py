@@ -1,0 +1,411 @@
+"""Builds the parts of a node's background work, runs their loops, and forwards events to them.
+
+All loops share one throttle. Work that moves records between nodes is registered in
+`Peers.in_flight`, so that tombstone collection can wait for it to finish.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import trio
+
+from dynamo_py.background.long_jobs import LongJobs
+from dynamo_py.background.roll_call import DamageTimes
+from dynamo_py.background.supervise import Supervisor
+from dynamo_py.background.throttle import Throttle
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.config import NodeConfig
+from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.copying.copier import PartitionCopier
+from dynamo_py.copying.departing_logs import DepartingLogs
+from dynamo_py.copying.log_handover import LogHandover
+from dynamo_py.copying.proposal_handover import ProposalHandover
+from dynamo_py.net.links.links import Links
+from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.ownership_transfer.cleanup import Cleanup
+from dynamo_py.ownership_transfer.former_logs import FormerLogs
+from dynamo_py.ownership_transfer.leave import Departure
+from dynamo_py.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.ownership_transfer.regrouping import Regrouping
+from dynamo_py.ownership_transfer.replica_steps import StepPreparation, step_when_ready
+from dynamo_py.ownership_transfer.sender import TransferSender
+from dynamo_py.ownership_transfer.takeover import Takeover
+from dynamo_py.ownership_transfer.target_ring import TargetRing
+from dynamo_py.ownership_transfer.turns import TurnArbiter
+from dynamo_py.ownership_transfer.zone_switch import switch_when_due
+from dynamo_py.purging.neighbourhoods.local_data import LocalData
+from dynamo_py.purging.neighbourhoods.service import NeighbourhoodService
+from dynamo_py.purging.tombstones.collector import TombstoneCollector
+from dynamo_py.purging.tombstones.due_builder import DueIndexBuilder
+from dynamo_py.recovery.bootstrap import Bootstrap
+from dynamo_py.recovery.discard import discard_all
+from dynamo_py.recovery.progress import OwnProgress
+from dynamo_py.recovery.rollback_detection import RollbackDetection
+from dynamo_py.recovery.stored_reports import StoredReports
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
+from dynamo_py.repair.anti_entropy.scheduler import ExchangeScheduler
+from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder, save_trees
+from dynamo_py.repair.hinted_handoff.delivery import HintDelivery
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.environment import Clock, Environment
+from dynamo_py.scrub.damage import KnownDamage
+from dynamo_py.scrub.scrubber import Scrubber
+from dynamo_py.storage.engine import Space
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.upkeep.index_builder import IndexBuilder
+from dynamo_py.upkeep.log_trimming import LogTrimmer
+from dynamo_py.wire.client.cluster import Transfers
+
+
+class Background:
+    """The background work of one node."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        copies: StoredCopies,
+        proposals: Proposals,
+        in_sync_replicas: InSyncReplicas,
+        peers: Peers,
+        membership: Membership,
+        links: Links,
+        *,
+        progress: OwnProgress,
+        clock: Clock,
+        environment: Environment,
+        answering_at: Callable[[str], bytes | None],
+        on_left: Callable[[], None],
+        on_unexpected: OnUnexpected,
+    ) -> None:
+        """Build the parts. No replica counts as in sync until rollback detection has finished.
+
+        ``answering_at`` returns the id of the node that is connected at a given address.
+        ``on_left`` is called when this node has left the cluster and another member knows it.
+        """
+        self._copies, self._membership, self._up = copies, membership, frozenset[bytes]()
+        replica = copies.replica
+        self.throttle = throttle = Throttle(config.background_budget_ms)
+        self.tree_builder = TreeBuilder(copies.trees, throttle)
+        self.leaf_reader = LeafReader(replica, throttle, on_unexpected)
+        self.anti_entropy = AntiEntropy(
+            replica, self.tree_builder, peers, self._view, throttle, clock=clock
+        )
+        self.index_builder = IndexBuilder(copies, throttle.deferrable_permit, self._view)
+        self.due_builder = DueIndexBuilder(
+            copies.due, copies.store, throttle.permit, self._view, clock.wall_ms
+        )
+        self.hint_delivery = HintDelivery(
+            replica, peers, throttle, self._view, publish_targets=membership.publish_hint_targets
+        )
+        self._construct_handovers(proposals, in_sync_replicas, peers)
+        self._construct_upkeep(config, in_sync_replicas, environment, clock)
+        self.exchange_scheduler = ExchangeScheduler(
+            self.anti_entropy,
+            is_bootstrapping=self.bootstrap.is_bootstrapping,
+            interval_s=config.exchange_interval_s,
+        )
+        self.tombstone_collector = TombstoneCollector(
+            *(replica, copies.due, proposals.floor, peers, self._view, throttle),
+            clock=clock,
+            random_=random.Random(environment.random.getrandbits(64)),
+        )
+        self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
+        self._construct_ring_changes(in_sync_replicas)
+        self._takeover = Takeover(membership, self.target_ring, answering_at)
+        self._departure = Departure(membership, links, is_empty=self._may_leave, on_left=on_left)
+        self._construct_checks(proposals, in_sync_replicas, peers, progress)
+
+    def _construct_checks(
+        self,
+        proposals: Proposals,
+        in_sync_replicas: InSyncReplicas,
+        peers: Peers,
+        progress: OwnProgress,
+    ) -> None:
+        """Construct the parts that keep this node from bringing purged values back."""
+        copies, membership = self._copies, self._membership
+
+        def is_trusted() -> bool:
+            is_checked = self.rollback_detection.remote_check.passed.is_set()
+            return is_checked and not self.scrubber.damage.exists
+
+        def raise_own_watermark() -> None:
+            # The write that is being trimmed may itself replace the value that a snapshot has.
+            copies.watermarks.raise_own(self._view().me, progress.now + 1)
+
+        copies.replica.records.before_forgetting.subscribe(raise_own_watermark)
+        self.neighbourhoods = NeighbourhoodService(
+            copies,
+            membership,
+            peers,
+            LocalData(copies, proposals, progress, self.receiver.partitions, is_trusted),
+            target_owners=self.target_ring.latest,
+            is_starting=lambda: in_sync_replicas.is_suspended,
+            is_cleared=lambda: self.rollback_detection.remote_check.passed.granted.is_set(),
+            wall_ms=self.anti_entropy.clock.wall_ms,
+        )
+        self.rollback_detection: RollbackDetection = RollbackDetection(
+            progress,
+            in_sync_replicas,
+            membership,
+            peers,
+            watermarks=copies.watermarks,
+            sponsors=self.neighbourhoods.sponsors,
+            save_reports=StoredReports(copies.store, membership).save,
+            restart_bootstrap=self._on_rollback,
+            follow_clocks=self._logs.follow_all_clocks,
+            discard=partial(discard_all, copies, proposals, membership.state.partitions),
+        )
+
+    def _construct_handovers(
+        self, proposals: Proposals, in_sync_replicas: InSyncReplicas, peers: Peers
+    ) -> None:
+        """Construct the parts that fill new replicas and delete old ones."""
+        copies, exchanges = self._copies, self.anti_entropy
+        self._handover = handover = ProposalHandover(proposals, peers, self._view)
+        log = copies.change_log
+        self._departing_logs = departing = DepartingLogs(log, exchanges)
+        self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
+        self._copier = PartitionCopier(exchanges, copies.store, handover, logs)
+        self.receiver = TransferReceiver(self._copier)
+        self.cleanup = Cleanup(
+            exchanges, self.receiver, handover, copies.eraser(), logged=log.coverage
+        )
+        self.former_logs = FormerLogs(
+            log, exchanges, departing, is_receiving=self.receiver.is_receiving
+        )
+        self.receiver.on_abandoned.subscribe(self.former_logs.notify)
+        self.former_logs.on_stopped.subscribe(self.cleanup.notify)
+        self.damage_times = DamageTimes()
+        self.bootstrap = Bootstrap(in_sync_replicas, self._copier, self.receiver)
+
+    def _construct_upkeep(
+        self, config: NodeConfig, replicas: InSyncReplicas, environment: Environment, clock: Clock
+    ) -> None:
+        """Construct the parts that trim and verify the local store."""
+        self.log_trimmer = LogTrimmer(
+            self._copies.change_log,
+            config,
+            self._membership.state.partitions,
+            permit=self.throttle.permit,
+            wall_ms=clock.wall_ms,
+            is_disk_full=lambda: self._copies.store.disk.is_full,
+        )
+        self.scrubber = Scrubber(
+            self._copies.store,
+            KnownDamage(self._copies, replicas, self.index_builder, self._view),
+            offload=environment.offload,
+            permit=self.throttle.permit,
+            wall_ms=clock.wall_ms,
+        )
+        replicas.on_in_sync.subscribe(self.scrubber.on_in_sync)
+        self._watch_jobs(replicas, clock)
+
+    def _watch_jobs(self, replicas: InSyncReplicas, clock: Clock) -> None:
+        def down_among(nodes: Iterable[bytes]) -> list[str]:
+            view = self._view()
+            down = view.nodes.keys() - view.up
+            return list(map(view.name_of, down.intersection(nodes))) if down else []
+
+        def down_for_transfers() -> list[str]:
+            names = {why.partition(" is down")[0] for why in self.sender.blocked().values()}
+            return [name for name in down_among(self._view().nodes) if name in names]
+
+        def down_for_cleanup() -> list[str]:
+            return down_among(self.cleanup.awaited())
+
+        def down_for_refills() -> list[str]:
+            return down_among(n for each in replicas.incomplete() for n in replicas.sources(each))
+
+        self.jobs = jobs = LongJobs(clock.monotonic)
+        jobs.watch("transfer", "token", lambda: self.sender.tokens_left, down_for_transfers)
+        jobs.watch("cleanup", "partition", lambda: self.cleanup.partitions_left, down_for_cleanup)
+        jobs.watch("refill", "partition", lambda: len(replicas.incomplete()), down_for_refills)
+        jobs.watch("index build", "partition", self.index_builder.partitions_left)
+        jobs.watch("tree build", "partition", lambda: len(self._copies.trees.unbuilt()))
+        jobs.watch("scrub", "row", lambda: self.scrubber.rows_left)
+
+    def _on_rollback(self) -> None:
+        self._copies.change_log.stop_all()
+        # After a restart, cursors are ahead of the wall clock. No new log may claim to cover them.
+        has_source = len(self._view().route(0).primaries) > 1
+        self._copies.change_log.clock.skip_lost_promises(has_source=has_source)
+        self.bootstrap.restart_all()
+
+    def _is_empty(self) -> bool:
+        return self._copies.is_empty() and self._handover.is_empty()
+
+    def _may_skip_transfers(self) -> bool:
+        # Without a transfer, a log and its readers wait until all of its primaries are up.
+        view, log = self._view(), self._copies.change_log
+        could_wait = log.may_have_readers and len(view.local_up) < len(view.local_nodes)
+        return self._is_empty() and not could_wait
+
+    def _may_leave(self) -> bool:
+        if not self.neighbourhoods.may_leave():
+            return False
+        return self._is_empty() and not self._copies.change_log.coverage
+
+    def _on_replaced(self, partition: int) -> None:
+        self.former_logs.on_replaced(partition)
+        self.cleanup.on_replaced(partition)
+
+    def _construct_ring_changes(self, in_sync_replicas: InSyncReplicas) -> None:
+        """Construct the parts that give tokens away and change the number of replicas."""
+        self.turn_arbiter = TurnArbiter(self._membership, self.anti_entropy.clock.monotonic)
+        self.regrouping = Regrouping(self._copies, self.throttle, self._view)
+        self.sender = TransferSender(
+            self._membership,
+            self.target_ring,
+            self.anti_entropy,
+            in_sync_replicas,
+            is_empty=self._may_skip_transfers,
+            check_may_move=self.scrubber.damage.check_may_move,
+            on_replaced=self._on_replaced,
+        )
+        logs = self._departing_logs
+        self.step_preparation = StepPreparation(
+            self._membership, self.sender, self.receiver, self._copier, self.cleanup, logs
+        )
+
+    def _view(self) -> ClusterView:
+        return self._membership.view
+
+    async def run(self, supervisor: Supervisor) -> None:
+        """Run all background loops until cancelled.
+
+        Rollback detection starts first. The other loops start when it has finished checking the
+        data directory.
+        """
+        loops = (
+            ("transfer sender", self.sender.run),
+            ("takeover", self._takeover.run),
+            ("zone switch", partial(switch_when_due, self._membership, self.anti_entropy.peers)),
+            ("replica step preparation", self.step_preparation.run),
+            ("replica steps", partial(step_when_ready, self._membership, self.anti_entropy.peers)),
+            ("leave", self._departure.run),
+            ("bootstrap", self.bootstrap.run),
+            ("hash trees", self.tree_builder.run),
+            ("renewal of hash trees", self.tree_builder.renew),
+            ("saving of hash trees", partial(save_trees, self._copies.saved_trees)),
+            ("digests of ranges", self.tree_builder.read_ranges),
+            ("leaf reader", self.leaf_reader.run),
+            ("anti-entropy", self.exchange_scheduler.run),
+            ("hinted handoff", self.hint_delivery.run),
+            ("tombstone collection", self.tombstone_collector.run),
+            ("due index builder", self.due_builder.run),
+            ("transfer receiver", self.receiver.run),
+            ("cleanup", self.cleanup.run),
+            ("offering of change logs", self.former_logs.offer),
+            ("taking of change logs", self.former_logs.take),
+            ("regrouping", self.regrouping.run),
+            ("index builder", self.index_builder.run),
+            ("change log trimming", self.log_trimmer.run),
+        )
+        async with trio.open_nursery() as nursery:
+            run = supervisor.supervise
+            nursery.start_soon(run, "rollback detection", self.rollback_detection.run)
+            nursery.start_soon(
+                self.neighbourhoods.run, supervisor, self.rollback_detection.confirmed
+            )
+            await self.rollback_detection.confirmed.wait()
+            for name, loop in loops:
+                nursery.start_soon(run, name, loop)
+            if self.scrubber.has_files:
+                nursery.start_soon(run, "scrub", self.scrubber.run)
+
+    def configure(self, config: NodeConfig) -> None:
+        """Apply new settings to the throttle and the background loops."""
+        self.throttle.set_budget(config.background_budget_ms)
+        self.log_trimmer.config = config
+        self.exchange_scheduler.set_interval(config.exchange_interval_s)
+        self._copies.due.set_age(config.forget_after_s)
+
+    def transfers(self) -> Transfers:
+        """Report the partitions being received, and the tokens and replicas still to give up."""
+        name = self._view().name_of(self._view().me)
+        to_give = self.sender.tokens_left
+        return Transfers(
+            self.receiver.transfers(),
+            [(name, to_give)] if to_give else [],
+            [(name, self.cleanup.partitions_left)] if self.cleanup.partitions_left else [],
+            [],
+        )
+
+    def blocked_transfers(self) -> list[tuple[int, str]]:
+        """Return (number of tokens, reason) for each reason that is blocking transfers."""
+        waits = Counter(self.sender.blocked().values())
+        return sorted((count, why) for why, count in waits.items())
+
+    def commit_failed(self) -> None:
+        """Handle a failed commit, which may have lost records of replicas already confirmed."""
+        self.receiver.discard_confirmations()
+        self.former_logs.notify()
+        self.cleanup.recheck_all()
+        self.scrubber.on_commit_failure()
+        self.index_builder.on_commit_failure()
+
+    def on_damage(self, partition: int) -> None:
+        """Handle the discovery of a damaged record in ``partition``."""
+        self.damage_times.add(partition)
+        self.receiver.discard_confirmation(partition)
+        self.bootstrap.on_damage(partition)
+        self.scrubber.on_damage(Space.RECORDS, partition)
+
+    def on_view(self, view: ClusterView) -> None:
+        """Tell the background loops that this node's view of the cluster has changed."""
+        self.neighbourhoods.on_view(view)
+        self.turn_arbiter.on_view(view)
+        self.bootstrap.notify()
+        self.regrouping.notify()
+        if view.up != self._up:
+            self._up = view.up
+            self.cleanup.notify()
+        self.exchange_scheduler.on_view(view)
+        self.index_builder.on_view(view)
+        self.scrubber.on_view(view)
+        self.hint_delivery.notify()
+
+    def on_placement(self, before: Placement) -> None:
+        """Handle a change of the ownership table. ``before`` is the previous placement."""
+        view = self._view()
+        gained = view.placement.partitions_of(view.me) - before.partitions_of(view.me)
+        former = (before.preference_list(partition).primaries for partition in gained)
+        if any(nodes and view.nodes.keys().isdisjoint(nodes) for nodes in former):
+            self._copies.change_log.clock.skip_lost_promises(has_source=False)
+        self.bootstrap.on_placement(before)
+        # This must come after `bootstrap`, which asks the receiver for its confirmed replicas.
+        self.receiver.on_placement()
+        self._departing_logs.on_placement(before)
+        self.former_logs.on_placement(before)
+        self.cleanup.on_placement()
+        self.hint_delivery.on_placement()
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics by name."""
+        return {
+            **self.throttle.metrics(),
+            **self.anti_entropy.metrics(),
+            **self.exchange_scheduler.metrics(),
+            **self.hint_delivery.metrics(),
+            **self.tombstone_collector.metrics(),
+            **self.scrubber.metrics(),
+            **self.neighbourhoods.metrics(),
+            "change_log_bytes": self._copies.change_log.entries.size_bytes,
+        }
+
+    def _check(self) -> None:
+        for each in (self._logs, self.former_logs, self.bootstrap, self.rollback_detection):
+            each._check()
+        self.exchange_scheduler._check()
+        self.hint_delivery._check()
+        self.throttle._check()
+        self.neighbourhoods._check()
+        self.anti_entropy.peers.in_flight._check()

@@ -1,0 +1,23 @@
+"""Ownership transfer: moves a token to a new owner, together with its partition's data.
+
+The ownership table (`dynamo_py.cluster.maps.ownership`) records the owner of each token. When
+members join or leave, a token's current owner gives it away in six steps:
+
+    1. target     every node computes which node should own each token    target_ring.py
+    2. copy       the future primaries copy the partitions                sender.py, receiver.py
+    3. mirror     the owner starts forwarding every write to them         replica/write_mirror.py
+    4. confirm    they compare with the owner once more, then fsync       receiver.py
+    5. transfer   the owner stores the new table entry and announces it   sender.py
+    6. clean up   former primaries delete their replicas                  cleanup.py
+
+docs/design/ownership-transfer.md explains why no acknowledged write is lost in the process. The
+remaining modules handle special cases:
+
+- takeover.py takes over the tokens of a removed member, which is dead and cannot give them away.
+- turns.py lets one owner at a time transfer tokens while a member is down.
+- leave.py ends the membership of a leaving node when it no longer holds any data.
+- regrouping.py moves keys that an earlier release placed in a different partition.
+- replica_steps.py changes the number of replicas.
+- former_logs.py hands over the change logs that no transfer has moved.
+- zone_switch.py starts spreading replicas over zones in a cluster with fewer zones than replicas.
+"""

@@ -1,0 +1,301 @@
+"""Deletes this node's replicas of partitions for which it is no longer a primary.
+
+A replica is deleted immediately if the node that replaced this node has confirmed that it has all
+the data, and no hints are waiting for any of the primaries.
+
+Otherwise, this node first sends each current primary the records that the primary is missing. The
+ring may have changed without a transfer, through a merge of two rings, and then this replica may
+hold records that exist nowhere else.
+
+A replica also stays until the primaries have taken over its change log (former_logs.py).
+
+Records are deleted only as long as the replica still has exactly the contents that were confirmed
+or sent. (docs/design/ownership-transfer.md)
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from functools import partial
+
+import trio
+
+from dynamo_py.cluster.changes.replica_count import is_handing_over
+from dynamo_py.copying.proposal_handover import ProposalHandover
+from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.observability.log import get_logger
+from dynamo_py.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.eraser import Eraser
+from dynamo_py.replica.runs import rows_per_page
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.storage.engine import RowPage, Space
+from dynamo_py.storage.overlay import has_rows
+from dynamo_py.wire.keys import SEPARATOR
+
+REMOVED_ROWS = 200
+"""Number of records outside of runs that are deleted per throttle permit."""
+CHECKED_PARTITIONS = 32
+"""Number of partitions checked for leftover records per throttle permit."""
+RETRY_S = 1.0
+"""Pause before retrying the replicas that could not be deleted."""
+CHECK_S = 10.0
+"""Interval at which all partitions are checked again, to find records that arrived late."""
+
+log = get_logger(__name__)
+
+
+class Cleanup:
+    """The background loop that deletes the replicas that this node no longer needs."""
+
+    def __init__(
+        self,
+        anti_entropy: AntiEntropy,
+        receiver: TransferReceiver,
+        proposals: ProposalHandover,
+        eraser: Eraser,
+        *,
+        logged: Collection[int],
+    ) -> None:
+        """``logged`` always has the partitions whose change log on this node is running."""
+        self._logged = logged
+        self._anti_entropy = anti_entropy
+        self._trees = anti_entropy.tree_builder.trees
+        self._replica = anti_entropy.replica
+        self._throttle = anti_entropy.throttle
+        self._view = anti_entropy.view
+        self._receiver = receiver
+        self._proposals = proposals
+        self._eraser = eraser
+        receiver.on_abandoned.subscribe(self.recheck_all)
+        self._work = Signal()
+        self._replaced: dict[int, int] = {}
+        """Each partition's root hash at the time another node replaced this node."""
+        self._empty: set[int] = set()
+        """Partitions that this node does not need, and that were empty at their last check."""
+        self._occupied: set[int] | None = None
+        """The partitions that had rows at the last check of all, or that this node held since."""
+        self._check_all_s = -math.inf
+        """The time at which all partitions are next checked."""
+        self.partitions_left = 0
+        """Number of partitions that this node still stores although it is not their primary."""
+        self._kept: set[int] = set()
+        """The partitions whose last attempt at deletion has failed."""
+
+    def awaited(self) -> set[bytes]:
+        """Return the primaries that are down, and thus keep this node from deleting replicas."""
+        view = self._view()
+        return {node for each in self._kept for node in view.route(each).primaries} - view.up
+
+    def notify(self) -> None:
+        """Retry the cleanup now, because a node may be up again or a change log has stopped."""
+        self._work.set()
+
+    def on_placement(self) -> None:
+        """After a ring change, discard the confirmations of partitions this node regained."""
+        view = self._view()
+        for partition in [p for p in self._replaced if view.is_primary(p, view.me)]:
+            del self._replaced[partition]
+        self._empty -= (own := view.placement.partitions_of(view.me))
+        if self._occupied is not None:
+            self._occupied |= own
+        self._work.set()
+
+    def on_replaced(self, partition: int) -> None:
+        """Record that another node has replaced this node as a primary, and has all its data."""
+        root = self._root(partition)
+        if root is not None and self._is_unneeded(partition):
+            self._replaced[partition] = root
+
+    def recheck_all(self) -> None:
+        """Recheck all partitions, and compare each with its primaries before deleting it."""
+        self._replaced.clear()
+        self._check_all_s = -math.inf
+        self._work.set()
+
+    async def run(self) -> None:
+        """Delete unneeded replicas until cancelled."""
+        while True:
+            unneeded = await self._unneeded_partitions()
+            self.partitions_left = len(unneeded)
+            self._kept.intersection_update(unneeded)
+            for partition in unneeded:
+                try:
+                    await self._remove(partition)
+                    self.partitions_left -= 1
+                    self._kept.discard(partition)
+                except DynamoError as error:
+                    self._kept.add(partition)
+                    log.debug("copy not removed", partition=partition, reason=error.message)
+            with trio.move_on_after(RETRY_S if self.partitions_left else CHECK_S):
+                await self._work.wait()
+
+    async def has_surplus(self) -> bool:
+        """Return whether this node still stores a replica that it no longer needs."""
+        return bool(await self._unneeded_partitions())
+
+    async def _unneeded_partitions(self) -> list[int]:
+        """Return the partitions for which this node stores records that it no longer needs."""
+        if trio.current_time() >= self._check_all_s:
+            self._check_all_s = trio.current_time() + CHECK_S
+            self._empty, self._occupied = set(), None
+        found = []
+        checked = 0
+        for partition in self._candidates():
+            if not self._is_unneeded(partition):
+                self._empty.discard(partition)
+            elif partition in self._logged:
+                self._empty.discard(partition)
+                found.append(partition)
+            elif partition not in self._empty:
+                if checked % CHECKED_PARTITIONS == 0:
+                    await self._throttle.permit()
+                checked += 1
+                if self._holds_any(partition):
+                    found.append(partition)
+                elif self._is_unneeded(partition):
+                    self._trees.drop(partition)
+                    self._empty.add(partition)
+        return found
+
+    def _candidates(self) -> list[int]:
+        """Return the other nodes' partitions of which this node may have any state."""
+        view = self._view()
+        own, count = view.placement.partitions_of(view.me), view.ring.partitions
+        if len(own) == count:
+            return []
+        if self._occupied is None:
+            self._occupied = self._eraser.occupied(count) | own
+        in_memory = self._logged, self._proposals.held(), self._trees.by_partition
+        candidates = self._occupied.union(*in_memory) - own
+        self._empty &= candidates
+        return sorted(candidates)
+
+    def _is_unneeded(self, partition: int) -> bool:
+        view = self._view()
+        is_needed = view.is_primary(partition, view.me) or self._receiver.is_receiving(partition)
+        return not is_needed
+
+    def _holds_any(self, partition: int) -> bool:
+        return (
+            has_rows(partial(self._replica.scan, partition))
+            or self._proposals.holds_any(partition)
+            or self._eraser.has_due_entries(partition)
+        )
+
+    async def _remove(self, partition: int) -> None:
+        """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
+        self._check_placed(partition, None)  # It may have returned since the list was made.
+        if self._receiver.is_recently_started():
+            raise NodeUnavailable("this node has just started: the copy may be needed")
+        view = self._view()
+        if is_handing_over(view.regions[view.region].current):
+            raise NodeUnavailable("the remaining primaries may still need the copy")
+        if self._proposals.holds_any(partition):
+            await self._proposals.drop(
+                partition, is_needed=lambda: not self._is_unneeded(partition)
+            )
+        compared_placement = None
+        root = self._root(partition)
+        # The successor may be the node that holds a hint, and that hint may have counted towards
+        # the write's quorum. The successor's replica is on the same disk as the hint, so this
+        # replica may be the only one on another disk.
+        is_hinted = not self._view().hinted.isdisjoint(self._view().route(partition).primaries)
+        if root is None or self._replaced.pop(partition, None) != root or is_hinted:
+            compared_placement = self._view().placement.digest(partition)
+            root = await self._send_to_primaries(partition)
+        if partition in self._logged:
+            raise NodeUnavailable("the primaries have not taken over the change log yet")
+        removed = self._trees.size(partition)[0]
+        skipped = await self._delete(partition, root, compared_placement)
+        if skipped or self._eraser.has_due_entries(partition):
+            await self._erase(partition, skipped, compared_placement)
+        if self._is_unneeded(partition):
+            self._trees.drop(partition)
+        log.info("copy removed", partition=partition, records=removed)
+
+    async def _delete(self, partition: int, root: int | None, placement: int | None) -> list[bytes]:
+        """Delete the records of a replica that has this root, except for large, erasable buckets.
+
+        Return a key of each such bucket.
+        """
+        replica, skipped, limit = self._replica, [], REMOVED_ROWS
+        start: bytes | None = b""
+        while start is not None:
+            await self._throttle.permit()
+            await replica.prefetch.page(Space.RECORDS, partition, start, limit)
+            page = replica.scan(partition, start, limit)
+            self._check_unchanged(partition, root, placement)
+            if self._starts_erasable_bucket(partition, page):
+                skipped.append(key := page.rows[0][0])
+                start, limit = _bucket_of(key) + b"\1", REMOVED_ROWS
+                continue
+            start, limit, commits = page.next_start, rows_per_page(page.rows), Commits()
+            await trio.lowlevel.checkpoint()  # Reading and deleting each take a few milliseconds.
+            self._check_unchanged(partition, root, placement)
+            run, rest = replica.split_run(partition, page.rows)
+            if run is not None:
+                replica.drop_run(run, commits.add())
+            replica.drop(partition, RowPage(tuple(rest[:REMOVED_ROWS]), page.damaged_keys))
+            root = self._root(partition)
+            await commits.wait()
+            for first in range(REMOVED_ROWS, len(rest), REMOVED_ROWS):
+                await self._throttle.permit()
+                self._check_unchanged(partition, root, placement)
+                replica.drop(partition, RowPage(tuple(rest[first : first + REMOVED_ROWS])))
+                root = self._root(partition)
+        self._check_unchanged(partition, root, placement)
+        return skipped
+
+    def _starts_erasable_bucket(self, partition: int, page: RowPage) -> bool:
+        """Return whether one bucket fills the page, and its records need not be read."""
+        return (
+            bool(page.rows and page.next_start)
+            and _bucket_of(page.rows[0][0]) == _bucket_of(page.next_start or b"")
+            and self._trees.is_built(partition)  # Otherwise, the root omits a damaged record.
+            and self._eraser.may_erase(partition, page.rows[0][0])
+        )
+
+    async def _erase(self, partition: int, skipped: list[bytes], placement: int | None) -> None:
+        """Erase the buckets that `_delete` has skipped. Do not await in between."""
+
+        def check() -> None:
+            self._check_placed(partition, placement)
+            if not all(self._eraser.may_erase(partition, key) for key in skipped):
+                raise NodeUnavailable("the remaining records have to be read")
+
+        await self._eraser.erase(partition, self._throttle.permit, check)
+
+    def _check_unchanged(self, partition: int, root: int | None, placement: int | None) -> None:
+        """Raise if the deletion must stop. An unchanged root shows that a page is still current."""
+        self._check_placed(partition, placement)
+        if root is None or self._root(partition) != root:
+            raise NodeUnavailable("the copy has changed meanwhile")
+
+    def _check_placed(self, partition: int, placement: int | None) -> None:
+        is_placed = placement in (None, self._view().placement.digest(partition))
+        if not (is_placed and self._is_unneeded(partition)):
+            raise NodeUnavailable("the ring is changing")
+
+    async def _send_to_primaries(self, partition: int) -> int:
+        """Send each primary the records it is missing. Return the root hash from before sending."""
+        view = self._view()
+        root = (await self._anti_entropy.tree_builder.wait_built(partition)).root()
+        for primary in view.preference_list(partition).primaries:
+            if not view.is_up(primary):
+                raise NodeUnavailable(f"{view.name_of(primary)} is down")
+            outcome = await self._anti_entropy.exchange(partition, primary, is_fetching=False)
+            if outcome.failed:
+                raise NodeUnavailable(f"{view.name_of(primary)} has not stored all records")
+        return root
+
+    def _root(self, partition: int) -> int | None:
+        """Return the replica's current root hash, or None if its Merkle tree is not built."""
+        tree = self._trees.tree(partition)
+        return None if tree is None else tree.root()
+
+
+def _bucket_of(key: bytes) -> bytes:
+    return key.partition(SEPARATOR)[0]

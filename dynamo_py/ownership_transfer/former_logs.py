@@ -1,0 +1,185 @@
+"""Hands the change logs of a former primary to the current primaries.
+
+Only a confirmed transfer moves a log together with its partition. A node can also lose a partition
+without one: when concurrent transfers combine, when a moving token displaces a third node, or when
+a node without records gives its tokens away. A receiver can also be left with a log whose giver has
+already stopped its own. Each of these *former logs* takes these steps:
+
+1. It keeps running, and `Cleanup` keeps its replica.
+2. Its node offers it to each primary in turn (`FormerLogs.offer`).
+3. A primary extends its own log backwards, fills its gaps, and inherits the downtimes that no
+   primary has (`FormerLogs.take`).
+4. It stops when all primaries have done so.
+
+Until then, a reader that needs the log waits (`dynamo_py.feed.coordinator`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+
+import trio
+
+from dynamo_py.background.peer_calls import ask
+from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.copying.departing_logs import DepartingLogs
+from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.observability.log import get_logger
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.change_log.rows import OPEN, Coverage, left_at
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.runtime.subscribers import Subscribers
+from dynamo_py.wire.peer.change_log import LogsTaken, OfferLogs
+
+OFFER_S = 0.25
+"""Pause before the logs that a primary has not taken yet are offered again."""
+
+log = get_logger(__name__)
+
+
+class FormerLogs:
+    """Offers this node's former logs to their primaries, and takes the offers of other nodes."""
+
+    def __init__(
+        self,
+        change_log: ChangeLog,
+        anti_entropy: AntiEntropy,
+        departing: DepartingLogs,
+        *,
+        is_receiving: Callable[[int], bool],
+    ) -> None:
+        """``is_receiving`` returns whether a partition is being transferred to this node."""
+        self._log = change_log
+        self._peers, self._view = anti_entropy.peers, anti_entropy.view
+        self._mirror = anti_entropy.replica.mirror
+        self._departing = departing
+        self._is_receiving = is_receiving
+        self._offers: dict[int, tuple[bytes, int]] = {}
+        """The source and the start of the next log to copy, by partition."""
+        self._taken: dict[tuple[int, bytes], tuple[int, Coverage]] = {}
+        """The offered start and the resulting own coverage, by partition and source. A damaged log
+        reaches back less far than its offer says, and must not be copied again and again."""
+        self._may_offer, self._offered = Signal(), Signal()
+        self.on_stopped: Subscribers[[]] = Subscribers()
+        """Notified when former logs have stopped, so that their replicas can be deleted."""
+
+    def notify(self) -> None:
+        """Look for former logs, because a transfer to this node has ended without a result."""
+        self._may_offer.set()
+
+    def on_placement(self, before: Placement) -> None:
+        """Resume the logs of the partitions that this node has gained, and offer the others."""
+        view = self._view()
+        for partition in sorted(
+            view.placement.partitions_of(view.me) - before.partitions_of(view.me)
+        ):
+            self._log.adopt(partition)
+        self._taken.clear()
+        self._may_offer.set()
+
+    def on_replaced(self, partition: int) -> None:
+        """Stop a log that this node's successor has confirmed."""
+        view = self._view()
+        if not view.is_primary(partition, view.me):
+            self._log.stop(partition)
+
+    # --- the former primary -----------------------------------------------------------------------
+
+    async def offer(self) -> None:
+        """Offer the former logs until all primaries have taken them, and wait for more."""
+        while True:
+            view = self._view()
+            former = sorted(self._log.coverage.keys() - view.placement.partitions_of(view.me))
+            if former:
+                await self._offer_to_primaries(view, former)
+            with trio.move_on_after(OFFER_S if former else math.inf):
+                await self._may_offer.wait()
+
+    async def _offer_to_primaries(self, view: ClusterView, former: Sequence[int]) -> None:
+        offered = {partition: self._log.coverage[partition] for partition in former}
+        left = [p for p in former if all(map(view.is_up, view.preference_list(p).primaries))]
+        # A log goes to one primary after another, so that only one of them inherits its downtimes.
+        for rank in range(view.ring.replicas_in_force):
+            by_node: defaultdict[bytes, list[int]] = defaultdict(list)
+            for partition in left:
+                for node in view.preference_list(partition).primaries[rank : rank + 1]:
+                    by_node[node].append(partition)
+            for node, partitions in sorted(by_node.items()):
+                starts = [(each, self._log.start_of(offered[each])) for each in partitions]
+                refused = set(partitions).difference(await self._offer_to(view, node, starts))
+                left = [partition for partition in left if partition not in refused]
+        for partition in left:
+            if (
+                self._view().placement.digest(partition) == view.placement.digest(partition)
+                and self._log.coverage.get(partition) is offered[partition]
+                and not self._is_receiving(partition)
+            ):
+                self._log.stop(partition)
+                self.on_stopped()
+
+    async def _offer_to(
+        self, view: ClusterView, node: bytes, starts: list[tuple[int, int]]
+    ) -> list[int]:
+        """Return the partitions for which ``node`` no longer needs this node's log."""
+        try:
+            return (await ask(self._peers, view, node, OfferLogs(view.me, starts))).partitions
+        except ProtocolError:  # Its release cannot take a log, and waiting would block a leave.
+            return [partition for partition, _ in starts]
+        except DynamoError as error:
+            log.debug("logs not offered", node=view.name_of(node), reason=error.message)
+            return []
+
+    # --- the primary ------------------------------------------------------------------------------
+
+    def answer(self, asked: OfferLogs, reply: OnReply) -> None:
+        """Name the offered logs that this node does not need, and start to copy the others."""
+        view, taken = self._view(), []
+        if asked.source == view.me:
+            raise InvalidRequest("a node cannot take its own change logs")
+        mine = view.placement.partitions_of(view.me)
+        self._log.may_have_readers = True  # The sender is about to rely on this node's logs.
+        for partition, start in asked.starts:
+            own = self._log.coverage.get(partition)
+            if (
+                own is None
+                or partition not in mine
+                # The offered log may cover a part of the gap that ends when the replica is in sync.
+                or left_at(own.gaps) != OPEN
+                # This node's successor may already have finished its copy of the log.
+                or self._mirror.covers(partition)
+                # The earlier start is not on disk yet.
+                or self._departing.is_extending(partition)
+            ):
+                continue
+            taken_from, result = self._taken.get((partition, asked.source), (0, None))
+            # Trimming moves the offered start forward, possibly faster than all primaries can copy.
+            is_copied = result == own and taken_from <= start
+            # A log that has never moved has no gaps, and no room for another node's downtimes.
+            is_longer = own.start <= start and not (own.taken_over or own.gaps)
+            if is_copied or is_longer:
+                taken.append(partition)
+            else:
+                self._offers[partition] = asked.source, start
+                self._offered.set()
+        reply(LogsTaken(taken))
+
+    async def take(self) -> None:
+        """Extend this node's logs with the offered logs, until cancelled."""
+        while True:
+            while self._offers:
+                partition = next(iter(self._offers))
+                source, start = self._offers.pop(partition)
+                try:
+                    own = await self._departing.inherit(partition, source)
+                    self._taken[partition, source] = start, own
+                except DynamoError as error:
+                    log.debug("log not taken", partition=partition, reason=error.message)
+            await self._offered.wait()
+
+    def _check(self) -> None:
+        sources = {*(each for each, _ in self._offers.values()), *(each for _, each in self._taken)}
+        assert self._view().me not in sources

@@ -1,0 +1,98 @@
+"""Ends a leaving node's membership when it no longer holds any token, replica or hint.
+
+1. An operator runs `dyn-cli cluster leave`, which sets the node's state to `LEAVING`.
+2. The node transfers its tokens to other members (sender.py).
+3. It hands over its replicas, change logs and hints (cleanup.py, former_logs.py, `HintDelivery`).
+4. It stores the state `REMOVED`, which is final, and tells another member.
+5. Its process exits.
+
+Step 4 waits for that member's reply, because the other members cannot ask this node after it has
+exited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from dynamo_py.background.peer_calls import ANSWER_S
+from dynamo_py.cluster.maps.members import LEAVING, REMOVED
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.errors import DynamoError
+from dynamo_py.net.links.links import Links
+from dynamo_py.observability.log import get_logger
+
+CHECK_S = 0.2
+"""Interval at which a leaving node checks whether it is empty, and retries a failed
+announcement."""
+
+log = get_logger(__name__)
+
+
+class Departure:
+    """The background loop that removes this node from the cluster once it is leaving and empty."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        links: Links,
+        *,
+        is_empty: Callable[[], bool],
+        on_left: Callable[[], None],
+    ) -> None:
+        """``is_empty`` returns whether this node has no record, hint, log or promise to hand over.
+
+        ``on_left`` is called when this node has left the cluster and another member knows that it
+        has left.
+        """
+        self._membership = membership
+        self._links = links
+        self._is_empty = is_empty
+        self._on_left = on_left
+
+    async def run(self) -> None:
+        """Wait until this node is leaving and holds no data, then end its membership."""
+        while True:
+            changed = self._membership.changed
+            if self._is_in_state(LEAVING):
+                if self._holds_nothing():
+                    await self._leave()
+                with trio.move_on_after(CHECK_S):
+                    await changed.wait()
+            elif self._is_in_state(REMOVED):
+                await trio.sleep_forever()  # The process is about to exit.
+            else:
+                await changed.wait()
+
+    def _is_in_state(self, state: str) -> bool:
+        entry = self._membership.state.members.get(self._membership.view.me)
+        return entry is not None and entry.state == state
+
+    def _holds_nothing(self) -> bool:
+        me = self._membership.view.me
+        return me not in self._membership.state.table.owners and self._is_empty()
+
+    async def _leave(self) -> None:
+        state = self._membership.state
+        await state.decide(members=[state.removal_of(self._membership.view.me)])
+        while not await self._announce():  # noqa: ASYNC110 - the other members have to change
+            await trio.sleep(CHECK_S)
+        self._on_left()
+
+    async def _announce(self) -> bool:
+        """Tell another member that this node has left.
+
+        Return True if a member has acknowledged the message, or if there is no other member.
+        """
+        view = self._membership.view
+        for seen in view.others_up:
+            try:
+                await self._links.ask(
+                    seen.peer_address, self._membership.state.message(), wait_s=ANSWER_S
+                )
+            except DynamoError as error:
+                log.debug("leaving not announced", node=seen.name, reason=error.message)
+            else:
+                return True
+        return not any(node != view.me for node in view.nodes)

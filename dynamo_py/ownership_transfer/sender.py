@@ -1,0 +1,561 @@
+"""The sending side of an ownership transfer: gives away tokens that another member should own.
+
+Only a token's current owner may give it away. It takes these steps:
+
+1. Send `CopyPartition` to each future primary, until that node has copied the partition.
+2. Start the `WriteMirror`. From now on, a write is acknowledged only if those nodes have it too.
+3. Send `ConfirmCopy` to the same nodes. They compare once more, and confirm that nothing is
+   missing.
+4. Write the new ownership table entry to this node's disk, then announce it to all members.
+
+A change of owner can also make a third node a primary. The nodes that need the data are therefore
+found by comparing the preference lists before and after the change. A new replica is in sync
+immediately only if it replaces this node's replica (`dynamo_py.cluster.changes.majorities`).
+Otherwise it has to bootstrap first (`Bootstrap`). While a member is down, the owners take `turns`
+for steps 2 to 4.
+
+Tokens whose copies finish at about the same time are transferred in one batch, because each new
+ring makes all nodes recompute their placement at the same moment, which clients notice. A failed
+batch is split in half and retried. If this node stores no data, its tokens are transferred
+immediately, unless a member is down. Tokens that change all partitions at once are never split
+(`joint_moves`).
+
+The new table entry is the only state that is stored. After a restart, the transfer resumes with the
+data that has already been copied. docs/design/ownership-transfer.md explains why each step is safe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from typing import NamedTuple
+
+import trio
+
+from dynamo_py import ring
+from dynamo_py.background.peer_calls import ANSWER_S, ask, checked_reply, send
+from dynamo_py.cluster.changes.majorities import is_replacement
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.state import ClusterState
+from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.observability.log import get_logger
+from dynamo_py.ownership_transfer.joint_moves import joint_moves
+from dynamo_py.ownership_transfer.receiver import CONFIRMATIONS_MAX as RECEIVED_MAX
+from dynamo_py.ownership_transfer.target_ring import TargetRing
+from dynamo_py.ownership_transfer.turns import Moves, OwnerTurns, needs_turns
+from dynamo_py.ownership_transfer.widths import widening
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.lifetimes import for_each, in_parallel
+from dynamo_py.wire.levels import LEVEL_WITH_MANY_PARTITIONS
+from dynamo_py.wire.peer.membership import AskProgress, TableEntry
+from dynamo_py.wire.peer.replicas import ReplicaPut, ReplicaPuts
+from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, CopyProgress
+
+COPYING_TOKENS_MAX = 4
+"""Maximum number of tokens whose partitions are copied concurrently."""
+REPEAT_S = 0.1
+"""Pause before repeating `CopyPartition` to a receiver that has not finished. The receiver holds
+its reply for a while, and sends it as soon as it finishes."""
+KEEP_ALIVE_S = 3.0
+"""Interval at which `CopyPartition` is repeated for a finished copy, while its token is waiting for
+other copies.
+
+This must be well below `receiver.KEEP_S`, after which the receiver would abandon its copy.
+"""
+BATCH_TOKENS_MAX = 16
+"""As soon as this many tokens have been copied, they are transferred in one change of the ring."""
+BATCH_SHARE = 1 / 256
+"""A batch may also have this share of all tokens, because a large ring costs more to change."""
+COPYING_PARTITIONS_MAX = 8
+"""Maximum number of open `CopyPartition` requests to one receiver, for a joint move."""
+EMPTY_WAIT_S = 10.0
+"""How long a node with many tokens and no data waits for its replicas to get in sync, so that it
+can give the tokens away without a transfer."""
+BATCH_WAIT_S = 4.0
+"""How long a copied token waits for more tokens to join its batch. Must be below
+`receiver.KEEP_S`."""
+CONFIRMATIONS_MAX = 4
+"""Maximum number of copies confirmed concurrently. Each also costs this node a comparison."""
+MIRRORED_S = 2.0
+"""Timeout for a receiver to store a mirrored write. The write's coordinator falls back to other
+nodes before this time is up."""
+CONFIRM_S = 5.0
+"""Timeout for a receiver to confirm its copy. Writes wait for the receiver during this time."""
+CONFIRMED_S = 7.0
+"""While a member is down, a batch is split if a receiver has confirmed its last copy longer ago
+than this. The receiver would otherwise drop its confirmations after `receiver.KEEP_S`."""
+TRANSFER_PERMITS = 10
+"""Number of throttle permits that one transfer costs. It is more than one because every node has to
+store and apply the new ring."""
+RETRY_S = 0.5
+"""Pause before retrying the tokens that could not be transferred."""
+CHECK_S = 10.0
+"""Interval at which the target owners are checked even if the cluster has not changed, because
+`TargetRing` may recompute them."""
+
+log = get_logger(__name__)
+
+
+class _Copied(NamedTuple):
+    """A token that is ready for transfer, because all future primaries have copied its data."""
+
+    new_owner: bytes
+    copies: frozenset[tuple[int, bytes]]
+    """The (partition, receiver) pairs that were copied for this token."""
+
+
+class TransferSender:
+    """The background loop that transfers this node's tokens to the members that should own them."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        target_ring: TargetRing,
+        anti_entropy: AntiEntropy,
+        in_sync_replicas: InSyncReplicas,
+        *,
+        is_empty: Callable[[], bool],
+        check_may_move: Callable[[], None],
+        on_replaced: Callable[[int], None],
+    ) -> None:
+        """``is_empty`` returns whether this node has nothing that needs a transfer.
+
+        ``check_may_move`` raises a `DynamoError` if this node's data must not get new primaries.
+        ``on_replaced`` is called with a partition when another node has replaced this node as its
+        primary, and has received all of this node's data for it.
+        """
+        self._membership = membership
+        self._target_ring = target_ring
+        self._peers = anti_entropy.peers
+        self._tree_builder = anti_entropy.tree_builder
+        self._throttle = anti_entropy.throttle
+        self._in_sync_replicas = in_sync_replicas
+        self._mirror = anti_entropy.replica.mirror
+        self._is_empty = is_empty
+        self.check_may_move = check_may_move
+        self._on_replaced = on_replaced
+        self._transfer_lock = trio.Lock()
+        self._turns = OwnerTurns(membership, self._peers)
+        self._copied: dict[int, _Copied] = {}
+        self._blocked: dict[int, str] = {}
+        self._unavailable: dict[bytes, str] = {}
+        """The receivers that were down or have not answered in this round, with the reasons."""
+        self.tokens_left = 0
+        """Number of tokens that this node still has to give away."""
+        self._checked_state: tuple[int, int] | None = None
+        """Digests of the ownership table and the members when the target was last checked."""
+
+    @property
+    def _state(self) -> ClusterState:
+        return self._membership.state
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether this node has no tokens to give away in the cluster's current state."""
+        return not self.tokens_left and self._checked_state == self._state_digests()
+
+    def blocked(self) -> dict[int, str]:
+        """Return, for each token that the last round could not transfer, the reason."""
+        return dict(self._blocked)
+
+    def _state_digests(self) -> tuple[int, int]:
+        return self._state.table.digest, self._state.members.digest
+
+    # --- the loop -------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Run a round of transfers whenever the cluster changes, until cancelled."""
+        while True:
+            changed = self._membership.changed  # Get the event first, so that no change is missed.
+            await self.run_round()
+            with trio.move_on_after(RETRY_S if self.tokens_left else CHECK_S):
+                await changed.wait()
+
+    async def run_round(self) -> None:
+        """Try once to transfer every token of this node that another member should own."""
+        digests = self._state_digests()
+        target = await self._target_ring.owners()
+        self._checked_state = None if target is None else digests
+        tokens = [] if target is None else self._tokens_to_transfer(target)
+        self.tokens_left = len(tokens)
+        self._blocked = {token: self._blocked[token] for token in tokens if token in self._blocked}
+        if not tokens or target is None:
+            return
+        try:
+            self.check_may_move()
+        except DynamoError as error:
+            for token in tokens:
+                self._record_blocked(token, error)
+            return
+        is_unchecked = self._is_empty() and not needs_turns(self._membership.view)
+        if is_unchecked and not self._in_sync_replicas.incomplete():
+            me = self._membership.view.me
+            table = self._state.table
+            await self._store([table.transferred(token, me, target[token]) for token in tokens])
+            return
+        if len(tokens) > BATCH_TOKENS_MAX and await self._wait_in_sync_if_empty():
+            await self.run_round()  # The target may have changed meanwhile.
+            return
+        tokens = await self._move_jointly({token: target[token] for token in tokens})
+        self._copied.clear()
+        self._unavailable.clear()
+        all_copied = trio.Event()
+        jobs = iter(
+            (self._copy_tokens(tokens, target, all_copied), self._transfer_until(all_copied))
+        )
+        await in_parallel(lambda: next(jobs), 2)
+
+    async def _wait_in_sync_if_empty(self) -> bool:
+        """Return True if this node has no data, and its replicas have got in sync in time."""
+        with trio.move_on_after(EMPTY_WAIT_S):
+            while len((view := self._membership.view).up) == len(view.nodes) and self._is_empty():
+                if not self._in_sync_replicas.incomplete():
+                    return True
+                await trio.sleep(REPEAT_S / 4)
+        return False
+
+    async def _move_jointly(self, moves: dict[int, bytes]) -> list[int]:
+        """Make one of the joint moves, if any. Return the tokens that remain for this round."""
+        state, me = self._state, self._membership.view.me
+        placement, left = state.placement, set(moves)
+        if any(placement.ring.owners[token] != me for token in moves):
+            return []  # Another member has taken a token over.
+        for group in joint_moves(placement.ring, me, moves):
+            left -= group.keys()
+            entries = [state.table.transferred(token, me, node) for token, node in group.items()]
+            copies = frozenset(_new_primaries(placement.changes_to(state.placement_with(entries))))
+            try:
+                await self._copy_all(self._by_receiver(sorted(copies)))
+                batch = {at: _Copied(node, copies) for at, node in group.items()}
+                await self._try_transfer(batch, can_split=False)
+            except DynamoError as error:
+                for token in group:
+                    self._record_blocked(token, error)
+            if state.placement is not placement:
+                return []
+        return sorted(left)
+
+    def _by_receiver(self, copies: Sequence[tuple[int, bytes]]) -> list[tuple[list[int], bytes]]:
+        """Group the copies for `_copy_all`. An earlier release needs a reminder for each copy."""
+        if self._membership.view.names_below(LEVEL_WITH_MANY_PARTITIONS):
+            return [([partition], receiver) for partition, receiver in copies]
+        grouped: dict[bytes, list[int]] = {}
+        for partition, receiver in copies:
+            grouped.setdefault(receiver, []).append(partition)
+        return [(partitions, receiver) for receiver, partitions in grouped.items()]
+
+    def _tokens_to_transfer(self, target: Sequence[bytes]) -> list[int]:
+        me = self._membership.view.me
+        return [token for token in self._state.placement.ring.tokens_of(me) if target[token] != me]
+
+    def _record_blocked(self, token: int, error: DynamoError) -> None:
+        if self._blocked.get(token) != error.message:
+            log.debug("token not transferred yet", token=token, reason=error.message)
+        self._blocked[token] = error.message
+
+    # --- copying --------------------------------------------------------------------------------
+
+    async def _copy_tokens(
+        self, tokens: Sequence[int], target: Sequence[bytes], all_copied: trio.Event
+    ) -> None:
+        """Have the tokens' partitions copied, a few tokens at a time, then set ``all_copied``."""
+        members, factor = self._state.members, self._widening(tokens)
+
+        async def copy(token: int) -> None:
+            if self._state.members is not members:
+                # The members, and so the target owners, have changed. Leave it to the next round.
+                return
+            await self._copy_token(token, target[token])
+            if len(self._copied) >= max(BATCH_TOKENS_MAX * factor, BATCH_SHARE * len(target)):
+                await self._transfer_copied()
+
+        await for_each(tokens, copy, at_once=COPYING_TOKENS_MAX * factor)
+        all_copied.set()
+
+    def _widening(self, partitions: Iterable[int]) -> int:
+        """Return the factor by which the limits may be exceeded for these partitions."""
+        trees, count = self._tree_builder.trees, self._state.partitions
+        factors = (
+            widening(count, *trees.size(at)) if trees.is_built(at) else 1 for at in partitions
+        )
+        return min(factors, default=1)
+
+    async def _copy_token(self, token: int, new_owner: bytes) -> None:
+        """Have all partitions copied that the token's transfer needs, or record why that failed."""
+        try:
+            copies = await self._copy_partitions(self._membership.view, token, new_owner)
+        except DynamoError as error:
+            self._record_blocked(token, error)
+        else:
+            self._copied[token] = _Copied(new_owner, frozenset(copies))
+
+    async def _copy_partitions(
+        self, view: ClusterView, token: int, new_owner: bytes
+    ) -> list[tuple[int, bytes]]:
+        """Wait until each future primary has copied the data, except perhaps the latest writes.
+
+        Return the (partition, receiver) pairs.
+        """
+        state = self._state
+        if state.table.entries[token].owner != view.me:
+            raise NodeUnavailable("another member has taken the token over")
+        if new_owner in self._unavailable and not view.is_primary(token, new_owner):
+            # The attempt would fail too, and takes time in proportion to the size of the ring.
+            raise NodeUnavailable(self._unavailable[new_owner])
+        changes = state.placement.changes_of_move(token, new_owner)
+        _check_keeps_majorities(view, state.placement, changes)
+        copies = _new_primaries(changes)
+        await self._copy_all([([partition], receiver) for partition, receiver in copies])
+        return copies
+
+    async def _copy_all(self, copies: Sequence[tuple[list[int], bytes]]) -> None:
+        """Wait until each list of partitions has been copied by its receiver."""
+        missing, all_copied = len(copies), trio.Event()
+
+        async def copy(needed: tuple[list[int], bytes]) -> None:
+            nonlocal missing
+            partitions, receiver = needed
+            copy_one = partial(self._copy_partition, receiver=receiver)
+            await copy_one(partitions[0])
+            if rest := partitions[1:]:
+                await for_each(rest, copy_one, at_once=COPYING_PARTITIONS_MAX)
+            missing -= 1
+            if not missing:
+                all_copied.set()
+            while missing:
+                # Keep asking, because otherwise the receiver would abandon its copies.
+                with trio.move_on_after(KEEP_ALIVE_S):
+                    await all_copied.wait()
+                    return
+                await copy_one(partitions[0])
+
+        await for_each(copies, copy, at_once=len(copies))
+
+    async def _copy_partition(self, partition: int, receiver: bytes) -> None:
+        """Ask ``receiver`` to copy the partition, and repeat the request until it has finished."""
+        while True:
+            view = self._membership.view
+            if self._in_sync_replicas.sources(partition):
+                raise NodeUnavailable("its own copy is not complete yet")
+            if view.is_primary(partition, receiver):
+                return  # The transfer of another token has already moved this partition there.
+            if not view.is_up(receiver):
+                self._unavailable[receiver] = f"{view.name_of(receiver)} is down"
+                raise NodeUnavailable(self._unavailable[receiver])
+            await self._tree_builder.wait_built(partition)
+            keys, size = self._tree_builder.trees.size(partition)
+            placement_digest = view.placement.digest(partition)
+            request = CopyPartition(partition, placement_digest, view.me, keys, size)
+            try:
+                reply = await send(self._peers, view, receiver, request, wait_s=ANSWER_S).wait()
+            except NodeUnavailable as error:
+                self._unavailable[receiver] = error.message
+                raise
+            if isinstance(progress := checked_reply(reply, CopyProgress), DynamoError):
+                raise progress
+            if progress.is_copied:
+                return
+            if progress.problem:
+                raise NodeUnavailable(f"{view.name_of(receiver)}: {progress.problem}")
+            await trio.sleep(REPEAT_S)
+
+    # --- changing the owner ---------------------------------------------------------------------
+
+    async def _transfer_until(self, all_copied: trio.Event) -> None:
+        """Transfer the tokens copied so far every `BATCH_WAIT_S`, and the rest at the end."""
+        while not all_copied.is_set():
+            with trio.move_on_after(BATCH_WAIT_S):
+                await all_copied.wait()
+            await self._transfer_copied()
+
+    async def _transfer_copied(self) -> None:
+        """Transfer all copied tokens in one batch. Split each batch that fails, and retry."""
+        async with self._transfer_lock:
+            copied, self._copied = self._copied, {}
+            batches = [list(copied.items())] if copied else []
+            while batches:
+                batch = batches.pop()
+                try:
+                    is_transferred = await self._try_transfer(dict(batch), can_split=len(batch) > 1)
+                except DynamoError as error:
+                    for token, each in chain(batch, *batches):
+                        self._record_blocked(token, error)
+                        self._copied[token] = each
+                    return
+                if not is_transferred and len(batch) > 1:
+                    half = len(batch) // 2
+                    batches += [batch[half:], batch[:half]]
+
+    async def _try_transfer(self, batch: Mapping[int, _Copied], *, can_split: bool) -> bool:
+        """Transfer these tokens and return True, or record what blocks them and return False.
+
+        Raises `DynamoError` if this node does not get its turn.
+        """
+        async with self._turns.hold() as moves:
+            try:
+                await self._transfer(batch, moves, can_split=can_split)
+            except DynamoError as error:
+                for token in batch:
+                    self._record_blocked(token, error)
+                return False
+        for token in batch:
+            self._blocked.pop(token, None)
+        # A failed transfer costs no permits, because the ring did not change.
+        for _ in range(TRANSFER_PERMITS):
+            await self._throttle.permit()
+        return True
+
+    async def _transfer(
+        self, batch: Mapping[int, _Copied], moves: Moves, *, can_split: bool
+    ) -> None:
+        """Have every copy confirmed, then change the owners. Raise if that is not possible now."""
+        state, view = self._state, self._membership.view
+        entries = [
+            state.table.transferred(token, view.me, copied.new_owner)
+            for token, copied in batch.items()
+            if state.table.entries[token].owner == view.me
+        ]
+        if not entries:
+            return
+        after = state.placement_with(entries)
+        changes = state.placement.changes_to(after)
+        _check_keeps_majorities(view, state.placement, changes)
+        if view.remote:
+            await self._check_keeps_votes(view, [each.partition for each in changes], after)
+        copies = {pair for pairs in {each.copies for each in batch.values()} for pair in pairs}
+        if not copies.issuperset(_new_primaries(changes)):
+            raise NodeUnavailable("the ring has changed: a new primary has no copy yet")
+        requests = [
+            (receiver, _confirm_request(view, change.partition, after))
+            for change in changes
+            for receiver in change.gainers
+        ]
+        receivers = {change.partition: change.gainers for change in changes}
+        with self._mirror.session(receivers, self._send_mirrored) as session:
+            session.replaced = {asked.partition for _, asked in requests if asked.next_placement}
+            idle_s = await self._confirm_copies(view, requests)
+            if idle_s > CONFIRMED_S and can_split and needs_turns(view):
+                raise NodeUnavailable("confirming the copies has taken too long")
+            if session.is_broken:
+                raise NodeUnavailable("a receiver has not stored a mirrored write")
+            if any(
+                state.placement.digest(request.partition) != request.placement_digest
+                for _, request in requests
+            ):
+                raise NodeUnavailable("the ring is changing")
+            if any(self._in_sync_replicas.sources(request.partition) for _, request in requests):
+                raise NodeUnavailable("its own copy is not complete yet")
+            self.check_may_move()  # The copying may have revealed damage.
+            session.is_committing = True
+            await self._store(entries)
+        moves.add(entries, (receiver for receiver, _ in requests))
+        for _, request in requests:
+            if request.next_placement:
+                self._give_up_vote(view, request)
+
+    async def _check_keeps_votes(
+        self, view: ClusterView, partitions: Sequence[int], after: Placement
+    ) -> None:
+        """Raise `NodeUnavailable` if a partition would come to rely on a primary without a vote.
+
+        The partition could then appear to have lost its majority, and would wait for another region
+        (`dynamo_py.recovery.refill`).
+        """
+        remaining: dict[bytes, set[int]] = {}
+        for partition in partitions:
+            was = view.preference_list(partition).primaries
+            now = after.preference_list(partition).primaries
+            down = [node for node in now if not view.is_up(node)]
+            if down and set(was) - set(now) and not is_replacement(was, now, view.me):
+                raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
+            for node in now if len(now) < len(was) else ():
+                remaining.setdefault(node, set()).add(partition)
+        for node, its in remaining.items():
+            if its.intersection((await ask(self._peers, view, node, AskProgress(view.me))).filling):
+                raise NodeUnavailable(f"{view.name_of(node)} is not in sync yet")
+        if remaining and self._state.placement is not view.placement:
+            raise NodeUnavailable("the ring is changing")
+
+    def _give_up_vote(self, before: ClusterView, request: ConfirmCopy) -> None:
+        """Handle a finished transfer in which a successor took this node's place in the quorums."""
+        view, partition = self._membership.view, request.partition
+        if view.placement.digest(partition) == request.next_placement:
+            self._on_replaced(partition)
+        elif view.is_primary(partition, view.me):
+            # Another change arrived while the entries were being stored, and it keeps this node
+            # among the primaries. This node and its successor must not both count as the same
+            # replica, so this node bootstraps like a new primary.
+            holders = {*before.route(partition).primaries, *view.route(partition).primaries}
+            self._in_sync_replicas.hold(partition, holders - {view.me})
+
+    def _send_mirrored(
+        self, receiver: bytes, partition: int, key: bytes, record: bytes, on_reply: OnReply
+    ) -> None:
+        view = self._membership.view
+        put = ReplicaPut(partition, key, view.placement.digest(partition), record)
+        self._peers.ask(view, receiver, ReplicaPuts([put]), wait_s=MIRRORED_S, on_reply=on_reply)
+
+    async def _confirm_copies(
+        self, view: ClusterView, requests: Sequence[tuple[bytes, ConfirmCopy]]
+    ) -> float:
+        """Wait until every receiver has confirmed its copy. Raises the first error that occurs.
+
+        Return the longest time that has passed since a receiver's last confirmation.
+        """
+        confirmed_s: dict[bytes, float] = {}
+
+        async def confirm(asked: tuple[bytes, ConfirmCopy]) -> None:
+            await ask(self._peers, view, *asked, wait_s=CONFIRM_S)
+            confirmed_s[asked[0]] = trio.current_time()
+
+        factor = self._widening(request.partition for _, request in requests)
+        # All nodes may be confirming copies at the same receiver.
+        at_once = min(CONFIRMATIONS_MAX * factor, RECEIVED_MAX // (2 * len(view.ring.nodes)))
+        await for_each(requests, confirm, at_once=max(CONFIRMATIONS_MAX, at_once))
+        return max((trio.current_time() - at_s for at_s in confirmed_s.values()), default=0.0)
+
+    async def _store(self, entries: Sequence[TableEntry]) -> None:
+        """Write the new table entries to disk, and announce them."""
+        await self._state.decide(entries)
+        self.tokens_left -= len(entries)
+        log.info("tokens transferred", count=len(entries), left=self.tokens_left)
+
+
+def _check_keeps_majorities(
+    view: ClusterView, before: Placement, changes: Iterable[ring.Change]
+) -> None:
+    """Raise `NodeUnavailable` if a partition would lose a vote while one of its primaries is down.
+
+    A new primary that does not replace this node has to bootstrap from all others. With N = 3, the
+    partition would have no majority in sync until the missing primary returns. The missing primary
+    itself may lose its place, provided that a majority of the primaries stays.
+    """
+    for change in changes:
+        was = before.preference_list(change.partition).primaries
+        now = [node for node in (*was, *change.gainers) if node not in change.losers]
+        down = [node for node in was if not view.is_up(node)]
+        if not (down and change.gainers and change.losers) or is_replacement(was, now, view.me):
+            continue
+        if set(down).intersection(now) or len(was) - len(change.losers) < majority(len(was)):
+            raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
+
+
+def _confirm_request(view: ClusterView, partition: int, after: Placement) -> ConfirmCopy:
+    """Build the `ConfirmCopy` request for a future primary.
+
+    If that primary replaces this node, the request allows it to be in sync immediately.
+    """
+    old, new = view.preference_list(partition), after.preference_list(partition)
+    inherits_vote = is_replacement(old.primaries, new.primaries, view.me)
+    next_placement = after.digest(partition) if inherits_vote else 0
+    return ConfirmCopy(partition, view.placement.digest(partition), view.me, next_placement)
+
+
+def _new_primaries(changes: Iterable[ring.Change]) -> list[tuple[int, bytes]]:
+    """Return a (partition, node) pair for each node that becomes a primary of a partition."""
+    return [(change.partition, node) for change in changes for node in change.gainers]

@@ -1,0 +1,189 @@
+"""Enters the partitions that this node needs, and withdraws from the others.
+
+Entering takes four steps:
+
+1. Add the partitions to this node's listing.
+2. Exchange rosters with sponsors, and store their watermarks and retry floor.
+3. Wait for running work, which may have read records while no collection waited for it.
+4. Open the gate.
+
+Withdrawing takes three:
+
+1. Close the gate of each partition that is empty.
+2. Store that, together with the deletions that have emptied the partitions.
+3. Remove the partitions from the listing.
+
+One task does both, so the listing never shrinks while sponsors are being asked.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.observability.log import get_logger
+from dynamo_py.purging.neighbourhoods.local_data import LocalData
+from dynamo_py.purging.neighbourhoods.sharing import RosterSharing
+from dynamo_py.purging.neighbourhoods.tally import SponsorTally
+from dynamo_py.replica.roster.masks import Mask, partitions_in
+from dynamo_py.replica.roster.stored import StoredRoster
+from dynamo_py.runtime.loop.signal import Signal
+
+GATHER_S = 0.05
+"""Delay before a change of the listing, so that it covers several events."""
+RETRY_S = 0.5
+"""Pause before sponsors are asked again."""
+WITHDRAW_S = 2.0
+"""Delay before each attempt to withdraw."""
+NEEDED_S = 10.0
+"""Minimum time for which this node stays in a partition that it was asked to store."""
+STEP_PARTITIONS = 128
+"""Number of partitions that are checked for records between two trio checkpoints."""
+
+log = get_logger(__name__)
+
+
+class PartitionAdmissions:
+    """The background loop that changes this node's listing and admissions."""
+
+    def __init__(
+        self,
+        stored: StoredRoster,
+        sharing: RosterSharing,
+        in_flight: InFlight,
+        data: LocalData,
+        view: Callable[[], ClusterView],
+        near: Callable[[], Mask],
+    ) -> None:
+        """``near`` returns the partitions whose neighbour this node is, or is about to become."""
+        self._stored, self._gate = stored, stored.gate
+        self._sharing = sharing
+        self._in_flight = in_flight
+        self._data = data
+        self._view = view
+        self._near = near
+        self._needed: Mask = 0
+        self._needed_until_s = -math.inf
+        self._relisted_after = -1
+        """The value of `StoredRoster.forfeits` when this process last added to its listing."""
+        self.entering: Mask = 0
+        self.awaited: list[bytes] = []
+        """The silent nodes that keep this node from entering a partition."""
+        self._work = Signal()
+        self._gate.on_needed.subscribe(self._on_needed)
+        stored.on_change.subscribe(self.notify)
+
+    def notify(self) -> None:
+        """Check whether this node needs other partitions now."""
+        self._work.set()
+
+    def _on_needed(self, partitions: Mask) -> None:
+        self._needed_until_s = trio.current_time() + NEEDED_S
+        if partitions & ~self._needed:
+            self._needed |= partitions
+            self._work.set()
+
+    def _wanted(self) -> Mask:
+        if trio.current_time() > self._needed_until_s:
+            self._needed = 0
+        return self._near() | self._needed
+
+    async def run(self) -> None:
+        """Follow the ring until cancelled. Raises `DynamoError` if the store fails."""
+        withdraw_at_s = math.inf
+        if not self._stored.has_listing:
+            await self._list_first()
+        while True:
+            self.entering, self.awaited = self._wanted() & ~self._gate.admitted, []
+            if self.entering:
+                await self._enter(self.entering)
+                self.entering &= ~self._gate.admitted
+            if trio.current_time() >= withdraw_at_s:
+                withdraw_at_s = math.inf
+                await self._withdraw(self._stored.listed & ~self._wanted())
+            if self._stored.listed & ~self._near():
+                withdraw_at_s = min(withdraw_at_s, trio.current_time() + WITHDRAW_S)
+            if not self.entering:
+                with trio.move_on_at(withdraw_at_s):
+                    await self._work.wait()
+            await trio.sleep(RETRY_S if self.entering else GATHER_S)
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether this node has no listing, no admission and no data."""
+        stored = self._stored
+        return not (self._gate.admitted or stored.has_listing or self._data.may_hold(stored.listed))
+
+    async def _list_first(self) -> None:
+        stored, roster, forfeits = self._stored, self._stored.roster, self._stored.forfeits
+        has_shrunk = any(roster.partitions_of(n) != roster.everything for n in self._view().nodes)
+        if has_shrunk and self.is_blank:
+            unwanted = roster.everything & ~self._wanted()
+            await stored.relist(removed=unwanted, withdrawn_at=self._data.progress())
+        else:
+            await stored.relist()
+        self._relisted_after = forfeits
+
+    async def _enter(self, partitions: Mask) -> None:
+        stored, forfeits = self._stored, self._stored.forfeits
+        # A new version also supersedes any withdrawal that this node has forgotten.
+        if partitions & ~stored.listed or self._relisted_after != forfeits:
+            await stored.relist(added=partitions | self._data.may_hold(stored.roster.everything))
+            self._relisted_after = forfeits
+        tally = await self._find_sponsors(partitions)
+        others = self._view().nodes.keys() - {self._view().me}
+        sponsored = tally.sponsored(others)
+        lacking = stored.roster.everything if tally.orphaned(others) else partitions & ~sponsored
+        self.awaited = tally.silent(others, lacking)
+        if sponsored:
+            await self._sharing.inherit(tally.replies.values())
+            await self._finish_running_work(sponsored)
+            await self._finish_running_work(sponsored)  # That work may have started other work.
+            await stored.admit(sponsored, forfeits)
+            log.debug("neighbourhoods entered", partitions=sponsored.bit_count())
+
+    async def _find_sponsors(self, partitions: Mask) -> SponsorTally:
+        view = self._view()
+        tally = SponsorTally(self._stored.roster, partitions, len(view.local_nodes))
+        await self._sharing.canvass(tally, view.local_nodes)
+        await self._sharing.canvass(tally, view.nodes)
+        others = view.nodes.keys() - {view.me}
+        if tally.orphaned(others) and others <= view.up:
+            await self._sharing.ask_all(tally, sorted(others - tally.asked))
+        return tally
+
+    async def _finish_running_work(self, partitions: Mask) -> None:
+        finished = trio.Event()
+        self._in_flight.when_finished(frozenset(partitions_in(partitions)), finished.set)
+        await finished.wait()
+
+    def may_withdraw(self) -> bool:
+        """Return whether this node may withdraw from its empty partitions."""
+        # After a rollback, members without the flag would let this node store any partition again.
+        view = self._view()
+        old_members = (node for node in view.members.old_members if node in view.nodes)
+        return all(map(self._stored.roster.has_listed, old_members)) and self._data.may_withdraw()
+
+    async def _withdraw(self, unwanted: Mask) -> None:
+        if not (unwanted and self.may_withdraw()):
+            return
+        data, boot = self._data, self._data.boot()
+        empty = unwanted & ~data.may_hold(unwanted)
+        self._gate.close(empty)
+        for count, partition in enumerate(partitions_in(unwanted & ~empty), start=1):
+            if not count % STEP_PARTITIONS:
+                await trio.lowlevel.checkpoint()
+            if not data.holds(partition):
+                self._gate.close(1 << partition)
+                empty |= 1 << partition
+        if not empty:
+            return
+        await data.flush()
+        await self._stored.save_admissions()
+        if data.boot() == boot and self.may_withdraw():
+            await self._stored.relist(removed=empty, withdrawn_at=data.progress())
+            log.debug("neighbourhoods left", partitions=empty.bit_count())

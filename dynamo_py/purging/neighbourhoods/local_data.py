@@ -1,0 +1,73 @@
+"""The facts about this node's store on which a withdrawal from a partition depends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+
+from dynamo_py.recovery.progress import OwnProgress
+from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.roster.masks import Mask, mask_of
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.storage.engine import Space
+from dynamo_py.storage.overlay import has_rows
+from dynamo_py.strong.proposals import Proposals
+
+_SPACES = (Space.RECORDS, Space.HINTS)
+
+
+class LocalData:
+    """Finds the partitions of which this node has records, hints or proposals."""
+
+    def __init__(
+        self,
+        copies: StoredCopies,
+        proposals: Proposals,
+        progress: OwnProgress,
+        receiving: Callable[[], Collection[int]],
+        is_trusted: Callable[[], bool],
+    ) -> None:
+        """``is_trusted`` returns False while the store is damaged, or may have been rolled back."""
+        self._copies, self._store = copies, copies.store
+        self._proposals = proposals
+        self._progress = progress
+        self.opened, self.retry_floor = progress.opened, proposals.floor
+        self._receiving = receiving
+        self._is_trusted = is_trusted
+
+    def may_hold(self, among: Mask) -> Mask:
+        """Return a superset of the partitions for which `holds` is true, without reading them."""
+        span = range(among.bit_length())
+        stored = [at for space in _SPACES for at in self._store.occupied(space, span)]
+        proposed = [partition for partition, _ in self._proposals.undecided()]
+        return among & mask_of((*stored, *proposed, *self._receiving()))
+
+    def holds(self, partition: int) -> bool:
+        """Return whether this node has data of the partition, or is copying it."""
+        return partition in self._receiving() or self.stores(partition)
+
+    def stores(self, partition: int) -> bool:
+        """Return whether this node has data of the partition, even if that is damaged."""
+        if self._proposals.holds_any(partition):
+            return True
+        return any(has_rows(partial(self._store.scan, at, partition)) for at in _SPACES)
+
+    def may_withdraw(self) -> bool:
+        """Return whether `holds` is reliable. Misplaced keys may belong to any partition."""
+        return self._is_trusted() and not self._copies.inspections.is_regrouping
+
+    async def flush(self) -> None:
+        """Commit the deletions of proposals that have been put off. Raises `StorageError`."""
+        # Without its regular record, a leftover row would be a proposal again after a restart.
+        self._proposals.tidy()
+        commits = Commits()
+        self._proposals.flush(commits.add())
+        await commits.wait()
+
+    def progress(self) -> int:
+        """Return the store's progress, as rollback detection counts it."""
+        return self._progress.now
+
+    def boot(self) -> int:
+        """Return a number that changes if a commit fails, which may undo deletions."""
+        return self._copies.replica.boot

@@ -1,0 +1,236 @@
+"""Connects the parts of this package to a node, and switches a large cluster to neighbourhoods."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+import trio
+
+from dynamo_py.background.supervise import Supervisor
+from dynamo_py.cluster.maps.members import LEAVING
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, WrongState, without_frames
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.observability.log import get_logger
+from dynamo_py.purging.neighbourhoods.admissions import PartitionAdmissions
+from dynamo_py.purging.neighbourhoods.local_data import LocalData
+from dynamo_py.purging.neighbourhoods.removals import RemovalSettlement
+from dynamo_py.purging.neighbourhoods.sharing import RosterSharing
+from dynamo_py.purging.neighbourhoods.sponsors import RosterSponsors
+from dynamo_py.replica.roster.masks import Mask, mask_of, partitions_in
+from dynamo_py.replica.roster.stored import StoredRoster
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.ring import NEIGHBOURS_MIN, PreferenceLists, partitions_near
+from dynamo_py.wire.levels import LEVEL_WITH_NEIGHBOURHOODS
+from dynamo_py.wire.peer.roster import ShareRoster
+
+ANSWERS_MAX = 256
+"""Maximum number of `ShareRoster` requests that wait for the disk. More are rejected."""
+NAMED_MAX = 5
+"""Maximum number of nodes that a warning names."""
+
+log = get_logger(__name__)
+
+
+def needs_neighbourhoods(view: ClusterView) -> bool:
+    """Return whether a region has outgrown one neighbourhood, and all members can switch."""
+    if len(view.nodes) <= NEIGHBOURS_MIN or view.names_below(LEVEL_WITH_NEIGHBOURHOODS):
+        return False
+    return max(Counter(seen.region for seen in view.nodes.values()).values()) > NEIGHBOURS_MIN
+
+
+def _named(names: Collection[str]) -> str:
+    return ", ".join(sorted(names)[:NAMED_MAX]) + (" and others" if len(names) > NAMED_MAX else "")
+
+
+class NeighbourhoodService:
+    """Maintains one node's roster and admissions. It does nothing until the cluster switches."""
+
+    def __init__(
+        self,
+        copies: StoredCopies,
+        membership: Membership,
+        peers: PeerAsking,
+        data: LocalData,
+        *,
+        target_owners: Callable[[], tuple[bytes, ...]],
+        is_starting: Callable[[], bool],
+        is_cleared: Callable[[], bool],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        """``target_owners`` returns the token owners towards which the ring is moving."""
+        self._membership, self._replica, view = membership, copies.replica, membership.view
+        self._target_owners, self._data = target_owners, data
+        self._gate = gate = copies.replica.gate
+        self.stored = stored = StoredRoster(
+            copies.store,
+            gate,
+            view.me,
+            view.ring.partitions,
+            wall_ms,
+            old_members=lambda: membership.state.members.old_members,
+        )
+        self._sharing = RosterSharing(
+            stored, copies.watermarks, data.retry_floor, membership, peers, is_starting, is_cleared
+        )
+        self._admissions = PartitionAdmissions(
+            stored, self._sharing, peers.in_flight, data, self._view, self.near
+        )
+        self._removals = RemovalSettlement(stored, self._sharing, membership)
+        self._activated = trio.Event()
+        self._nursery: trio.Nursery | None = None
+        self._answering = 0
+        self._near: tuple[Placement | None, tuple[bytes, ...], Mask] = (None, (), 0)
+        """The result of `near` for a placement and its target owners."""
+        stored.on_change.subscribe(self._publish)
+        if view.members.has_neighbourhoods or stored.roster.listings:
+            self._activate(0 if copies.watermarks.was_damaged else stored.admitted_at_start)
+            self._publish()
+        self.sponsors = RosterSponsors(
+            stored,
+            self._sharing,
+            self._view,
+            self.near,
+            is_blank=self._admissions.is_blank,
+            opened=data.opened,
+        )
+
+    def _view(self) -> ClusterView:
+        return self._membership.view
+
+    def _publish(self) -> None:
+        self._membership.set_roster(self.stored.roster.snapshot())
+
+    def _activate(self, admitted: Mask) -> None:
+        self._gate.activate(self._view().ring.partitions, admitted, (self._replica.boot >> 2) + 1)
+        self._activated.set()
+
+    def on_view(self, view: ClusterView) -> None:
+        """Follow the switch, the ring and the members that are up."""
+        if view.members.has_neighbourhoods:
+            if not self._gate.is_active:
+                log.info("neighbourhoods are in use, so releases before 0.5 are rejected")
+                self._activate(self.stored.roster.everything)
+            self._sharing.notify()
+            self._admissions.notify()
+            self._removals.notify()
+
+    async def run(self, supervisor: Supervisor, confirmed: trio.Event) -> None:
+        """Run until cancelled. ``confirmed`` is set when rollback detection has finished."""
+        async with trio.open_nursery() as self._nursery:
+            self._nursery.start_soon(self._stop_if_outdated)
+            await confirmed.wait()
+            await self.sponsors.end_check()
+            start, supervise = self._nursery.start_soon, supervisor.supervise
+            start(supervise, "neighbourhood switch", self._switch_when_due)
+            await self._activated.wait()
+            start(supervise, "roster sharing", self._sharing.spread)
+            start(supervise, "settling of removals", self._removals.run)
+            try:
+                await supervise("neighbourhood admissions", self._admissions.run)
+            finally:
+                self._nursery = None
+
+    async def _stop_if_outdated(self) -> None:
+        await self.stored.outdated.wait()
+        raise WrongState(
+            "this data directory is an old copy, and may hold values that the other nodes have"
+            " deleted: start the node with an empty directory"
+        )
+
+    async def _switch_when_due(self) -> None:
+        while not (view := self._view()).members.has_neighbourhoods:
+            if min(view.up, default=None) == view.me and needs_neighbourhoods(view):
+                await self._membership.state.decide(has_neighbourhoods=True)
+            else:
+                await self._membership.changed.wait()
+        await trio.sleep_forever()
+
+    def answer(self, asked: ShareRoster, reply: OnReply) -> None:
+        """Handle another node's request, even during this node's rollback detection."""
+        if self._nursery is None or not self._gate.is_active:
+            raise NodeUnavailable("this node uses no neighbourhoods yet", outcome="not_applied")
+        if self._answering >= ANSWERS_MAX:
+            raise Overloaded("too many rosters are waiting for this node's disk")
+        self._answering += 1
+        self._nursery.start_soon(self._answer, asked, reply)
+
+    async def _answer(self, asked: ShareRoster, reply: OnReply) -> None:
+        try:
+            reply(await self._sharing.answer(asked))
+        except DynamoError as error:
+            reply(without_frames(error))
+        finally:
+            self._answering -= 1
+
+    def near(self) -> Mask:
+        """Return the partitions whose neighbour this node is, or is about to become."""
+        view, target = self._view(), self._target_owners()
+        is_staying = view.me in view.nodes and view.nodes[view.me].membership != LEAVING
+        if is_staying and len(view.local_nodes) <= NEIGHBOURS_MIN:
+            return self.stored.roster.everything
+        if self._near[0] is not view.placement or self._near[1] is not target:
+            near = view.placement.partitions_near(view.me)
+            if target.count(view.me) > len(view.ring.tokens_of(view.me)):
+                # One listing for the whole join is cheaper than one for each token.
+                near |= partitions_near(PreferenceLists(replace(view.ring, owners=target)), view.me)
+            self._near = view.placement, target, mask_of(near)
+        return self._near[2]
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this node is admitted to all partitions of which it is a primary."""
+        view, gate = self._view(), self._gate
+        return not gate.is_active or all(map(gate.admits, view.placement.partitions_of(view.me)))
+
+    @property
+    def is_switching(self) -> bool:
+        """Whether this node has yet to confine its listing to its neighbourhoods."""
+        stored = self.stored
+        lists_all = stored.listed == stored.roster.everything != self.near()
+        return not stored.has_listing or (lists_all and self._data.may_withdraw())
+
+    def may_leave(self) -> bool:
+        """Return False while waiting would spare the other members the settling of a removal."""
+        if not (self._gate.is_active and self._admissions.may_withdraw()):
+            return True
+        return not self.stored.listed and self._sharing.is_shared
+
+    def warnings(self) -> list[str]:
+        """Return a warning for each task that waits for nodes that are down."""
+        return [*self._entering_warnings(), *self._removal_warnings()]
+
+    def _removal_warnings(self) -> list[str]:
+        view, awaited = self._view(), self._removals.awaited()
+        if not (down := {view.name_of(node) for each in awaited.values() for node in each}):
+            return []
+        removed = [entry.name for entry in view.members.entries if entry.node in awaited]
+        return [
+            f"cannot settle the removal of {_named(removed)} without {_named(down)}, so purging"
+            " waits in the partitions of the removed nodes: start or remove all dead nodes"
+        ]
+
+    def _entering_warnings(self) -> list[str]:
+        view, count = self._view(), self._admissions.entering.bit_count()
+        down = [view.name_of(n) for n in self._admissions.awaited if not view.is_up(n)]
+        if not (count and down):
+            return []
+        return [f"cannot store {count} of its partitions yet: start or remove {_named(down)}"]
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics by name."""
+        return {
+            "partitions_listed": self.stored.listed.bit_count(),
+            "partitions_entering": self._admissions.entering.bit_count(),
+        }
+
+    def _check(self) -> None:
+        stored = self.stored
+        stored._check()
+        if stored.has_listing and not stored.forgotten_at:
+            unlisted = self._data.may_hold(stored.roster.everything & ~stored.listed)
+            assert not any(map(self._data.stores, partitions_in(unlisted))), "no purge would ask"

@@ -1,0 +1,348 @@
+"""Bootstraps this node's incomplete replicas from other nodes, until they are in sync.
+
+A replica that is not in sync does not count towards read quorums. A replica has to bootstrap in
+four cases:
+
+- This node has become a primary of the partition.
+- Some of the replica's records have been lost.
+- Primaries have left, and a majority of the remaining primaries could now be missing a write
+  (`dynamo_py.cluster.changes.majorities`).
+- This node has missed a step of a change of N, or the primaries change again during the handover
+  that follows a step down (`dynamo_py.cluster.changes.replica_count`).
+
+The replica is in sync again when it has completed an anti-entropy exchange with each of its
+*sources*, their records are committed, and its new state is on disk. `dynamo_py.replica.voting`
+keeps the list of sources, `sources` decides which nodes are on it, and `copier` copies them.
+
+After a change of placement, the sources are all primaries from before and after the change. All of
+them are needed, because a single change can give a partition more than one new primary. A source
+that is itself bootstrapping is treated like any other source, so this node does not wait for it to
+recover the records that it has lost.
+
+If this region has lost the partition, the replica also has sources in the other regions (`refill`).
+
+A step up of N is the exception, because it adds exactly one primary. If a source is down, a
+majority of the earlier primaries is enough, provided that they are in sync. Otherwise, one failure
+during a step from 3 to 4 would leave only two replicas that count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from contextlib import suppress
+
+import trio
+
+from dynamo_py.background.peer_calls import ask
+from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
+from dynamo_py.cluster.view import Placement
+from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
+from dynamo_py.copying.remote_puller import is_remote
+from dynamo_py.errors import DynamoError
+from dynamo_py.observability.log import get_logger
+from dynamo_py.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.recovery import sources as rules
+from dynamo_py.recovery.last_replicas import replicas_on
+from dynamo_py.recovery.refill import Refill
+from dynamo_py.recovery.sources import Nodes, ReplicaFacts, SourcePlan
+from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.wire.peer.ballots import AskPromise
+
+RETRY_S = 0.2
+"""Pause before retrying an exchange that failed although its source was up."""
+STALLED_S = 1.0
+"""Pause before a refill asks again which local replicas are in sync."""
+QUARANTINED_S = 5.0
+"""Pause between exchanges of quarantined replicas (`dynamo_py.scrub.quarantine`)."""
+
+log = get_logger(__name__)
+
+
+class Bootstrap:
+    """The background loop that copies data to this node's replicas that are not in sync yet."""
+
+    def __init__(
+        self, in_sync_replicas: InSyncReplicas, copier: PartitionCopier, receiver: TransferReceiver
+    ) -> None:
+        """``receiver`` knows which replicas an ownership transfer has already copied completely."""
+        self._in_sync_replicas = in_sync_replicas
+        self._anti_entropy = anti_entropy = copier.anti_entropy
+        self._view = anti_entropy.view
+        self._receiver = receiver
+        self._copier = copier
+        self._refill = Refill(in_sync_replicas, anti_entropy)
+        self._work = Signal()
+        view = self._view()
+        self._count = view.regions[view.region].current
+        self._holders = handover_placement(view.placement, self._count)
+        """During a handover, the placement before the step down. Otherwise the current one."""
+        self._added_by_step: dict[int, int] = {}
+        """The placement digest of each replica that bootstraps only because of a step up of N."""
+        self._damaged: set[int] = set()
+        """The partitions that are copying their live sources because of damage."""
+        in_sync_replicas.on_in_sync.subscribe(self._damaged.discard)
+        in_sync_replicas.on_dropped.subscribe(self._damaged.discard)
+
+    def on_placement(self, before: Placement) -> None:
+        """Bootstrap the replicas that a new placement adds, and stop tracking those it removes."""
+        view = self._view()
+        after, count_before, holders_before = view.placement, self._count, self._holders
+        self._count = view.regions[view.region].current
+        self._holders = handover_placement(after, self._count)
+        is_step_down = self._count != count_before and is_handing_over(self._count)
+        self._follow_primaries(before, after, is_step_down=is_step_down)
+        is_skipped = has_skipped(count_before, self._count)
+        if self._count.replicas > count_before.replicas and not is_skipped:
+            self._record_step_up(before, after)
+        if not (is_skipped or is_handing_over(self._count)):
+            return
+        for partition in sorted(after.partitions_of(view.me)):
+            was = holders_before.preference_list(partition).primaries
+            if plan := rules.after_step(self._facts(partition, was), was, is_skipped=is_skipped):
+                self._follow(partition, plan)
+
+    def _record_step_up(self, before: Placement, after: Placement) -> None:
+        if self._in_sync_replicas.is_suspended:
+            return  # This node may have counted after this step already, and then lost its disk.
+        me = self._view().me
+        self._added_by_step = {
+            p: after.digest(p)
+            for p in sorted(after.partitions_of(me) - before.partitions_of(me))
+            if {me, *before.preference_list(p).primaries} == set(after.preference_list(p).primaries)
+        }
+
+    def _follow_primaries(self, before: Placement, after: Placement, *, is_step_down: bool) -> None:
+        view = self._view()
+        for partition in sorted(before.partitions_of(view.me) | after.partitions_of(view.me)):
+            old, new = before.preference_list(partition), after.preference_list(partition)
+            if old is new or old == new:
+                continue
+            if view.me not in new.primaries:
+                self._drop(partition)
+            elif plan := rules.after_change(
+                self._facts(partition, old.primaries),
+                old.primaries,
+                is_confirmed=self._receiver.is_confirmed(partition, after.digest(partition)),
+                is_step_down=is_step_down,
+            ):
+                self._follow(partition, plan)
+                # A leftover copy may have unknown damage. A transfer's copy is not read again.
+                if view.me not in old.primaries and not self._receiver.is_receiving(partition):
+                    self._anti_entropy.tree_builder.trees.mark_dirty(partition)
+
+    def on_damage(self, partition: int) -> None:
+        """Handle a lost record by bootstrapping its replica again from the other primaries."""
+        replicas, view = self._in_sync_replicas, self._view()
+        if not replicas.is_held(partition):
+            if view.remote:
+                replicas.mark_lost([partition])
+                self._work.set()
+        # A bootstrap restarts too, because the record may have come from a finished source. It does
+        # so once per pass over its live sources, because the exchanges report the damage again.
+        elif not replicas.sources(partition) or partition not in self._damaged:
+            log.error("damaged record", partition=partition)
+            self._damaged.add(partition)
+            self._follow(partition, rules.after_damage(self._facts(partition)))
+
+    def on_replacing_damage(self, partition: int) -> None:
+        """Ask all sources again, because the record that hides the damage may be an older one."""
+        if self._in_sync_replicas.is_held(partition):
+            self._follow(partition, rules.after_damage(self._facts(partition)))
+
+    def restart_all(self) -> None:
+        """Bootstrap all replicas from the other primaries, after the data was rolled back."""
+        for partition in self._in_sync_replicas.held():
+            self._reset(partition)
+
+    def start_missing(self) -> None:
+        """At startup, bootstrap each of this node's partitions that has no recorded replica.
+
+        Also drop the replicas of other partitions. A crash can leave them recorded, because a node
+        stores its own change of the ownership table before it acts on that change.
+        """
+        view = self._view()
+        own = view.placement.partitions_of(view.me)
+        for partition in sorted(own.union(self._in_sync_replicas.held())):
+            primaries = view.preference_list(partition).primaries
+            if view.me in primaries and not self._in_sync_replicas.is_held(partition):
+                self._reset(partition)
+            elif view.me not in primaries and self._in_sync_replicas.is_held(partition):
+                self._drop(partition)
+
+    def _reset(self, partition: int) -> None:
+        self._follow(partition, rules.after_reset(self._facts(partition)))
+        self._anti_entropy.tree_builder.trees.mark_dirty(partition)
+
+    def _drop(self, partition: int) -> None:
+        self._refill.before_drop(partition)
+        self._in_sync_replicas.drop(partition)
+
+    def _facts(self, partition: int, was: Nodes = ()) -> ReplicaFacts:
+        holders = self._holders.preference_list(partition).primaries
+        return self._refill.facts(partition, was, holders if is_handing_over(self._count) else ())
+
+    def _follow(self, partition: int, plan: SourcePlan) -> None:
+        """Replace the replica's sources. Exchanges that are already running no longer count."""
+        self._added_by_step.pop(partition, None)
+        self._in_sync_replicas.hold(partition, plan.sources)
+        if plan.is_depleted:
+            self._in_sync_replicas.mark_depleted(partition)
+        self._work.set()
+
+    def notify(self) -> None:
+        """Wake the loop, because a replica may have new sources or a source may be reachable."""
+        self._refill.update_sources()
+        self._work.set()
+
+    def is_bootstrapping(self, partition: int) -> bool:
+        """Return whether this node's replica of ``partition`` still needs a source that is up."""
+        view = self._view()
+        return any(view.is_up(source) for source in self._in_sync_replicas.sources(partition))
+
+    async def run(self) -> None:
+        """Bootstrap replicas from the sources that are up, and wait for more, until cancelled."""
+        while True:
+            self._refill.update_sources()
+            await self._drop_removed_sources()
+            for source in self._reachable_sources():
+                try:
+                    await self._bootstrap_from(source)
+                except DynamoError as error:
+                    name = self._view().name_of(source)
+                    log.debug("copies not filled", source=name, reason=error.message)
+            self._damaged -= {p for p in self._damaged if not self.is_bootstrapping(p)}
+            stalled = list(filter(self._stand_ins, self._added_by_step))
+            if stalled:
+                await for_each(stalled, self._bootstrap_from_majority, at_once=PARTITIONS_MAX)
+            await self._refill.use_local_majorities()
+            await self._refill.clear_losses()
+            if self._reachable_sources() or any(map(self._stand_ins, self._added_by_step)):
+                await self._pause()
+            elif self._refill.stalled() or self._refill.left_to_others():
+                with trio.move_on_after(STALLED_S):
+                    await self._work.wait()
+            else:
+                await self._work.wait()
+
+    async def _pause(self) -> None:
+        await trio.sleep(RETRY_S)
+        replicas = self._in_sync_replicas
+        if replicas.quarantined and replicas.quarantined.issuperset(replicas.incomplete()):
+            with trio.move_on_after(QUARANTINED_S):
+                await self._work.wait()
+
+    def _stand_ins(self, partition: int) -> list[bytes]:
+        """Return the primaries that can replace the dead sources of a replica added by a step."""
+        is_added = self._added_by_step.get(partition) == self._view().placement.digest(partition)
+        return rules.stand_ins(self._facts(partition)) if is_added else []
+
+    async def _bootstrap_from_majority(self, partition: int) -> None:
+        """Finish a step up without the sources that are down, if the other ones are in sync."""
+        view, stand_ins = self._view(), self._stand_ins(partition)
+        # No key starts with this byte. Only the reply's `complete` flag is needed.
+        probe = AskPromise(partition, view.placement.digest(partition), 0, view.me, b"\xff")
+        fetched: list[int] = []
+
+        async def record(partitions: list[int]) -> None:
+            if partitions:
+                await self._copier.sync()
+                fetched.extend(partitions)
+
+        try:
+            for node in stand_ins:
+                if not (await ask(self._anti_entropy.peers, view, node, probe)).complete:
+                    # That node needs the dead sources too, so retrying would not help.
+                    self._added_by_step.pop(partition, None)
+                    return
+                # Fetch again, because the node may not have been in sync at the first exchange.
+                await self._copier.catch_up(node, [partition], record)
+            while len(fetched) == len(stand_ins) > 0 and self._stand_ins(partition):
+                sources = self._in_sync_replicas.sources(partition)
+                await self._record_exchanged(sources[0], {partition: sources})
+        except DynamoError as error:
+            log.debug("not exchanged", partition=partition, reason=error.message)
+
+    async def _drop_removed_sources(self) -> None:
+        """Stop waiting for sources that have been removed from the cluster."""
+        for partition in self._in_sync_replicas.incomplete():
+            facts = self._facts(partition)
+            for source in facts.sources:
+                if source in rules.gone(facts):
+                    log.info("source removed", partition=partition, source=source.hex())
+                    self._in_sync_replicas.mark_depleted(partition)
+                    await self._record_exchanged(
+                        source, {partition: self._in_sync_replicas.sources(partition)}
+                    )
+
+    def _reachable_sources(self) -> list[bytes]:
+        view = self._view()
+        sources = {
+            source
+            for partition in self._in_sync_replicas.incomplete()
+            for source in self._in_sync_replicas.sources(partition)
+        }
+        # Local sources come first, so that only the remaining records cross the long link.
+        return sorted(filter(view.is_up, sources), key=lambda node: (is_remote(view, node), node))
+
+    async def _bootstrap_from(self, source: bytes) -> None:
+        """Run an exchange with ``source`` for each partition that still needs it as a source."""
+        await self._refill.check_source(source)
+        wanted = {
+            partition: sources
+            for partition in self._in_sync_replicas.incomplete()
+            if source in (sources := self._in_sync_replicas.sources(partition))
+        }
+        counted = wanted.keys() - self._in_sync_replicas.quarantined
+        inherited = await self._established_on(source, counted)
+
+        async def record(partitions: list[int]) -> None:
+            await self._refill.check_source(source)  # It may have just detected a rollback.
+            await self._record_exchanged(source, {p: wanted[p] for p in partitions if p in counted})
+
+        await self._copier.catch_up(source, wanted, record)
+        # Ask again, because the source may have lost its disk during the exchanges.
+        for partition in sorted(await self._established_on(source, inherited)):
+            remaining = tuple(node for node in wanted[partition] if node != source)
+            if self._in_sync_replicas.sources(partition) == remaining:
+                self._in_sync_replicas.mark_established(partition)
+
+    async def _established_on(self, source: bytes, partitions: Set[int]) -> Set[int]:
+        """Return the new replicas among ``partitions`` that copying ``source`` establishes."""
+        replicas = self._in_sync_replicas
+        # A replica without another source gets in sync instead.
+        new = {p for p in partitions - replicas.established if set(replicas.sources(p)) - {source}}
+        if new:
+            with suppress(DynamoError):
+                held = await replicas_on(self._anti_entropy.peers, self._view(), source)
+                # A copy of a damaged replica would hide that records are missing.
+                return new & (held.established - held.damaged)
+        return frozenset()
+
+    async def _record_exchanged(
+        self, source: bytes, exchanged: dict[int, tuple[bytes, ...]]
+    ) -> None:
+        """Record on disk that these partitions have completed their exchange with ``source``.
+
+        ``exchanged`` maps each partition to the sources that it had before the exchange. If its
+        sources have changed since then, the exchange does not count.
+
+        The received records were submitted to the store earlier, so if their commit fails, this
+        update fails with it. Raises `StorageError`.
+        """
+        commits = Commits()
+        for partition, sources in exchanged.items():
+            if self._in_sync_replicas.sources(partition) is sources:
+                self._in_sync_replicas.done(partition, source, commits.add())
+        await commits.wait()
+
+    def _check(self) -> None:
+        self._refill._check()
+        replicas, view = self._in_sync_replicas, self._view()
+        assert set(replicas.held()) == view.placement.partitions_of(view.me)
+        incomplete = replicas.incomplete()
+        assert replicas.voting().isdisjoint(incomplete)
+        assert not any(view.me in replicas.sources(each) for each in incomplete)
+        assert self._damaged.issubset(incomplete), "further damage would not restart the bootstrap"

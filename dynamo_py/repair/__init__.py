@@ -1,0 +1,1 @@
+"""Brings replicas that have missed writes up to date, by hinted handoff and by anti-entropy."""

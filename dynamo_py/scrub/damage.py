@@ -1,0 +1,240 @@
+"""Keeps track of the damaged parts of a store, describes them, and repairs them if it can.
+
+    damaged part        reads meanwhile                        remedy
+    records             the replica is not in sync, unless     the replica bootstraps again, if
+                        only known rows are affected           another node has the partition
+    secondary index     no replica is in sync                  the index is built again
+    change log          no replica is in sync                  the log starts again
+    due index           unaffected                             the index is built again
+    saved hash trees    unaffected                             the trees are saved again
+    other metadata      the replica is not in sync             the replica bootstraps again
+    hints               unaffected                             none
+    an unknown part     no replica is in sync                  all of the above
+
+A remedy adds and replaces rows, so it cannot repair a malformed page or a damaged key. Damage that
+stays leads to a `replacement` of the whole store.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import Damaged
+from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.change_log.rows import CHANGES
+from dynamo_py.replica.index.index import ENTRIES
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.replica.trees.tree_journal import TREES
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
+from dynamo_py.upkeep.index_builder import IndexBuilder
+
+DESCRIBED_MAX = 10
+"""Maximum number of parts that a report describes."""
+
+_INDEX, _CHANGE_LOG = StorePart(Space.META, ENTRIES), StorePart(Space.META, CHANGES)
+_TREES = StorePart(Space.META, TREES)
+_PROBLEMS = {
+    Integrity.BAD_ROWS: "rows fail their checksums",
+    Integrity.DIFFERS: "rows are missing or outdated",
+    Integrity.MALFORMED: "a page is malformed",
+}
+
+log = get_logger(__name__)
+
+
+def description_of(part: StorePart, verdict: Integrity) -> str:
+    """Describe the damage of a part, as in ``a page is malformed in the change log``."""
+    names = {
+        WHOLE: "the store",
+        _INDEX: "the secondary index",
+        _CHANGE_LOG: "the change log",
+        _TREES: "the saved hash trees",
+    }
+    if part in names:
+        name = names[part]
+    elif part.space != Space.META:
+        name = f"the {Space(part.space).name.lower()} of partition {part.partition}"
+    else:
+        name = "the due index" if part.partition <= FIRST_PARTITION else "the metadata"
+    return f"{_PROBLEMS[verdict]} in {name}"
+
+
+def is_replica_state(part: StorePart) -> bool:
+    """Return whether a part holds a replica's status and Paxos state, which only a start reads."""
+    return part.space == Space.META and part.partition >= 0
+
+
+class KnownDamage:
+    """The damage that scrubs have found on this node."""
+
+    def __init__(
+        self,
+        copies: StoredCopies,
+        in_sync_replicas: InSyncReplicas,
+        index_builder: IndexBuilder,
+        view: Callable[[], ClusterView],
+    ) -> None:
+        self._copies, self._replicas = copies, in_sync_replicas
+        self.on_replacing = copies.replica.on_replacing_damage
+        """Called with the partition before a write or a merge replaces a damaged record."""
+        self._index_builder = index_builder
+        self._view = view
+        self.parts: dict[StorePart, Integrity] = {}
+        """The parts that are not intact. Do not change this directly."""
+        self.found_count = 0
+        """The number of times that a part was found damaged since the node started."""
+        self.repaired: deque[tuple[int, str]] = deque(maxlen=DESCRIBED_MAX)
+        """The latest damage that has disappeared, each with the id of the scrub that reports it."""
+        self.is_replaceable = False
+        """Whether this node replaces its store by itself if the damage stays."""
+        self.obstacle = ""
+        """The reason why it cannot do so at the moment, or ""."""
+        self.quarantine_advice = ""
+        """The reason why partitions stay in `quarantine`, with the next step, or ""."""
+        self.is_all_distrusted = False
+        self._unrepaired = frozenset[StorePart]()
+        """The parts that are still damaged after their remedy, on the only replica."""
+
+    @property
+    def exists(self) -> bool:
+        """Whether there is any damage to report."""
+        return bool(self.parts or self.quarantine_advice)
+
+    @property
+    def is_malformed(self) -> bool:
+        """Whether the store has damage that no write can repair."""
+        return Integrity.MALFORMED in self.parts.values()
+
+    @property
+    def affects_node_state(self) -> bool:
+        """Whether rows about the whole node, such as its roster, may be missing or outdated."""
+        return StorePart(Space.META, 0) in self.parts or self.parts.get(WHOLE) is Integrity.DIFFERS
+
+    def set(self, part: StorePart, verdict: Integrity, run: int) -> None:
+        """Record the latest verdict about a part. The scrub ``run`` will report a repair."""
+        before = self.parts.pop(part, Integrity.INTACT)
+        if verdict:
+            self.parts[part] = verdict
+        if verdict is before:
+            return
+        self._unrepaired -= {part}
+        if verdict:
+            self.found_count += 1
+            log.error("the store is damaged", reason=description_of(part, verdict))
+        elif before is Integrity.DIFFERS:
+            self.repaired.append((run, description_of(part, before)))
+        elif part.space == Space.RECORDS:
+            self._copies.trees.mark_dirty(part.partition)  # It may list keys that never existed.
+        self._distrust()
+
+    def end_remedy(self, part: StorePart) -> None:
+        """Stop advising retries if a part still differs, and no other node can replace it."""
+        if self.parts.get(part) is Integrity.DIFFERS and not self._has_other_replicas():
+            self._unrepaired |= {part}
+            self._distrust()
+
+    def distrust_all(self, *, is_distrusted: bool) -> None:
+        """Stop the intact replicas from counting towards quorums too, or undo that."""
+        self.is_all_distrusted = is_distrusted
+        self._distrust()
+
+    def _distrust(self) -> None:
+        affected = {part: self._unreliable(part, verdict) for part, verdict in self.parts.items()}
+        unreliable = frozenset[int]().union(*affected.values())
+        # A node rebuilds its index and its change log without other replicas, so a retry can help.
+        rebuilt = {_INDEX, _CHANGE_LOG} - self._unrepaired
+        lasting = (each for part, each in affected.items() if part not in rebuilt)
+        self._copies.replica.unreliable = frozenset[int]().union(*lasting)
+        everything = range(self._view().ring.partitions)
+        self._replicas.distrust(everything if self.is_all_distrusted else unreliable)
+
+    def _unreliable(self, part: StorePart, verdict: Integrity) -> range:
+        """Return the partitions whose reads may be wrong without an error."""
+        if part in (_INDEX, _CHANGE_LOG, WHOLE) and verdict is Integrity.DIFFERS:
+            return range(self._view().ring.partitions)
+        if part.space in (Space.RECORDS, Space.META) and verdict is not Integrity.BAD_ROWS:
+            return range(max(0, part.partition), part.partition + 1)
+        return range(0)
+
+    def out_of_sync(self) -> frozenset[int]:
+        """Return the partitions that cannot be in sync as long as the damage stays."""
+        stalled = frozenset(self._replicas.incomplete() if self.is_malformed else ())
+        return stalled.union(*(self._unreliable(*each) for each in self.parts.items()))
+
+    def _has_other_replicas(self) -> bool:
+        return len(self._view().route(0).primaries) > 1
+
+    def check_may_move(self) -> None:
+        """Raise `Damaged` if a copy of this node's records would hide that some are lost."""
+        has_loss = any(
+            part.space == Space.RECORDS or self._unreliable(part, verdict)
+            for part, verdict in self.parts.items()
+        )
+        view = self._view()
+        has_other_region = any(region in view.regions.filled for region in view.remote)
+        if has_loss and not (self._has_other_replicas() or has_other_region):
+            raise Damaged("it has the only replica of damaged data: run `dyn-cli salvage` first")
+
+    def start_remedy(self, part: StorePart) -> bool:
+        """Start to replace the rows of a damaged part. Return False if that is not possible."""
+        copies, partitions = self._copies, range(self._view().ring.partitions)
+        if part == WHOLE:
+            if self.parts[part] is Integrity.MALFORMED or not self._has_other_replicas():
+                return False
+            for partition in partitions:
+                self.start_remedy(StorePart(Space.RECORDS, partition))
+            return self.start_remedy(_INDEX) and self.start_remedy(_CHANGE_LOG)
+        if part == _INDEX:
+            self._index_builder.start_again()
+        elif part == _TREES:
+            copies.saved_trees.discard_all()
+        elif part == _CHANGE_LOG:
+            copies.change_log.clock.skip_lost_promises()
+            copies.change_log.start_again()
+        elif part.space == Space.META and FIRST_PARTITION - part.partition in partitions:
+            copies.due.rebuild(FIRST_PARTITION - part.partition)
+        elif part.space == Space.RECORDS and part.partition in partitions:
+            copies.trees.mark_dirty(part.partition)
+            copies.on_damage(part.partition)
+            return self._has_other_replicas()
+        else:
+            if is_replica_state(part) and part.partition in partitions:
+                copies.on_damage(part.partition)  # This restores only the Paxos state.
+            return False
+        return True
+
+    def descriptions(self) -> list[str]:
+        """Describe the damaged parts, starting with the worst."""
+        parts = sorted(self.parts.items(), key=lambda each: (-each[1], each[0] == WHOLE, each[0]))
+        lines = list(dict.fromkeys(description_of(*each) for each in parts))
+        if self.quarantine_advice:
+            lines.insert(0, "some writes may exist only in the store that was set aside")
+        if len(lines) > DESCRIBED_MAX:
+            lines[DESCRIBED_MAX - 1 :] = [
+                f"{len(lines) - DESCRIBED_MAX + 1} more parts are damaged"
+            ]
+        return lines
+
+    def advice(self) -> str:
+        """Return the next step for an operator, or "" if nothing is damaged."""
+        if self.quarantine_advice or not self.parts:
+            return self.quarantine_advice
+        if self.is_replaceable and self.obstacle:
+            return f"check its disk; the node cannot replace its store yet: {self.obstacle}"
+        if self.is_replaceable:
+            return "check its disk; the node repairs or replaces its store by itself"
+        if self._has_other_replicas():
+            return "check its disk, and if the damage stays, start the node on an empty directory"
+        return "check its disk, and then run `dyn-cli salvage` or restore a backup"
+
+    def summary(self) -> str:
+        """Return one line about all damage, or "" if there is none."""
+        if not self.exists:
+            return ""
+        first, *others = self.descriptions()
+        return f"the store is damaged: {first}{' and elsewhere' * bool(others)}; {self.advice()}"

@@ -1,0 +1,128 @@
+"""Finds out whether the other replicas of a partition have the writes of a damaged store.
+
+A replica that is in sync has them. So does a new replica that has copied every source except the
+damaged node, because it then has the writes of all other earlier primaries. It must count, because
+it cannot finish before the store is replaced. A replica that may have lost records does not count,
+because the damaged store may have the only other copy of them. Neither does a new replica if a node
+that it may have copied has lost records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from dynamo_py.background.peer_calls import ask
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.recovery.refill import overlap_every_majority
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.scrub.damage import KnownDamage
+from dynamo_py.wire.levels import LEVEL_WITH_REGIONS, LEVEL_WITH_SCRUBS
+from dynamo_py.wire.peer.membership import AskProgress, AskReplicaStates, ReplicaStates
+
+
+def own_states(
+    replicas: InSyncReplicas, damage: KnownDamage, asked: AskReplicaStates
+) -> ReplicaStates:
+    """Describe this node's replicas to a node with a damaged store."""
+    if damage.is_all_distrusted:
+        return ReplicaStates([], [], [])
+    damaged = {*damage.out_of_sync(), *replicas.quarantined}
+    if replicas.is_suspended:
+        return ReplicaStates([], [], sorted(damage.out_of_sync()))
+    waiting = {p for p in replicas.incomplete() if replicas.sources(p) == (asked.node,)}
+    complete = {*replicas.voting(), *filter(replicas.is_intact, waiting - damaged)}
+    return ReplicaStates(sorted(complete), sorted(waiting), sorted(damaged - complete))
+
+
+@dataclass(frozen=True)
+class OtherReplicas:
+    """The replies of the other primaries under one placement."""
+
+    view: ClusterView
+    states: dict[bytes, ReplicaStates]
+    doubts: dict[int, str]
+    """For some partitions, the reason why their new replicas do not count."""
+
+    def primaries(self, partition: int) -> list[bytes]:
+        """Return the partition's primaries, except for this node."""
+        return [node for node in self.view.route(partition).primaries if node != self.view.me]
+
+    def complete(self, partition: int) -> list[bytes]:
+        """Return the primaries whose replicas count."""
+        answered = filter(self.states.__contains__, self.primaries(partition))
+        if partition in self.doubts:
+            answered = filter(lambda node: partition not in self.states[node].waiting, answered)
+        return [node for node in answered if partition in self.states[node].complete]
+
+    def have_every_write(self, partition: int) -> bool:
+        """Return whether each write that a majority has stored is on a replica that counts."""
+        count = len(self.complete(partition))
+        return count == len(self.primaries(partition)) or overlap_every_majority(self.view, count)
+
+    def is_waiting(self, partition: int) -> bool:
+        """Return whether a replica of the partition is waiting for this node."""
+        return any(partition in each.waiting for each in self.states.values())
+
+    def why_pending(self, partition: int) -> str:
+        """Describe a replica that does not count but may do so later, or return ""."""
+        for node in self.primaries(partition):
+            name, its = self.view.name_of(node), self.states.get(node)
+            if its is None:
+                problem = "does not answer" if self.view.is_up(node) else "is down"
+                return f"{name} {problem}: start it, or remove it if it is lost"
+            if not any(partition in each for each in (its.complete, its.waiting, its.damaged)):
+                return f"partition {partition} is not in sync on {name} yet"
+        return ""
+
+    def why_stuck(self, partition: int) -> str:
+        """Name the replicas that do not count. Call this if `why_pending` finds none."""
+        if partition in self.doubts:
+            return self.doubts[partition]
+        nodes = set(self.primaries(partition)).difference(self.complete(partition))
+        names = " and ".join(sorted(map(self.view.name_of, nodes)))
+        return f"{names} may have lost records of partition {partition} too"
+
+
+async def ask_others(anti_entropy: AntiEntropy, partitions: Iterable[int]) -> OtherReplicas:
+    """Ask the other primaries of ``partitions``. Raises `WrongState` if the ring changes."""
+    view, states = anti_entropy.view(), {}
+    nodes = {node for each in partitions for node in view.route(each).primaries} - {view.me}
+    for node in filter(view.is_up, sorted(nodes)):
+        with suppress(DynamoError):
+            states[node] = await _states_of(anti_entropy, view, node)
+    new = {p for each in states.values() for p in set(each.waiting).intersection(each.complete)}
+    doubts = await _doubts_about(anti_entropy, view, new)
+    if anti_entropy.view().placement is not view.placement:
+        raise WrongState("the ring is changing")
+    return OtherReplicas(view, states, doubts)
+
+
+async def _doubts_about(
+    anti_entropy: AntiEntropy, view: ClusterView, partitions: set[int]
+) -> dict[int, str]:
+    """Ask each node that may be a former primary of ``partitions`` whether it has lost records."""
+    doubts = {}
+    for node in sorted(view.local_nodes.keys() - {view.me}):
+        if not (lost := partitions - view.placement.partitions_of(node)):
+            continue
+        name = f"{view.name_of(node)} is not available, and"
+        with suppress(DynamoError):
+            progress = await ask(anti_entropy.peers, view, node, AskProgress(view.me))
+            if not progress.is_starting:
+                name, lost = view.name_of(node), lost.intersection(progress.lost)
+        doubts.update({p: f"{name} may have lost records of partition {p} too" for p in lost})
+    return doubts
+
+
+async def _states_of(anti_entropy: AntiEntropy, view: ClusterView, node: bytes) -> ReplicaStates:
+    level = view.nodes[node].level
+    if not 0 <= level < LEVEL_WITH_SCRUBS:
+        return await ask(anti_entropy.peers, view, node, AskReplicaStates(view.me))
+    progress = await ask(anti_entropy.peers, view, node, AskProgress(view.me))
+    if level >= LEVEL_WITH_REGIONS:
+        return ReplicaStates(progress.in_sync, [], [])
+    return ReplicaStates(sorted(view.placement.partitions_of(node) - {*progress.filling}), [], [])

@@ -1,0 +1,203 @@
+"""Decides when a node replaces its whole store, because writing rows cannot repair its damage.
+
+    _is_lasting    A page is malformed, or the damage has outlasted its remedy.
+    _check_others  At least two other replicas of each partition have its writes (`other_replicas`).
+                   Any further replica is damaged too, or waits for this node.
+    _hand_over     Push the readable records to them, and wait until the hints are delivered.
+    _withdraw      Stop counting towards quorums, and check the others again. Then reject writes,
+                   and hand over those that arrived during the first handover.
+
+The node then stops, sets its store aside (`dynamo_py.storage.node_storage`), and recovers like a
+node that has lost its disk. In particular, it takes over the other primaries' Paxos promises
+before it votes again.
+
+Two nodes with a common partition never both pass `_withdraw`, because each stops being in sync
+before it asks the other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from dynamo_py.errors import DynamoError, StorageError, WrongState
+from dynamo_py.observability.log import get_logger
+from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.environment import Offload
+from dynamo_py.scrub.other_replicas import OtherReplicas, ask_others
+from dynamo_py.scrub.readable_records import push_readable
+from dynamo_py.scrub.scrubber import Scrubber
+from dynamo_py.storage.committer import Committer
+from dynamo_py.storage.engine import DamagedStore, DiskSpace, Space
+from dynamo_py.storage.node_storage import NodeStorage
+
+OTHERS_MIN = 2
+"""Minimum number of other replicas that each partition must have."""
+CHECK_S = 2.0
+"""Interval at which the node looks for lasting damage, and for changed addresses of its peers."""
+REMEDY_S, REMEDY_BYTES_PER_S = 10.0, 200_000
+"""A remedy gets `REMEDY_S`, plus the time to process the whole store at this rate."""
+START_S_MAX = 30.0
+"""Time after which the damage is assumed to block the start, if the other replicas are in sync."""
+
+log = get_logger(__name__)
+
+
+class StoreReplacement:
+    """Waits until this node's store must be replaced, and the other nodes can spare it."""
+
+    def __init__(
+        self,
+        storage: NodeStorage,
+        store: Committer,
+        scrubber: Scrubber,
+        in_sync_replicas: InSyncReplicas,
+        anti_entropy: AntiEntropy,
+        has_proposals: Callable[[int], bool],
+        offload: Offload,
+    ) -> None:
+        self._storage, self._store, self._offload = storage, store, offload
+        self._scrubber, self._damage = scrubber, scrubber.damage
+        self._replicas = in_sync_replicas
+        self._anti_entropy = anti_entropy
+        self._view = anti_entropy.view
+        self._has_proposals = has_proposals
+        self.reason = ""
+        """The damage because of which the store must now be set aside, or ""."""
+
+    async def wait_due(self) -> None:
+        """Return when the node must stop, so that its store can be set aside."""
+        while True:
+            view = self._view()
+            has_others = len(view.route(0).primaries) > OTHERS_MIN
+            self._damage.is_replaceable = has_others
+            if view.peer_addresses or not has_others:
+                await self._keep_peers(sorted(view.peer_addresses.values()) if has_others else [])
+            try:
+                if has_others and self._damage.parts and await self._prepare():
+                    return
+                self._damage.obstacle = ""
+            except DynamoError as error:
+                if error.message != self._damage.obstacle:
+                    log.warning("the damaged store cannot be replaced yet", reason=error.message)
+                self._damage.obstacle = error.message
+            await trio.sleep(CHECK_S)
+
+    async def _keep_peers(self, addresses: list[str]) -> None:
+        """Store changed addresses in a thread, so that a hung disk does not silence the node."""
+        if tuple(addresses) != self._storage.peers:
+            with suppress(StorageError):  # `_check_disk` reports this if it matters.
+                await self._offload(partial(self._storage.keep_peers, addresses))
+
+    async def _prepare(self) -> bool:
+        """Run all steps. Return False if the damage has gone, and raise an obstacle as an error."""
+        await self._check_others()  # A remedy has not failed as long as it lacks its sources.
+        if not await self._is_lasting():
+            return False
+        reason = self._damage.descriptions()[0]
+        self._check_disk()
+        await self._wait_started()
+        await self._hand_over()
+        await self._withdraw()
+        self.reason = reason
+        return True
+
+    async def _is_lasting(self) -> bool:
+        if self._damage.is_malformed:
+            return True
+        before = set(self._damage.parts)
+        await trio.sleep(REMEDY_S + self._store.stats().bytes / REMEDY_BYTES_PER_S)
+        await self._scrubber.scrub_again()
+        return not before.isdisjoint(self._damage.parts)
+
+    def _check_disk(self) -> None:
+        if kept := self._storage.kept_store():
+            raise WrongState(f"it has done so before; to allow it again, delete {kept}*")
+        if self._store.engine.disk_space(self._store.stats().bytes) is not DiskSpace.ALL:
+            raise WrongState("its disk has no room for a second store")
+        if not self._storage.peers:
+            raise WrongState("it could not store the addresses of the other nodes")
+
+    def _partitions(self) -> list[int]:
+        """Return the partitions of which this node may have data."""
+        return list(filter(self._may_hold, range(self._view().ring.partitions)))
+
+    def _may_hold(self, partition: int) -> bool:
+        if not (self._replicas.is_held(partition) or self._has_proposals(partition)):
+            with suppress(DamagedStore):
+                page = self._store.scan(Space.RECORDS, partition, b"", 1)
+                return bool(page.rows or page.damaged_keys or page.next_start)
+        return True
+
+    async def _check_others(self) -> OtherReplicas:
+        partitions = self._partitions()
+        others = await ask_others(self._anti_entropy, partitions)
+        pending = ""
+        for partition in partitions:
+            if len(others.primaries(partition)) < OTHERS_MIN:
+                raise WrongState(f"partition {partition} has too few other replicas")
+            is_enough = len(others.complete(partition)) >= OTHERS_MIN
+            if reason := others.why_pending(partition):
+                pending = pending or reason
+            elif not (is_enough and others.have_every_write(partition)):
+                raise WrongState(
+                    f"{others.why_stuck(partition)}. If that lasts, stop this node, run"
+                    " `dyn-cli salvage DATA_DIR NEW_DIR`, and start it on NEW_DIR"
+                )
+        if pending:
+            raise WrongState(pending)
+        return others
+
+    async def _wait_started(self) -> None:
+        with trio.move_on_after(START_S_MAX):
+            while self._replicas.is_suspended and self._is_writable():  # noqa: ASYNC110 - no event
+                await trio.sleep(CHECK_S)
+
+    async def _hand_over(self) -> None:
+        """Save the writes that only this node has, such as those with W = 1."""
+        view = self._view()
+        if self._replicas.is_suspended:
+            return  # The start cannot finish, and records that may be rolled back must not spread.
+        # A store that takes no writes cannot remove the hints that it has delivered.
+        for target in self._anti_entropy.replica.hints.targets():
+            if not view.is_up(target) or (self._is_writable() and not self._has_damaged_hints()):
+                raise WrongState(f"it still has hints for {view.name_of(target)}")
+        others = await self._check_others()
+        for partition in self._partitions():
+            for node in others.complete(partition):
+                if not await self._push_by_tree(partition, node):
+                    await push_readable(self._store, self._anti_entropy, partition, node)
+
+    async def _push_by_tree(self, partition: int, node: bytes) -> bool:
+        """Push the records that differ. Return False if damage may have hidden some of them."""
+        try:
+            pushed = await self._anti_entropy.exchange(partition, node, is_fetching=False)
+        except DamagedStore:
+            return False
+        if pushed.failed:
+            raise WrongState(f"{self._view().name_of(node)} does not accept its records")
+        # A tree ends at a malformed page, and an exchange reads nothing if the tree is empty.
+        has_records = self._anti_entropy.tree_builder.trees.size(partition)[0] > 0
+        return has_records and (Space.RECORDS, partition) not in self._damage.parts
+
+    def _is_writable(self) -> bool:
+        return not isinstance(self._store.refusal, DamagedStore)
+
+    def _has_damaged_hints(self) -> bool:
+        return any(part.space == Space.HINTS for part in self._damage.parts)
+
+    async def _withdraw(self) -> None:
+        self._damage.distrust_all(is_distrusted=True)
+        try:
+            await self._check_others()
+            self._store.disk.freeze("the node is about to replace its damaged store")
+            await self._hand_over()
+            await self._check_others()
+        except BaseException:
+            self._store.disk.unfreeze()
+            self._damage.distrust_all(is_distrusted=False)
+            raise

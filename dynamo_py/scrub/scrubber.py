@@ -1,0 +1,328 @@
+"""Decides when each part of the store is scrubbed, and acts on the results.
+
+A part is scrubbed in these cases:
+
+- `INTERVAL_MS` has passed since its last scrub. That time is stored, so a restart repeats at
+  most one part.
+- A read has found a damaged row in it, or its damage may have been repaired.
+- It still has bad rows. These scrubs back off exponentially from `CHECK_S` to `RETRY_S_MAX`.
+- A client has requested a scrub of all parts, which is called a *run*.
+- The node is starting, and its store is so small that this takes only a moment. The
+  metadata of the partitions, with the Paxos promises, is scrubbed at every start.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import StorageError
+from dynamo_py.runtime.environment import Offload
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.scrub.damage import KnownDamage, is_replica_state
+from dynamo_py.storage.committer import Committer
+from dynamo_py.storage.engine import DamagedStore, Space
+from dynamo_py.storage.engines.scrub import (
+    PART_ROWS,
+    WHOLE,
+    Integrity,
+    PartScrub,
+    PartState,
+    ScrubbedEngine,
+    StorePart,
+)
+from dynamo_py.wire.client.scrub import NodeScrub
+
+INTERVAL_MS = 24 * 3600 * 1000
+"""Time between two scrubs of an intact part."""
+CHECK_S = 60.0
+"""Interval at which the node looks for parts that are due."""
+RETRY_S_MAX = 3600.0
+"""Maximum time between two scrubs of a part with bad rows."""
+RECORDED_AGE_MS = 3600 * 1000
+"""Age from which the stored time of a scrub is updated although the result is the same."""
+STEP_ROWS = 512
+"""Number of small rows that one throttle permit covers."""
+STARTUP_ROWS_MAX = 20_000
+"""Maximum size, in small rows, of a store that is scrubbed before the node serves requests."""
+
+
+class _ScrubRetry(NamedTuple):
+    due_at: float
+    next_pause_s: float
+
+
+class Scrubber:
+    """Scrubs one node's store. A store that is not in files has nothing to scrub."""
+
+    def __init__(
+        self,
+        store: Committer,
+        damage: KnownDamage,
+        *,
+        offload: Offload,
+        permit: Callable[[], Awaitable[None]],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self._store = store
+        self._tables = store.engine.scrub if isinstance(store.engine, ScrubbedEngine) else None
+        self.has_files = self._tables is not None
+        self.damage = damage
+        self._offload, self._permit, self._wall_ms = offload, permit, wall_ms
+        self._states: dict[StorePart, PartState] = {}
+        self._suspects: set[StorePart] = set()
+        """The parts to scrub as soon as possible."""
+        self._unremedied: set[StorePart] = set()
+        self._retries: dict[StorePart, _ScrubRetry] = {}
+        """The backoff of the parts with bad rows. A part without an entry is due."""
+        self._first_run = wall_ms() + 1
+        """The id of this process's first run. It differs from the ids of earlier processes."""
+        self._requested = self._started = self._finished = self._first_run - 1
+        """The ids of the latest runs that have reached each of these stages."""
+        self._rows_before = self._run_rows = self._run_rows_total = 0
+        self.rows_left = 0
+        """The approximate number of rows that the running scrub still has to verify."""
+        self._failure = ""
+        """The error that has interrupted the scrubs, until they have caught up again."""
+        self._work = Signal()
+        self._caught_up = trio.Event()
+        store.on_damaged_page.subscribe(self.on_damage)
+        damage.on_replacing.subscribe(self._end_backoff)
+
+    # --- events -----------------------------------------------------------------------------------
+
+    def on_damage(self, space: Space, partition: int) -> None:
+        """Scrub a part in which a read has found damage, unless that is known."""
+        if StorePart(space, partition) not in self.damage.parts:
+            self._suspect(StorePart(space, partition))
+
+    def on_view(self, view: ClusterView) -> None:
+        """Tell the store whether other nodes can make up for its damage."""
+        self._store.disk.is_only_replica = view.has_one_replica(0)
+        if self._tables is not None:
+            self._tables.set_only_replica(is_only=len(view.route(0).primaries) <= 1)
+
+    def on_commit_failure(self) -> None:
+        """Record a malformed page that a checkpoint has met. This works before `run`, too."""
+        if isinstance(self._store.refusal, DamagedStore):
+            self.damage.set(WHOLE, Integrity.MALFORMED, run=self._finished + 1)
+
+    async def scrub_again(self) -> None:
+        """Scrub the damaged parts, and wait for the result unless a page is malformed."""
+        for part in self.damage.parts:
+            self._suspect(part)
+        caught_up = self._caught_up = trio.Event()
+        while self.damage.parts and not (caught_up.is_set() or self.damage.is_malformed):
+            with trio.move_on_after(CHECK_S):
+                await caught_up.wait()
+
+    def on_in_sync(self, partition: int) -> None:
+        """Scrub a damaged partition again, because a bootstrap may have repaired it."""
+        if StorePart(Space.RECORDS, partition) in self.damage.parts:
+            self._suspect(StorePart(Space.RECORDS, partition))
+
+    def _end_backoff(self, partition: int) -> None:
+        self._retries.pop(StorePart(Space.RECORDS, partition), None)
+
+    def _suspect(self, part: StorePart) -> None:
+        self._suspects.add(part)
+        self._work.set()
+
+    def report(self, name: str, run: int) -> NodeScrub:
+        """Report the progress of a run on the node ``name``. Request a run if the id is unknown.
+
+        Raises `StorageError` while scrubs fail, because the client would otherwise wait forever.
+        """
+        if self._failure:
+            raise StorageError(self._failure)
+        if not self._first_run <= run <= self._requested:
+            run = self._requested = self._started + 1
+            self._work.set()
+        has_started = run <= self._started
+        return NodeScrub(
+            name,
+            run,
+            run <= self._finished or not self.has_files,
+            self._run_rows * has_started,
+            self._run_rows_total * has_started,
+            self.damage.descriptions(),
+            [text for its_run, text in self.damage.repaired if its_run >= run],
+            self.damage.advice(),
+        )
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics by name."""
+        return {
+            "damaged_parts": len(self.damage.parts) + bool(self.damage.quarantine_advice),
+            "damage_found_total": self.damage.found_count,
+            "scrubbed_rows_total": self._tables.rows_read if self._tables else 0,
+        }
+
+    # --- scrubbing --------------------------------------------------------------------------------
+
+    async def start(self, replaced_store: str) -> None:
+        """Load the known damage, and scrub a small store. Call this before serving requests.
+
+        ``replaced_store`` names the damaged store that this empty store replaces, if any.
+        """
+        if replaced_store:
+            self.damage.found_count += 1
+            self.damage.repaired.append((self._first_run, f"{replaced_store} was set aside"))
+        if (tables := self._tables) is None:
+            return
+        with suppress(StorageError):  # `run` meets the same error, and logs it.
+            await self._load(tables)
+            for part, state in self._states.items():
+                if state.verdict:
+                    self._set_verdict(tables, part, state.verdict)
+                    self._suspect(part)
+            is_small = tables.size_in_rows <= STARTUP_ROWS_MAX
+            parts = [part for part in self._states if is_small or is_replica_state(part)]
+            await self._scrub(tables, [*sorted({*parts} - {WHOLE}), WHOLE], is_throttled=False)
+        self.on_commit_failure()
+
+    async def run(self) -> None:
+        """Scrub the parts that are due or requested, until cancelled. Needs `has_files`."""
+        tables = self._tables
+        assert tables is not None
+        try:
+            await self._run(tables)
+        except StorageError as error:
+            self._failure = error.message
+            raise
+
+    async def _run(self, tables: PartScrub) -> None:
+        await self._apply_remedies(tables)
+        while True:
+            await self._load(tables)
+            if self._requested > self._finished:
+                await self._scrub_all(tables)
+            else:
+                await self._scrub(tables, self._due(), may_yield=True)
+                await self._apply_remedies(tables)
+            self._failure = ""
+            if not (self._unremedied or self._suspects or self._requested > self._finished):
+                self._caught_up.set()
+                with trio.move_on_after(CHECK_S):
+                    await self._work.wait()
+
+    async def _load(self, tables: PartScrub) -> None:
+        stored = await self._offload(tables.states)
+        for part, state in stored.items():
+            # The times in memory are newer if the disk has not accepted them.
+            if (known := self._states.setdefault(part, state)).rows != state.rows:
+                self._states[part] = known._replace(rows=state.rows)
+
+    def _due(self) -> list[StorePart]:
+        now_ms, now_s = self._wall_ms(), trio.current_time()
+        waiting = {part for part, retry in self._retries.items() if now_s < retry.due_at}
+        due = [
+            part
+            for part, state in self._states.items()
+            if abs(now_ms - state.scrubbed_ms) >= INTERVAL_MS
+            or (state.verdict is Integrity.BAD_ROWS and part not in waiting)
+        ]
+        due.sort(key=lambda part: self._states[part].scrubbed_ms)
+        return list(dict.fromkeys([*sorted(self._suspects), *due, WHOLE]))
+
+    async def _scrub_all(self, tables: PartScrub) -> None:
+        self._started = self._requested
+        await self._load(tables)  # A checkpoint may have added parts before the latest request.
+        self._rows_before, self._run_rows = tables.rows_read, 0
+        self._run_rows_total = sum(max(0, state.rows) for state in self._states.values())
+        await self._offload(tables.abandon)
+        await self._scrub(tables, [*sorted(self._states.keys() - {WHOLE}), WHOLE])
+        await self._apply_remedies(tables)
+        self._finished = self._started
+
+    async def _scrub(
+        self,
+        tables: PartScrub,
+        parts: Iterable[StorePart],
+        *,
+        is_throttled: bool = True,
+        may_yield: bool = False,
+    ) -> None:
+        """Scrub ``parts``. With ``may_yield``, return as soon as there is more urgent work."""
+        queue = deque(parts)
+        rows = STEP_ROWS if is_throttled else STARTUP_ROWS_MAX
+        suspects = self._suspects.intersection(queue)
+        self._suspects -= suspects
+        states = (self._states[part] for part in queue if part in self._states)
+        rows_end = tables.rows_read + sum(max(0, state.rows) for state in states)
+        while queue:
+            self.rows_left = max(0, rows_end - tables.rows_read)
+            if is_throttled:
+                await self._permit()
+            verdicts = await self._offload(
+                partial(tables.step, list(islice(queue, rows // PART_ROWS + 1)), rows)
+            )
+            if self._started > self._finished:
+                self._run_rows = tables.rows_read - self._rows_before
+            await self._note(tables, [(queue.popleft(), verdict) for verdict in verdicts])
+            # Only between parts, because a stream of requests could otherwise starve a large part.
+            is_needed = self._suspects or self._unremedied or self._requested > self._finished
+            if may_yield and verdicts and is_needed:
+                self._suspects |= suspects.intersection(queue)
+                break
+        self.rows_left = 0
+
+    async def _note(self, tables: PartScrub, verdicts: list[tuple[StorePart, Integrity]]) -> None:
+        now_ms, changed = self._wall_ms(), []
+        for part, verdict in verdicts:
+            state = self._states.get(part, PartState(0, 0, Integrity.INTACT))
+            is_old = abs(now_ms - state.scrubbed_ms) >= RECORDED_AGE_MS
+            if part != WHOLE and (is_old or verdict is not state.verdict):
+                self._states[part] = PartState(state.rows, now_ms, verdict)
+                changed.append((part, verdict))
+            is_acceptable = verdict is Integrity.DIFFERS and not self.damage.is_malformed
+            if is_acceptable or (verdict and verdict is not self.damage.parts.get(part)):
+                self._unremedied.add(part)
+            self._set_verdict(tables, part, verdict)
+            self._back_off(part, verdict)
+        if changed:
+            await self._offload(partial(tables.record, changed, now_ms))
+
+    def _back_off(self, part: StorePart, verdict: Integrity) -> None:
+        now_s, retry = trio.current_time(), self._retries.get(part)
+        if verdict is not Integrity.BAD_ROWS:
+            self._retries.pop(part, None)
+        elif retry is None:  # The first remedy usually works, so the next check looks again.
+            self._retries[part] = _ScrubRetry(now_s, CHECK_S)
+        elif now_s >= retry.due_at:
+            pause_s = retry.next_pause_s
+            self._retries[part] = _ScrubRetry(now_s + pause_s, min(2 * pause_s, RETRY_S_MAX))
+
+    def _set_verdict(self, tables: PartScrub, part: StorePart, verdict: Integrity) -> None:
+        if verdict is not self.damage.parts.get(part, Integrity.INTACT):
+            self.damage.set(part, verdict, run=self._finished + 1)
+            damaged = self.damage.parts
+            tables.distrust_misses(
+                each.partition for each in damaged if each.space == Space.RECORDS
+            )
+
+    async def _apply_remedies(self, tables: PartScrub) -> None:
+        parts, self._unremedied = sorted(self._unremedied & self.damage.parts.keys()), set()
+        remedied = [part for part in parts if self.damage.start_remedy(part)]
+        differing = [part for part in remedied if self.damage.parts[part] is Integrity.DIFFERS]
+        if differing and not (
+            self.damage.is_malformed or await self._offload(tables.is_well_formed)
+        ):
+            self._set_verdict(tables, WHOLE, Integrity.MALFORMED)
+        # New rows might stay unreachable in a malformed file, so its sums are never adjusted.
+        if differing and not self.damage.is_malformed:
+            # The sums are the only evidence until a restart would resume the remedies.
+            await self._store.drain(durable=True)
+            for part in differing:
+                await self._offload(partial(tables.accept, part))
+            await self._scrub(tables, differing)
+            self._unremedied.difference_update(differing)  # Repeating a remedy at once cannot help.
+        for part in differing:
+            self.damage.end_remedy(part)

@@ -1,0 +1,1 @@
+"""Local background work that involves no other node: building indexes, and trimming logs."""
