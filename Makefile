@@ -217,44 +217,44 @@ $(BIN)/python:
 		"install one, or say make PYTHON=/path/to/python3" >&2; exit 1; }; \
 	echo "Setting up $(VENV) with $$python"; \
 	"$$python" -m venv --clear $(VENV)
-	@$(INSTALL) --require-hashes -r requirements-pip.txt \
+	@$(INSTALL) --require-hashes -r requirements/pip.txt \
 		|| echo "Going on with the pip that came with Python, which takes twice as long"
 
 # caio makes commits faster. It is optional, because only some systems have a wheel for it.
-$(RUN_READY): $(BIN)/python requirements.txt requirements-uring.txt pyproject.toml
-	@$(INSTALL) --require-hashes -r requirements.txt
-	@$(INSTALL) --require-hashes --only-binary=:all: -r requirements-uring.txt \
+$(RUN_READY): $(BIN)/python requirements/runtime.txt requirements/uring.txt pyproject.toml
+	@$(INSTALL) --require-hashes -r requirements/runtime.txt
+	@$(INSTALL) --require-hashes --only-binary=:all: -r requirements/uring.txt \
 		|| echo "Without caio, which is no harm: commits go through a thread"
 	@$(INSTALL) --no-build-isolation -e .
 	@touch $@
 
-$(TEST_READY): requirements-dev.txt $(RUN_READY)
-	@$(INSTALL) --require-hashes -r requirements-dev.txt
+$(TEST_READY): requirements/dev.txt $(RUN_READY)
+	@$(INSTALL) --require-hashes -r requirements/dev.txt
 	@touch $@
 
-$(PEERS_READY): requirements-peers.txt $(TEST_READY)
-	@$(INSTALL) --require-hashes -r requirements-peers.txt
+$(PEERS_READY): requirements/peers.txt $(TEST_READY)
+	@$(INSTALL) --require-hashes -r requirements/peers.txt
 	@touch $@
 
-$(DOCS_READY): requirements-docs.txt $(RUN_READY)
-	@$(INSTALL) --require-hashes -r requirements-docs.txt
+$(DOCS_READY): requirements/docs.txt $(RUN_READY)
+	@$(INSTALL) --require-hashes -r requirements/docs.txt
 	@touch $@
 
-$(PYRIGHT_READY): requirements-pyright.txt $(RUN_READY)
-	@$(INSTALL) --require-hashes -r requirements-pyright.txt
+$(PYRIGHT_READY): requirements/pyright.txt $(RUN_READY)
+	@$(INSTALL) --require-hashes -r requirements/pyright.txt
 	@touch $@
 
-$(ANALYSIS_READY): requirements-analysis.txt $(TEST_READY)
-	@$(INSTALL) --require-hashes -r requirements-analysis.txt
+$(ANALYSIS_READY): requirements/analysis.txt $(TEST_READY)
+	@$(INSTALL) --require-hashes -r requirements/analysis.txt
 	@touch $@
 
-$(LOWEST_READY): $(BIN)/python pyproject.toml requirements-dev.txt
+$(LOWEST_READY): $(BIN)/python pyproject.toml requirements/dev.txt
 	@$(LOWEST_PYTHON) -m venv --clear --without-pip $(LOWEST)
 	@sed -n -e '/^dask = /d; /^ray = /d' \
 		-e '/^dependencies = /,/^.project.entry/s/.*"\([^">]*\)>=\([0-9.]*\)".*/\1==\2/p' \
 		pyproject.toml > $(LOWEST)/requirements.txt
 	@grep -oE '^(editables|hatchling|hypothesis|pytest(-trio|-xdist)?)==[^ ]+' \
-		requirements.txt requirements-dev.txt --no-filename >> $(LOWEST)/requirements.txt
+		requirements/runtime.txt requirements/dev.txt --no-filename >> $(LOWEST)/requirements.txt
 	@$(LOWEST_INSTALL) -r $(LOWEST)/requirements.txt
 	@$(LOWEST_INSTALL) --no-deps --no-build-isolation -e .
 	@touch $@

@@ -1,4 +1,4 @@
-"""Generates docs/REFERENCE.md from the signatures and docstrings of the public API.
+"""Generates docs/reference/python-api.md from the signatures and docstrings of the public API.
 
     python tools/api_reference.py
 
@@ -26,7 +26,7 @@ from dynamo_py.client.parts.part import SAMPLE_KEYS
 from dynamo_py.client.routing.requests import TIMEOUT_S
 
 ROOT = Path(__file__).resolve().parent.parent
-TARGET = ROOT / "docs/REFERENCE.md"
+TARGET = ROOT / "docs/reference/python-api.md"
 
 SECTIONS = {
     "Opening a store": ("open_store", "connect", "open_node", "EmbeddedNode", "NodeConfig"),
@@ -105,15 +105,15 @@ HEAD = """
 # API reference
 
 This page lists every public class and function of the Python client. For explanations and examples,
-read the [guide to the Python client](PYTHON.md) first.
+read the [guide to the Python client](../develop/python-client.md) first.
 
 The signatures show the async API, which you use with trio (`dynamo_py`) or asyncio
 (`dynamo_py.aio`). The synchronous client, `dynamo_py.sync`, has the same methods: leave out `async`
 and `await`.
 
-Other pages describe the [settings in `NodeConfig`](CONFIGURATION.md#nodes), the
-[fields of the messages](PROTOCOL.md#messages) that `Admin` methods return, and the
-[simulator's API](TESTING.md#simulation-api).
+Other pages describe the [settings in `NodeConfig`](configuration.md#nodes), the
+[fields of the messages](client-protocol.md#messages) that `Admin` methods return, and the
+[simulator's API](../develop/testing.md#simulation-api).
 
 This page is generated. To change it, edit the docstrings and run `python tools/api_reference.py`.
 """

@@ -1,4 +1,4 @@
-"""Generates the message reference in docs/PROTOCOL.md and docs/NODE_PROTOCOL.md.
+"""Generates the message reference in client-protocol.md and node-protocol.md in docs/reference.
 
     python tools/message_tables.py
 
@@ -35,8 +35,11 @@ from dynamo_py.wire.rights import Need
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 PAGES = {
-    "PROTOCOL.md": [*(each for each in TOPICS if ".client." in each.__name__), messages],
-    "NODE_PROTOCOL.md": [each for each in TOPICS if ".peer." in each.__name__],
+    "reference/client-protocol.md": [
+        *(each for each in TOPICS if ".client." in each.__name__),
+        messages,
+    ],
+    "reference/node-protocol.md": [each for each in TOPICS if ".peer." in each.__name__],
 }
 NO_MESSAGES = (None, Message, Request, AboutKeys, FieldTest, Declaration)
 ANSWERS = {each.answer for each in DECLARED.values()}
@@ -183,7 +186,7 @@ def type_name(kind: inspect.Type) -> str:
 
 def _markdown(text: str) -> str:
     """Convert a docstring to the Markdown of the protocol pages."""
-    text = re.sub(r"\bdocs/(\S+\.md)", r"[\1](\1)", text.replace("``", "`"))
+    text = re.sub(r"\bdocs/(\S+\.md)", r"[\1](../\1)", text.replace("``", "`"))
     return re.sub(r"\bNone\b", "nil", text)
 
 

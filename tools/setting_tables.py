@@ -1,4 +1,4 @@
-"""Generates the settings tables in docs/CONFIGURATION.md from the fields in `dynamo_py.config`.
+"""Generates the tables in docs/reference/configuration.md from the fields in `dynamo_py.config`.
 
     python tools/setting_tables.py
 
@@ -18,7 +18,7 @@ from dynamo_py.config import SETTINGS
 from dynamo_py.config.values import Setting, choices_of
 from dynamo_py.config.values import written as as_in_toml
 
-TARGET = Path(__file__).resolve().parent.parent / "docs/CONFIGURATION.md"
+TARGET = Path(__file__).resolve().parent.parent / "docs/reference/configuration.md"
 ROW = re.compile(r"^\| `([\w.]+)` \|.*\n", re.M)
 
 

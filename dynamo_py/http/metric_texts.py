@@ -1,6 +1,6 @@
 """The one-line description of each metric, which Prometheus and Grafana show next to its name.
 
-docs/METRICS.md explains how to react to each metric.
+docs/reference/metrics.md explains how to react to each metric.
 """
 
 from __future__ import annotations

@@ -26,10 +26,11 @@ import trio
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.copying.remote_puller import is_remote
 from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.observability.log import get_logger
 from dynamo_py.recovery.discard import Kept
-from dynamo_py.recovery.refill import is_remote, remote_primaries
+from dynamo_py.recovery.refill import remote_primaries
 from dynamo_py.replica.paging import ROWS_MAX
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each

@@ -1,7 +1,7 @@
 """Framing: splitting a byte stream into messages, each with a fixed header.
 
 This module does no I/O. A frame consists of a 30-byte big-endian header and a body (see
-docs/PROTOCOL.md):
+docs/reference/client-protocol.md):
 
 ====== ======= ===========================================================================
 offset type    meaning

@@ -1,4 +1,4 @@
-"""docs/REFERENCE.md is what the docstrings say, and has all that is exported."""
+"""docs/reference/python-api.md is what the docstrings say, and has all that is exported."""
 
 from __future__ import annotations
 

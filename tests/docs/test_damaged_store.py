@@ -1,4 +1,4 @@
-"""The steps in OPERATIONS.md recover the keys of a damaged store that has no other replicas."""
+"""The manual's steps recover the keys of a damaged store that has no other replicas."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite_file import FORMAT_WITH_LARGE_TABLE, PAGE_BYTES, version_of
 from dynamo_py.sync import open_node
 
-PAGE = Path(__file__).parents[2] / "docs" / "OPERATIONS.md"
+PAGE = Path(__file__).parents[2] / "docs" / "operate/running-a-cluster.md"
 KEYS = 300
 LARGE = bytes(5000)
 

@@ -14,7 +14,7 @@ from dynamo_py.testing import Simulation
 ROOT = Path(__file__).parents[2]
 PAGES = (
     "CONTRIBUTING.md",
-    "docs/MATURITY.md",
+    "docs/learn/feature-maturity.md",
     "docs/contributing/benchmarks.md",
     "docs/design/dependencies.md",
     "docs/design/hot-path.md",
@@ -56,7 +56,7 @@ def test_names_that_have_moved_are_found():
 
 
 def test_the_calls_of_the_simulator_are_shown_with_their_keyword_only_arguments():
-    page = (ROOT / "docs/TESTING.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/develop/testing.md").read_text(encoding="utf-8")
     calls = re.findall(r"^(?:\| `sim\.(\w+)|`Simulation)(\(.*?\))`", page, re.M)
     assert calls
     for name, shown in calls:

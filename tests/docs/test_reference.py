@@ -80,7 +80,7 @@ def test_the_page_on_python_says_of_each_error_whether_it_is_retryable():
     assert said == {name: getattr(errors, name).retryable for name in exported - {"DynamoError"}}
 
 
-# --- COMMANDS.md ----------------------------------------------------------------------------------
+# --- command-line.md ------------------------------------------------------------------------------
 
 
 def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, click.Command]]:
@@ -94,7 +94,7 @@ def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, click.Co
 
 def headings() -> dict[str, str]:
     """The section of each command, by its heading."""
-    parts = re.split(r"^### ", text_of("COMMANDS.md"), flags=re.M)[1:]
+    parts = re.split(r"^### ", text_of("reference/command-line.md"), flags=re.M)[1:]
     return {part.partition("\n")[0]: part.partition("\n")[2] for part in parts}
 
 
@@ -117,12 +117,13 @@ def test_the_section_of_a_command_has_an_example():
 
 def test_the_section_of_a_command_names_its_options():
     sections, common = headings(), {option.name for option in cli.params}
-    shared = chapter(text_of("COMMANDS.md"), "## Keys").partition("###")[0]
-    shared += chapter(text_of("COMMANDS.md"), "## A cluster on this machine").partition("###")[0]
+    page = text_of("reference/command-line.md")
+    shared = chapter(page, "## Keys").partition("###")[0]
+    shared += chapter(page, "## A cluster on this machine").partition("###")[0]
     missing = [
         (path, option.opts[0])
         for path, command in commands(cli)
-        if command is not node_run  # Its options are the settings, in CONFIGURATION.md.
+        if command is not node_run  # Its options are the settings, in configuration.md.
         for option in command.params
         if isinstance(option, click.Option) and option.name not in common
         if option.opts[0] not in sections[heading_of(path, command)] + shared
@@ -131,20 +132,20 @@ def test_the_section_of_a_command_names_its_options():
 
 
 def test_each_exit_status_stands_there():
-    said = re.findall(r"^\| ([\d, ]+) \|", text_of("COMMANDS.md"), re.M)
+    said = re.findall(r"^\| ([\d, ]+) \|", text_of("reference/command-line.md"), re.M)
     assert sorted(int(number) for row in said for number in row.split(",")) == sorted(ExitStatus)
 
 
-# --- CONFIGURATION.md -----------------------------------------------------------------------------
+# --- configuration.md -----------------------------------------------------------------------------
 
 
 def test_the_tables_of_settings_are_written_from_their_fields():
-    page = text_of("CONFIGURATION.md")
+    page = text_of("reference/configuration.md")
     assert setting_tables.written(page) == page, "run python tools/setting_tables.py"
 
 
 def test_a_setting_without_a_row_gets_one_below_the_field_before_it():
-    page = text_of("CONFIGURATION.md")
+    page = text_of("reference/configuration.md")
     without = re.sub(r"^\| `http.read_only` .*\n", "| `http.gone` | |\n", page, flags=re.M)
     assert "http.read_only" not in without
     rows_then = [row[0] for row in rows(setting_tables.written(without))]
@@ -154,16 +155,16 @@ def test_a_setting_without_a_row_gets_one_below_the_field_before_it():
 
 
 def test_each_property_of_a_bucket_has_its_row():
-    text = chapter(text_of("CONFIGURATION.md"), "## Buckets")
+    text = chapter(text_of("reference/configuration.md"), "## Buckets")
     said = [name for row in rows(text) for name in re.findall(r"`(\w+)`", row[0])]
     assert sorted(said) == sorted(inspect.signature(BucketProperties).parameters)
 
 
-# --- SYMPTOMS.md ----------------------------------------------------------------------------------
+# --- troubleshooting.md ---------------------------------------------------------------------------
 
 
 def test_each_message_that_a_symptom_quotes_is_one_of_the_program():
-    titles = re.findall(r"^### (.+)$", text_of("SYMPTOMS.md"), re.M)
+    titles = re.findall(r"^### (.+)$", text_of("operate/troubleshooting.md"), re.M)
     quoted = {quote for title in titles for quote in title.split("`")[1::2] if " " in quote}
     source = "".join(
         path.read_text(encoding="utf-8") for path in (ROOT / "dynamo_py").rglob("*.py")
@@ -176,17 +177,21 @@ def test_each_message_that_a_symptom_quotes_is_one_of_the_program():
 # --- all pages ------------------------------------------------------------------------------------
 
 
+def guides() -> list[str]:
+    """The paths of the pages for users, relative to docs/."""
+    folders = ("learn", "develop", "operate")
+    return [f"{each}/{page.name}" for each in folders for page in ROOT.glob(f"docs/{each}/*.md")]
+
+
 def test_the_table_in_the_readme_lists_every_guide():
     table = chapter((ROOT / "README.md").read_text(encoding="utf-8"), "## Documentation")
-    assert [
-        page.name for page in ROOT.glob("docs/*.md") if f"(docs/{page.name})" not in table
-    ] == []
+    assert [name for name in guides() if f"(docs/{name})" not in table] == []
 
 
 def test_the_limits_of_a_guide_are_its_last_section():
-    for page in ROOT.glob("docs/*.md"):
-        titles = re.findall(r"^## (.+)$", text_of(page.name), re.M)
-        assert "Limits" not in titles[:-1], page.name
+    for name in guides():
+        titles = re.findall(r"^## (.+)$", text_of(name), re.M)
+        assert "Limits" not in titles[:-1], name
 
 
 def anchors(page: Path) -> set[str]:

@@ -1,4 +1,4 @@
-"""Each symptom that SYMPTOMS.md or an alert names has a test in which its advice is followed."""
+"""Each symptom that the manual or an alert names has a test in which its advice is followed."""
 
 from __future__ import annotations
 
@@ -132,8 +132,8 @@ ALERTS = {
 
 
 def symptoms() -> list[str]:
-    """Return the headings of SYMPTOMS.md that name an error or a message."""
-    text = (ROOT / "docs" / "SYMPTOMS.md").read_text(encoding="utf-8")
+    """Return the headings of docs/operate/troubleshooting.md that name an error or a message."""
+    text = (ROOT / "docs" / "operate/troubleshooting.md").read_text(encoding="utf-8")
     return re.findall(r"^### (.*`.*)$", text, re.M)
 
 

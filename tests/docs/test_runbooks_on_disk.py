@@ -1,4 +1,4 @@
-"""What SYMPTOMS.md says about a symptom ends it: real nodes in this process, and their files.
+"""The manual's advice for a symptom ends it: real nodes in this process, and their files.
 
 Commands and programs are taken from the page. `test_runbooks.py` lists all symptoms.
 """
@@ -27,7 +27,7 @@ from dynamo_py.http.protocol import connection
 from dynamo_py.security import node_security
 from dynamo_py.sync import EmbeddedNode, open_node
 
-PAGE = (Path(__file__).parents[2] / "docs" / "SYMPTOMS.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/operate/troubleshooting.md").read_text(encoding="utf-8")
 WAIT_S = 30.0
 """How long any condition may take to come true."""
 

@@ -1,4 +1,4 @@
-"""What SYMPTOMS.md says about a symptom ends it: clusters in the simulator.
+"""What docs/operate/troubleshooting.md says about a symptom ends it: clusters in the simulator.
 
 `test_runbooks.py` lists all symptoms with their tests.
 """

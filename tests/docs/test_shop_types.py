@@ -1,4 +1,4 @@
-"""The programs in docs/SHOP.md pass strict type checks. test_snippets.py runs them."""
+"""The programs in docs/develop/fastapi-shop.md pass strict type checks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 SOURCES = [str(ROOT), str(ROOT / "tools")]
-PAGE = (ROOT / "docs/SHOP.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/develop/fastapi-shop.md").read_text(encoding="utf-8")
 PROGRAMS = {
     name: text
     for text, name in re.findall(r'^```python\n("""(\w+\.py): .*?)^```$', PAGE, re.M | re.S)

@@ -58,9 +58,10 @@ def test_broken_links_and_unlisted_pages_fail_the_build(tmp_path, capfd):
         write(root, {str(page.relative_to(ROOT)): "# Title\n" for page in ROOT.glob(pattern)})
     write(root, {"docs/reference/new.md": "# Listed automatically\n"})
     assert build_site.build(root, tmp_path / "site") == 0
-    assert "Listed automatically" in (tmp_path / "site/docs/COMMANDS.html").read_text()
+    page = tmp_path / "site/docs/reference/command-line.html"
+    assert "Listed automatically" in page.read_text()
 
-    links = "[a](docs/GONE.md) [b](docs/GLOSSARY.md#gone) [c](tools/gone.py)"
+    links = "[a](docs/GONE.md) [b](docs/learn/glossary.md#gone) [c](tools/gone.py)"
     write(root, {"README.md": links, "docs/UNLISTED.md": "# Title\n"})
     assert build_site.build(root, tmp_path / "site") != 0
     assert "Aborted with 4 warnings" in "".join(capfd.readouterr())
@@ -75,15 +76,15 @@ def site(tmp_path_factory):
 
 
 BEST_PAGES = {
-    "is a read guaranteed to see a write?": "CONSISTENCY",
-    "batch write": "PYTHON",
-    "what is a ballot?": "GLOSSARY",
-    "upgraded": "UPGRADES",  # a stem
-    "k8s": "DEPLOYMENT",  # a synonym
-    "transac": "TRANSACTIONS",
-    "trasnaction": "TRANSACTIONS",
-    "forget_after_s": "CONFIGURATION",
-    "forget_af": "CONFIGURATION",
+    "is a read guaranteed to see a write?": "consistency",
+    "batch write": "python-client",
+    "what is a ballot?": "glossary",
+    "upgraded": "upgrades",  # a stem
+    "k8s": "deployment",  # a synonym
+    "transac": "transactions",
+    "trasnaction": "transactions",
+    "forget_after_s": "configuration",
+    "forget_af": "configuration",
 }
 
 
@@ -95,9 +96,9 @@ def test_the_search_answers_questions_when_the_site_is_opened_from_disk(site):
     with open_page(site) as page:
         page.goto("index.html")
         page.locator(".md-search__input").press_sequentially("production ready")
-        page.locator(".md-search-result__item a[href*='MATURITY']").first.wait_for()
+        page.locator(".md-search-result__item a[href*='feature-maturity']").first.wait_for()
         assert {query: Path(hits(page, query)[0]).stem for query in BEST_PAGES} == BEST_PAGES
-        internals = ("design/", "PROTOCOL", "CHANGELOG", "source/")
+        internals = ("design/", "-protocol", "CHANGELOG", "source/")
         assert not [hit for hit in hits(page, "ballot") for name in internals if name in hit]
         assert hits(page, "zzzzzz") == hits(page, "(*") == []
 
@@ -107,6 +108,6 @@ def test_the_search_answers_questions_when_the_site_is_opened_from_disk(site):
 @needs_chromium
 def test_the_tables_of_settings_fit_on_a_phone(site):
     with open_page(site, width=375) as page:
-        page.goto("docs/CONFIGURATION.html")
+        page.goto("docs/reference/configuration.html")
         edges = "cells => cells.map(cell => cell.getBoundingClientRect().right)"
         assert max(page.locator("td").evaluate_all(edges)) <= 375

@@ -38,14 +38,14 @@ NOT_RUN = {
     "pip install .": "needs a package index for what it depends on",
 }
 PAGES_NOT_RUN = {
-    "docs/REFERENCE.md": "has signatures, which are no programs",
-    "docs/PERFORMANCE.md": "measures for minutes; tests/tools/dyn_cli/bench covers its commands",
-    "docs/reference/benchmark-command.md": "measures for minutes, like docs/PERFORMANCE.md",
+    "docs/reference/python-api.md": "has signatures, which are no programs",
+    "docs/reference/performance.md": "measures for minutes; see tests/tools/dyn_cli/bench",
+    "docs/reference/benchmark-command.md": "measures for minutes, like performance.md",
     "docs/contributing/benchmarks.md": "measures for hours; tests/tools/bench covers the programs",
 }
 OWN_RUNS = {
-    "docs/OPERATIONS.md": "## Disaster recovery",
-    "docs/COMMANDS.md": "## A cluster on this machine",
+    "docs/operate/running-a-cluster.md": "## Disaster recovery",
+    "docs/reference/command-line.md": "## A cluster on this machine",
 }
 """Long pages that are split at a heading. The second part runs separately, in a new directory."""
 PAGE_S_MAX = 570.0

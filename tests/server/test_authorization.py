@@ -1,4 +1,4 @@
-"""Each request is allowed or refused as docs/USERS.md says, and answers tell no more than that."""
+"""Each request is allowed or refused as the manual says, and answers tell no more than that."""
 
 from __future__ import annotations
 
@@ -267,7 +267,7 @@ def commands(group: click.Group, path: str = "") -> list[str]:
 
 def test_the_page_says_of_each_command_what_it_needs():
     local = ("dev ", "node ", "salvage", "security init", "security renew", "security revoke-")
-    _, _, chapter = (DOCS / "USERS.md").read_text().partition("\n## What a right allows\n")
+    _, _, chapter = (DOCS / "operate/users.md").read_text().partition("\n## What a right allows\n")
     rows = re.findall(r"^\| (`.+?`) \| (.+?) \|$", chapter, re.M)
     needs = {
         need.replace("`", "").partition(":")[0]: re.findall(r"`(.+?)`", its) for its, need in rows

@@ -80,6 +80,6 @@ def test_every_metric_is_explained_in_the_operators_manual():
         return sim.nodes[1].metrics().keys() - LEGACY_NAMES.keys()
 
     metrics = Simulation(seed=1, nodes=1).run(main)
-    document = (Path(__file__).parents[2] / "docs" / "METRICS.md").read_text(encoding="utf-8")
+    document = (Path(__file__).parents[2] / "docs/reference/metrics.md").read_text(encoding="utf-8")
     rows = [line.split("|")[1] for line in document.splitlines() if line.startswith("| `")]
     assert metrics <= {name for row in rows for name in re.findall(r"`(\w+)`", row)}

@@ -105,7 +105,7 @@ def test_kubernetes_accepts_its_file():
 
 
 def test_the_first_cluster_has_certificates_for_the_seeds_of_its_nodes():
-    page = (DOCS / "FIRST_CLUSTER.md").read_text()
+    page = (DOCS / "operate/first-cluster.md").read_text()
     words = re.search(r"^dyn-cli security init (.*)$", page, re.M)[1].split()
     seeds = tomllib.loads((DEPLOY / "node.toml").read_text())["seeds"]
     assert words[2::2] == [seed.rpartition(":")[0] for seed in seeds]
@@ -116,7 +116,8 @@ def test_the_first_cluster_has_certificates_for_the_seeds_of_its_nodes():
 def test_systemd_can_create_the_user_and_that_user_can_read_the_key():
     """systemd refuses a dynamic user if only a static group of its name exists (systemd.exec)."""
     unit = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "dynamo-py.service").read_text(), re.M))
-    pages = (DOCS / "FIRST_CLUSTER.md").read_text() + (DOCS / "DEPLOYMENT.md").read_text()
+    pages = (DOCS / "operate/first-cluster.md").read_text()
+    pages += (DOCS / "operate/deployment.md").read_text()
     (group,) = re.findall(r"^groupadd .* (\S+)$", pages, re.M)
     assert unit.get("User", "dynamo-py") != group == unit["SupplementaryGroups"]
     directory = tomllib.loads((DEPLOY / "node.toml").read_text())["security"]["directory"]
@@ -124,9 +125,9 @@ def test_systemd_can_create_the_user_and_that_user_can_read_the_key():
 
 
 def test_the_certificate_of_cert_manager_fits_the_manifest_and_the_commands():
-    block = re.search(r"```yaml\n(.*?)```", (DOCS / "CERTIFICATES.md").read_text(), re.S)[1]
+    block = re.search(r"```yaml\n(.*?)```", (DOCS / "operate/certificates.md").read_text(), re.S)[1]
     wanted, manifest = yaml.safe_load(block)["spec"], (DEPLOY / "kubernetes.yaml").read_text()
-    page = (DOCS / "DEPLOYMENT.md").read_text().partition("## Kubernetes")[2]
+    page = (DOCS / "operate/deployment.md").read_text().partition("## Kubernetes")[2]
     pods = [variables for variables, _ in started_by_kubernetes()]
     addresses = re.findall(r"DYN_NODES=([\w.:-]+)", page)
     addresses += [each["DYN_NODE_ADVERTISE"] for each in pods]

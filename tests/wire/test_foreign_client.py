@@ -1,4 +1,4 @@
-"""A client written from docs/PROTOCOL.md alone talks to a real node.
+"""A client written from docs/reference/client-protocol.md alone talks to a real node.
 
 It uses sockets, `struct` and plain MessagePack, and none of this project's own code.
 """
@@ -76,7 +76,7 @@ async def connected(tmp_path):
 
 
 def values_of(record: bytes, now_ms: int) -> list[bytes]:
-    """The values that a reader sees in a record, by the rules in docs/PROTOCOL.md."""
+    """The values that a reader sees in a record, by the rules of the protocol page."""
     assert record[0] == 2
     _, siblings, _, _ = unpack(record[1:])
     values: dict[bytes, bytes] = {}

@@ -1,4 +1,4 @@
-"""docs/PROTOCOL.md and docs/NODE_PROTOCOL.md agree with the code."""
+"""docs/reference/client-protocol.md and docs/reference/node-protocol.md agree with the code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dynamo_py.wire.failures import OF_CLIENTS
 from ring import position_of
 
 ROOT = Path(__file__).parents[2]
-DOCUMENT = (ROOT / "docs" / "PROTOCOL.md").read_text(encoding="utf-8")
+DOCUMENT = (ROOT / "docs" / "reference/client-protocol.md").read_text(encoding="utf-8")
 
 
 def chapter(title: str) -> str:

@@ -25,7 +25,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} is not responding. The other nodes serve its keys in the meantime"
-          runbook_url: docs/SYMPTOMS.md#a-node-does-not-start
+          runbook_url: docs/operate/troubleshooting.md#a-node-does-not-start
 
       - alert: DynamoMajorityDown
         expr: sum by (job, region) (up{job="dynamo-py"}) <= count by (job, region) (up{job="dynamo-py"}) / 2
@@ -33,7 +33,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "At least half of the nodes{{ with $labels.region }} in {{ . }}{{ end }} are down, so many keys have no quorum"
-          runbook_url: docs/OPERATIONS.md#lost-nodes
+          runbook_url: docs/operate/running-a-cluster.md#lost-nodes
 
       - alert: DynamoNodeNotSeen
         expr: min by (job) (dynamo_nodes_up) < count by (job) (up{job="dynamo-py"} == 1)
@@ -41,21 +41,21 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A node cannot reach other running nodes. Check the network"
-          runbook_url: docs/SYMPTOMS.md#connections-that-die
+          runbook_url: docs/operate/troubleshooting.md#connections-that-die
 
       - alert: DynamoDiskFull
         expr: dynamo_disk_full > 0
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} rejects writes because its disk is full"
-          runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
+          runbook_url: docs/operate/troubleshooting.md#messages-in-a-nodes-log
 
       - alert: DynamoCommitsFail
         expr: increase(dynamo_commit_failures_total[5m]) > 0
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} cannot write to its disk"
-          runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
+          runbook_url: docs/operate/troubleshooting.md#messages-in-a-nodes-log
 
       - alert: DynamoDiskHangs
         expr: dynamo_commit_wait_seconds > 5
@@ -63,7 +63,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The disk of {{ $labels.instance }} has stopped completing writes"
-          runbook_url: docs/DOCTOR.md#disks
+          runbook_url: docs/operate/doctor.md#disks
 
       - alert: DynamoDiskSlow
         expr: rate(dynamo_commit_seconds_total[5m]) > 0.1 * rate(dynamo_commits_total[5m])
@@ -71,7 +71,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Commits on {{ $labels.instance }} take more than 100 ms"
-          runbook_url: docs/DOCTOR.md#disks
+          runbook_url: docs/operate/doctor.md#disks
 
       - alert: DynamoDiskFilling
         expr: >-
@@ -83,7 +83,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The disk of {{ $labels.instance }} is 85% full, or will be full within six hours"
-          runbook_url: docs/DOCTOR.md#disks
+          runbook_url: docs/operate/doctor.md#disks
 
       - alert: DynamoLinkBroken
         expr: dynamo_peers_unreachable > 0
@@ -91,7 +91,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} cannot connect to a node that is up. Run dyn-cli doctor"
-          runbook_url: docs/DOCTOR.md#nodes-and-links
+          runbook_url: docs/operate/doctor.md#nodes-and-links
 
       - alert: DynamoLinkPoor
         expr: dynamo_peer_packet_loss_ratio > 0.02 or dynamo_peer_round_trip_seconds > 0.1
@@ -99,7 +99,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A link of {{ $labels.instance }} is lossy or slow. Run dyn-cli doctor"
-          runbook_url: docs/DOCTOR.md#nodes-and-links
+          runbook_url: docs/operate/doctor.md#nodes-and-links
 
       - alert: DynamoBackupOverdue
         expr: >-
@@ -109,7 +109,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The last complete backup ended {{ $value | humanizeDuration }} ago"
-          runbook_url: docs/DOCTOR.md#background-work
+          runbook_url: docs/operate/doctor.md#background-work
 
       - alert: DynamoLockStuck
         expr: dynamo_lock_longest_wait_seconds > 600
@@ -117,7 +117,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A client has waited {{ $value | humanizeDuration }} for a lock. Run dyn-cli doctor"
-          runbook_url: docs/DOCTOR.md#clients-and-their-data
+          runbook_url: docs/operate/doctor.md#clients-and-their-data
 
       - alert: DynamoScansSkipTombstones
         expr: >-
@@ -127,7 +127,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Scans on {{ $labels.instance }} read mostly deleted keys. Run dyn-cli doctor"
-          runbook_url: docs/DOCTOR.md#clients-and-their-data
+          runbook_url: docs/operate/doctor.md#clients-and-their-data
 
       - alert: DynamoRequestsFail
         expr: >-
@@ -137,7 +137,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "More than 1% of client requests{{ with $labels.region }} in {{ . }}{{ end }} are failing"
-          runbook_url: docs/SYMPTOMS.md#errors-of-a-client
+          runbook_url: docs/operate/troubleshooting.md#errors-of-a-client
 
       - alert: DynamoOverloaded
         expr: rate(dynamo_requests_shed_total[5m]) > 0
@@ -145,7 +145,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} is overloaded and rejects requests"
-          runbook_url: docs/SYMPTOMS.md#errors-of-a-client
+          runbook_url: docs/operate/troubleshooting.md#errors-of-a-client
 
       - alert: DynamoConnectionsRefused
         expr: >-
@@ -154,14 +154,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has reached a connection limit and rejected connections"
-          runbook_url: docs/METRICS.md#metrics
+          runbook_url: docs/reference/metrics.md#metrics
 
       - alert: DynamoLacksFiles
         expr: dynamo_open_files > 0.8 * dynamo_open_files_max
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} files open, and will reject connections at its limit"
-          runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
+          runbook_url: docs/operate/troubleshooting.md#messages-in-a-nodes-log
 
       - alert: DynamoLacksCpu
         expr: dynamo_event_loop_lag_seconds > 0.5
@@ -169,7 +169,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Event loop lag on {{ $labels.instance }} delays requests by {{ $value | humanizeDuration }}"
-          runbook_url: docs/METRICS.md#metrics
+          runbook_url: docs/reference/metrics.md#metrics
 
       - alert: DynamoCopiesIncomplete
         expr: dynamo_partitions_incomplete > 0
@@ -177,7 +177,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} is still bootstrapping {{ $value }} replicas after an hour"
-          runbook_url: docs/OPERATIONS.md#a-lost-disk
+          runbook_url: docs/operate/running-a-cluster.md#a-lost-disk
 
       - alert: DynamoReplicasDiffer
         expr: dynamo_pairs_in_sync < dynamo_pairs_compared
@@ -185,7 +185,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Replicas on {{ $labels.instance }} have differed from those on other nodes for an hour"
-          runbook_url: docs/OPERATIONS.md#background-work
+          runbook_url: docs/operate/running-a-cluster.md#background-work
 
       - alert: DynamoRegionBehind
         expr: dynamo_region_lag_seconds > 60
@@ -193,7 +193,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Writes on {{ $labels.instance }} are not reaching another region"
-          runbook_url: docs/REGIONS.md#a-region-is-behind
+          runbook_url: docs/operate/regions.md#a-region-is-behind
 
       - alert: DynamoPurgingBehind
         expr: dynamo_tombstones_overdue_seconds > 3600
@@ -201,14 +201,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Deleted or expired keys on {{ $labels.instance }} should have been purged {{ $value | humanizeDuration }} ago"
-          runbook_url: docs/SYMPTOMS.md#deleted-keys-are-not-freed
+          runbook_url: docs/operate/troubleshooting.md#deleted-keys-are-not-freed
 
       - alert: DynamoHintsRefused
         expr: increase(dynamo_hints_refused_total[5m]) > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has used up its hint quota and cannot store more writes for nodes that are down"
-          runbook_url: docs/METRICS.md#metrics
+          runbook_url: docs/reference/metrics.md#metrics
 
       - alert: DynamoDataDamaged
         expr: >-
@@ -217,21 +217,21 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has damaged data. Check its disk, and run dyn-cli scrub"
-          runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
+          runbook_url: docs/operate/troubleshooting.md#messages-in-a-nodes-log
 
       - alert: DynamoClockWrong
         expr: increase(dynamo_clock_alarms_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} receives messages from a node whose clock is more than 10 s ahead of its own"
-          runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
+          runbook_url: docs/operate/troubleshooting.md#messages-in-a-nodes-log
 
       - alert: DynamoTooManySiblings
         expr: increase(dynamo_puts_with_too_many_siblings_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
           summary: "Puts are rejected because a key has too many siblings"
-          runbook_url: docs/SYMPTOMS.md#errors-of-a-client
+          runbook_url: docs/operate/troubleshooting.md#errors-of-a-client
 
       - alert: DynamoCertificateExpires
         expr: >-
@@ -240,7 +240,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires within 30 days. Renew it"
-          runbook_url: docs/CERTIFICATES.md#renewal
+          runbook_url: docs/operate/certificates.md#renewal
 
       - alert: DynamoCertificateExpiresSoon
         expr: >-
@@ -249,11 +249,11 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires within 7 days, or has expired"
-          runbook_url: docs/CERTIFICATES.md#renewal
+          runbook_url: docs/operate/certificates.md#renewal
 
       - alert: DynamoRevocationListOutdated
         expr: dynamo_revocation_lists_outdated > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has an outdated crl.pem and accepts recently revoked certificates"
-          runbook_url: docs/CERTIFICATES.md#revocation
+          runbook_url: docs/operate/certificates.md#revocation

@@ -1,5 +1,5 @@
 # A three-node cluster with one volume for each node. Create the node certificates before you apply
-# this file, either with cert-manager (docs/CERTIFICATES.md) or with the first two of these commands:
+# this file, either with cert-manager (docs/operate/certificates.md) or with the first two of these commands:
 #   dyn-cli security init certs --host dynamo-py --host dynamo-0.dynamo-nodes \
 #       --host dynamo-1.dynamo-nodes --host dynamo-2.dynamo-nodes
 #   kubectl create secret generic dynamo-nodes --from-file=certs/nodes

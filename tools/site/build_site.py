@@ -32,8 +32,8 @@ NOT_SEARCHED = (
     "ARCHITECTURE.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
-    "docs/NODE_PROTOCOL.md",
-    "docs/PROTOCOL.md",
+    "docs/reference/node-protocol.md",
+    "docs/reference/client-protocol.md",
     "docs/contributing/",
     "docs/design/",
     "gossip/",
@@ -42,22 +42,22 @@ NOT_SEARCHED = (
 """Path prefixes of the pages that the search leaves out, because few users need them."""
 
 SEARCH_BOOSTS = {
-    "docs/PYTHON.md": 1.3,
-    "docs/CONSISTENCY.md": 1.1,
-    "docs/OPERATIONS.md": 1.1,
-    "docs/ANALYSIS.md": 0.8,
-    "docs/CONFIGURATION.md": 0.8,
-    "docs/DEMO.md": 0.7,
-    "docs/DOCTOR.md": 0.8,
-    "docs/HTTP.md": 0.8,
-    "docs/CONSOLE.md": 0.8,
-    "docs/SYMPTOMS.md": 0.8,
-    "docs/METRICS.md": 0.7,
-    "docs/GLOSSARY.md": 0.7,
-    "docs/COMMANDS.md": 0.6,
-    "docs/PERFORMANCE.md": 0.6,
+    "docs/develop/python-client.md": 1.3,
+    "docs/learn/consistency.md": 1.1,
+    "docs/operate/running-a-cluster.md": 1.1,
+    "docs/develop/dask-ray-and-arrow.md": 0.8,
+    "docs/reference/configuration.md": 0.8,
+    "docs/learn/shopping-cart-demo.md": 0.7,
+    "docs/operate/doctor.md": 0.8,
+    "docs/develop/http.md": 0.8,
+    "docs/operate/web-console.md": 0.8,
+    "docs/operate/troubleshooting.md": 0.8,
+    "docs/reference/metrics.md": 0.7,
+    "docs/learn/glossary.md": 0.7,
+    "docs/reference/command-line.md": 0.6,
+    "docs/reference/performance.md": 0.6,
     "docs/reference/": 0.6,
-    "docs/REFERENCE.md": 0.5,
+    "docs/reference/python-api.md": 0.5,
 }
 """Factors for the search rank of pages, by path prefix, so that guides come before reference."""
 
@@ -65,7 +65,7 @@ DEFINITION_MARK = "\N{WORD JOINER}"
 """An invisible mark around a name or a glossary term that starts a table row. The search index has
 no tables, so search-ranking.js needs the mark to tell a definition from a mention."""
 
-PAGES_WITHOUT_SIDEBAR = ("README.md", "docs/TUTORIAL.md")
+PAGES_WITHOUT_SIDEBAR = ("README.md", "docs/learn/tutorial.md")
 """Pages that are alone in their section, so that a sidebar would list only the page itself."""
 
 
@@ -101,7 +101,7 @@ class Collector:
         text = CODE_OR_LINK.sub(
             lambda match: self._follow_link(page, match), page.read_text(encoding="utf-8")
         )
-        first_cell = r"(?<=\n\| )[^|]+(?= \|)" if page.stem == "GLOSSARY" else r"(?<=\n\| )`[^`]+`"
+        first_cell = r"(?<=\n\| )[^|]+(?= \|)" if page.stem == "glossary" else r"(?<=\n\| )`[^`]+`"
         text = re.sub(first_cell, lambda cell: DEFINITION_MARK + cell[0] + DEFINITION_MARK, text)
         name = page.relative_to(self._root).as_posix()
         self._destination(name).write_text(front_matter(name) + text, encoding="utf-8")

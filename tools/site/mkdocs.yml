@@ -70,69 +70,69 @@ markdown_extensions:
 
 nav:
   - Home: README.md
-  - Tutorial: docs/TUTORIAL.md
+  - Tutorial: docs/learn/tutorial.md
   - Concepts:
-      - How it works: docs/HOW_IT_WORKS.md
-      - Consistency: docs/CONSISTENCY.md
-      - Common questions: docs/FAQ.md
-      - Feature maturity: docs/MATURITY.md
-      - Glossary: docs/GLOSSARY.md
+      - How it works: docs/learn/how-it-works.md
+      - Consistency: docs/learn/consistency.md
+      - Common questions: docs/learn/faq.md
+      - Feature maturity: docs/learn/feature-maturity.md
+      - Glossary: docs/learn/glossary.md
   - Guides:
-      - The Python API: docs/PYTHON.md
-      - Connecting with a URL: docs/CONNECTING.md
-      - From embedded to two regions: docs/GROWING.md
-      - Coming from Redis or DynamoDB: docs/MIGRATING.md
-      - Embedded stores: docs/EMBEDDED.md
-      - Typed buckets and models: docs/MODELS.md
-      - Merging edits by field: docs/MERGING.md
-      - Strong buckets: docs/STRONG.md
-      - Distributed locks: docs/LOCKS.md
-      - Transactions: docs/TRANSACTIONS.md
-      - Ordered scans: docs/SORTED.md
-      - Change feed: docs/CHANGES.md
-      - Secondary indexes: docs/INDEXES.md
-      - Data modelling: docs/PATTERNS.md
-      - Recipes: docs/RECIPES.md
-      - A shop in FastAPI: docs/SHOP.md
-      - The shopping-cart demo: docs/DEMO.md
-      - Caches for Flask and Django: docs/CACHES.md
-      - Celery results: docs/CELERY.md
-      - The HTTP API: docs/HTTP.md
-      - Analysis: docs/ANALYSIS.md
-      - Import and export: docs/IMPORT.md
-      - Testing your program: docs/TESTING.md
+      - The Python API: docs/develop/python-client.md
+      - Connecting with a URL: docs/develop/connecting.md
+      - From embedded to two regions: docs/learn/from-embedded-to-regions.md
+      - Coming from Redis or DynamoDB: docs/learn/coming-from-redis-or-dynamodb.md
+      - Embedded stores: docs/develop/embedded-stores.md
+      - Typed buckets and models: docs/develop/models.md
+      - Merging edits by field: docs/develop/merging-by-field.md
+      - Strong buckets: docs/develop/strong-buckets.md
+      - Distributed locks: docs/develop/locks.md
+      - Transactions: docs/develop/transactions.md
+      - Ordered scans: docs/develop/sorted-buckets.md
+      - Change feed: docs/develop/change-feed.md
+      - Secondary indexes: docs/develop/secondary-indexes.md
+      - Data modelling: docs/develop/data-modelling.md
+      - Recipes: docs/develop/recipes.md
+      - A shop in FastAPI: docs/develop/fastapi-shop.md
+      - The shopping-cart demo: docs/learn/shopping-cart-demo.md
+      - Caches for Flask and Django: docs/develop/caches.md
+      - Celery results: docs/develop/celery.md
+      - The HTTP API: docs/develop/http.md
+      - Analysis: docs/develop/dask-ray-and-arrow.md
+      - Import and export: docs/operate/import-and-export.md
+      - Testing your program: docs/develop/testing.md
   - Operations:
-      - A first production cluster: docs/FIRST_CLUSTER.md
-      - Deployment: docs/DEPLOYMENT.md
-      - Running a cluster: docs/OPERATIONS.md
-      - Moving to more partitions: docs/MORE_PARTITIONS.md
-      - Regions: docs/REGIONS.md
-      - The web console: docs/CONSOLE.md
-      - Sizing nodes and clusters: docs/SIZING.md
-      - Choosing a storage engine: docs/ENGINES.md
-      - Finding the cause of a problem: docs/DOCTOR.md
-      - Troubleshooting: docs/SYMPTOMS.md
-      - Backup and restore: docs/BACKUPS.md
-      - Upgrades: docs/UPGRADES.md
+      - A first production cluster: docs/operate/first-cluster.md
+      - Deployment: docs/operate/deployment.md
+      - Running a cluster: docs/operate/running-a-cluster.md
+      - Moving to more partitions: docs/operate/more-partitions.md
+      - Regions: docs/operate/regions.md
+      - The web console: docs/operate/web-console.md
+      - Sizing nodes and clusters: docs/operate/sizing.md
+      - Choosing a storage engine: docs/operate/storage-engines.md
+      - Finding the cause of a problem: docs/operate/doctor.md
+      - Troubleshooting: docs/operate/troubleshooting.md
+      - Backup and restore: docs/operate/backups.md
+      - Upgrades: docs/operate/upgrades.md
       - Security: SECURITY.md
-      - TLS certificates: docs/CERTIFICATES.md
-      - Users and permissions: docs/USERS.md
+      - TLS certificates: docs/operate/certificates.md
+      - Users and permissions: docs/operate/users.md
   - Reference:
-      - Python API reference: docs/REFERENCE.md
-      - Command line: docs/COMMANDS.md
-      - Configuration: docs/CONFIGURATION.md
-      - Metrics and traces: docs/METRICS.md
-      - Performance: docs/PERFORMANCE.md
+      - Python API reference: docs/reference/python-api.md
+      - Command line: docs/reference/command-line.md
+      - Configuration: docs/reference/configuration.md
+      - Metrics and traces: docs/reference/metrics.md
+      - Performance: docs/reference/performance.md
       # build_site.py fills in the pages of docs/reference that are not listed elsewhere.
       - Formats and details: [REFERENCE_PAGES]
-      - Client protocol: docs/PROTOCOL.md
+      - Client protocol: docs/reference/client-protocol.md
       - Changelog: CHANGELOG.md
   - Internals:
       - Architecture: ARCHITECTURE.md
       - Contributing: CONTRIBUTING.md
       - Running the simulator: docs/contributing/simulator.md
       - Benchmarks and stress tests: docs/contributing/benchmarks.md
-      - Protocol between nodes: docs/NODE_PROTOCOL.md
+      - Protocol between nodes: docs/reference/node-protocol.md
       - The ring package: ring/README.md
       - The gossip package: gossip/README.md
       - Design notes:

@@ -15,8 +15,8 @@ A request goes through these steps:
 
 No task waits for a reply, and no task is woken to send a reply. The `_write` task sends only the
 bytes that the connection does not accept immediately. Only the side that opened the connection
-sends requests (docs/PROTOCOL.md). `dynamo_py.net.links.outgoing_links` reconnects after a link is
-lost.
+sends requests (docs/reference/client-protocol.md). `dynamo_py.net.links.outgoing_links` reconnects
+after a link is lost.
 
 `LinkCore` is independent of any event loop. `dynamo_py.net.links.trio_link` adds the tasks that
 nodes and the trio client use. The sync and asyncio clients (`dynamo_py.client`) do not use those

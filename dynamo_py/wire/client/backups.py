@@ -49,8 +49,8 @@ class Access(Message, frozen=True):
     """The reply to `GetAccess`, `RestoreAccess` and `RestoreUsers`."""
 
     entries: list[AccessEntry]
-    """The users, credentials and rights that are currently in effect. docs/NODE_PROTOCOL.md
-    describes `AccessEntry`."""
+    """The users, credentials and rights that are currently in effect.
+    docs/reference/node-protocol.md describes `AccessEntry`."""
     outcomes: list[AccessOutcome] = []
     """The results of a restore. If a user was skipped, the user's credentials and rights were
     skipped too, and are not listed separately."""

@@ -147,7 +147,7 @@ class Table(Request[Done], frozen=True):
     members: list[MemberEntry]
     """The members of the cluster."""
     buckets: list[BucketEntry] = []
-    """The properties of buckets. docs/PROTOCOL.md describes `BucketEntry`."""
+    """The properties of buckets. docs/reference/client-protocol.md describes `BucketEntry`."""
     access: list[AccessEntry] = []
     """The users, credentials and rights."""
     spreads_over_zones: bool = False

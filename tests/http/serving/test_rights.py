@@ -157,7 +157,7 @@ def has_secret(told: str) -> bool:
 
 
 async def check_users(send: Client) -> None:
-    """Objects and properties need the right that docs/USERS.md names."""
+    """Objects and properties need the right that docs/operate/users.md names."""
     for method, path, allowed in (
         ("GET", "/buckets/carts/keys/alice", {"alice", "reader", "writer", "owner", "admin"}),
         ("PUT", "/buckets/carts/keys/alice", {"writer", "owner", "admin"}),

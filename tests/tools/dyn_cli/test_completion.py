@@ -1,4 +1,4 @@
-"""Shell completion, by pressing Tab in real shells that are set up as docs/COMMANDS.md says."""
+"""Shell completion, by pressing Tab in real shells that are set up as the manual says."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 from dyn_cli.main import run
 
-COMMANDS = Path(__file__).parents[3] / "docs" / "COMMANDS.md"
+COMMANDS = Path(__file__).parents[3] / "docs" / "reference/command-line.md"
 SHELLS = {"bash": ["--norc", "-i"], "zsh": ["-f", "-i"], "fish": ["--no-config", "-i"]}
 COMPLETED = {
     "clus": "cluster",

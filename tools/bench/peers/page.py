@@ -1,4 +1,4 @@
-"""Writes the results of `make bench-peers` into README.md and docs/PERFORMANCE.md.
+"""Writes the results of `make bench-peers` into README.md and docs/reference/performance.md.
 
 A benchmark consists of several runs, and each run measures every system in several turns. A figure
 is the median over the turns of a run, taken from the run with the median result. In the pages, each
@@ -21,7 +21,7 @@ from dyn_cli.framework.output import counted
 SYSTEMS = ("store", "etcd", "valkey")
 ROOT = Path(__file__).parents[3]
 README = Path("README.md")
-PERFORMANCE = Path("docs/PERFORMANCE.md")
+PERFORMANCE = Path("docs/reference/performance.md")
 HEADLINES: tuple[tuple[Literal["C", "Python"], str, str], ...] = (
     ("Python", "one at a time", "Python, one request at a time"),
     ("Python", "16 threads", "Python, 16 threads"),

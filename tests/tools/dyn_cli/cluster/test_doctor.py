@@ -67,7 +67,7 @@ def test_a_process_that_is_near_its_limit_of_open_files_is_a_finding(doctor, mon
 
 
 def test_the_manual_explains_every_code():
-    page = (Path(__file__).parents[4] / "docs" / "DOCTOR.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "docs" / "operate/doctor.md").read_text(encoding="utf-8")
     assert set(re.findall(r"^\| `(\w+)` \| (?:note|warning|critical) ", page, re.M)) == set(Code)
 
 

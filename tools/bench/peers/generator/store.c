@@ -1,4 +1,4 @@
-/* The store's own protocol, which docs/PROTOCOL.md describes.
+/* The store's own protocol, which docs/reference/client-protocol.md describes.
  *
  * Each put passes the context from the record's previous put, so that it replaces the old value.
  * --contexts FILE saves the contexts, so that one run can fill the store and later runs update it.
