@@ -1,5 +1,6 @@
 """The tools that all background work shares. `dynamo_py.node.background` starts that work.
 
+    context        holds the collaborators that most of the work needs
     throttle       paces the work, so that it does not slow clients down
     rate_control   finds the throttle's rate
     supervise      restarts loops that fail

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.copying.log_handover import LogHandover
 from dynamo_py.copying.proposal_handover import ProposalHandover
 from dynamo_py.copying.remote_puller import RemotePuller, is_remote
@@ -43,19 +44,21 @@ class PartitionCopier:
 
     def __init__(
         self,
+        context: BackgroundContext,
         anti_entropy: AntiEntropy,
         store: RowStore,
         proposals: ProposalHandover,
         logs: LogHandover,
     ) -> None:
-        self.anti_entropy = anti_entropy
+        self._context = context
+        self._anti_entropy = anti_entropy
         self._store = store
         self._proposals = proposals
         self._logs = logs
 
     async def copy_ahead(self, partition: int, giver: bytes) -> None:
         """Copy most of a partition of which this node will become a primary."""
-        await self.anti_entropy.exchange(partition, giver)
+        await self._anti_entropy.exchange(partition, giver)
         await self._logs.copy(partition, giver)
 
     async def take_over(self, partition: int, giver: bytes, *, replaces_giver: bool) -> bool:
@@ -67,7 +70,7 @@ class PartitionCopier:
         if not await self._proposals.take_over(giver, [partition]):
             raise NodeUnavailable("the ring is changing")
         # Bypass the throttle, because writes are waiting on the giver until this finishes.
-        if (await self.anti_entropy.exchange(partition, giver, is_urgent=True)).failed:
+        if (await self._anti_entropy.exchange(partition, giver, is_urgent=True)).failed:
             raise NodeUnavailable("some records could not be copied")
         if await self._proposals.drop_leftovers(giver, partition, earlier):
             return False
@@ -88,15 +91,15 @@ class PartitionCopier:
         """Fetch partitions as their primary, and call ``on_fetched`` with those that succeed."""
         await self._logs.follow_clock(source)
         taken = await self._proposals.take_over(source, partitions)
-        roots = await self.anti_entropy.compare_roots(source, list(taken))
+        roots = await self._anti_entropy.compare_roots(source, list(taken))
         await on_fetched(list(roots.equal))
 
         async def exchange(partition: int) -> None:
             try:
-                if is_remote(self.anti_entropy.view(), source):
-                    await RemotePuller(self.anti_entropy).pull(partition, source)
+                if is_remote(self._context.view(), source):
+                    await RemotePuller(self._context, self._anti_entropy).pull(partition, source)
                 else:
-                    await self.anti_entropy.exchange(partition, source)
+                    await self._anti_entropy.exchange(partition, source)
                 await on_fetched([partition])
             except DynamoError as error:
                 log.debug("not exchanged", partition=partition, reason=error.message)

@@ -31,6 +31,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.cluster.view import Placement
@@ -75,10 +76,13 @@ class _Takeover(NamedTuple):
 class DepartingLogs:
     """Extends this node's change logs with the logs of departing primaries."""
 
-    def __init__(self, log: ChangeLog, anti_entropy: AntiEntropy) -> None:
+    def __init__(
+        self, context: BackgroundContext, anti_entropy: AntiEntropy, log: ChangeLog
+    ) -> None:
         self._log, self._entries = log, log.entries
+        self._context = context
         self._anti_entropy = anti_entropy
-        self._permit = anti_entropy.throttle.permit
+        self._permit = context.throttle.permit
         self._finished: dict[tuple[int, bytes], Coverage] = {}
         """The own coverage after each successful `extend`, by partition and source."""
         self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
@@ -108,7 +112,7 @@ class DepartingLogs:
             own = self._log.coverage.get(partition)
             if own is None:
                 raise NodeUnavailable("a replica is not in sync yet")
-            peers, view = self._anti_entropy.peers, self._anti_entropy.view()
+            peers, view = self._context.peers, self._context.view()
             await inherit_clock_and_restores(self._log, peers, view, source)
             theirs = await self._page(source, partition, self._log.clock.now())
             start = max(theirs.start, self._entries.trimmed)
@@ -157,7 +161,7 @@ class DepartingLogs:
         The downtimes are always needed, because a concurrent transfer can change which primary this
         node displaces.
         """
-        view, own = self._anti_entropy.view(), self._log.coverage.get(partition)
+        view, own = self._context.view(), self._log.coverage.get(partition)
         if own is None:
             return
         others = set(view.preference_list(partition).primaries) - {giver, view.me}
@@ -180,7 +184,7 @@ class DepartingLogs:
         If the giver remains a primary, its downtimes would otherwise count twice, and the displaced
         primary's not at all. An outage could then look like a rollback, or the reverse.
         """
-        view = self._anti_entropy.view()
+        view = self._context.view()
         for partition in sorted(view.placement.partitions_of(view.me) & self._displaceable.keys()):
             taken_over, giver, logs = self._displaceable.pop(partition)
             own = self._log.coverage.get(partition)
@@ -204,7 +208,7 @@ class DepartingLogs:
                 self._log.cover(partition, own._replace(downtimes=(), gaps=gaps))
 
     async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
-        peers, view = self._anti_entropy.peers, self._anti_entropy.view()
+        peers, view = self._context.peers, self._context.view()
         return await ask(peers, view, node, GetLogEntries(partition, after))
 
     def _check_unchanged(self, partition: int, own: Coverage) -> None:
@@ -277,7 +281,7 @@ class DepartingLogs:
         copies would make an outage look like the rollback of a majority. No copy, or one log with
         the simultaneous downtimes of two nodes, would make such a rollback look like an outage.
         """
-        view, mine = self._anti_entropy.view(), self._log.downtimes_of(own)
+        view, mine = self._context.view(), self._log.downtimes_of(own)
         primaries = view.preference_list(partition).primaries
         if source in primaries:
             return []

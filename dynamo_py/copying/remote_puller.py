@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask, while_up
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.repair.anti_entropy.exchange import PAGE_ROWS, AntiEntropy
@@ -24,16 +25,17 @@ class RemotePuller:
     rows_max = PAGE_ROWS
     """See `Puller.rows_max`."""
 
-    def __init__(self, anti_entropy: AntiEntropy) -> None:
+    def __init__(self, context: BackgroundContext, anti_entropy: AntiEntropy) -> None:
+        self._context = context
         self._anti_entropy = anti_entropy
-        self._view = anti_entropy.view
+        self._view = context.view
 
     async def pull(self, partition: int, source: bytes) -> None:
         """Fetch the records that this replica lacks from ``source``. Raises `DynamoError`."""
         async with while_up(self._view, source):
             view = self._view()
             if seen := view.nodes.get(source):  # It rejects this request while it `may_be_old`.
-                await ask(self._anti_entropy.peers, view, source, GetDelivered(seen.region, 0))
+                await ask(self._context.peers, view, source, GetDelivered(seen.region, 0))
             await self._anti_entropy.pull(partition, source, self)
 
     def on_fetched(self, took_s: float) -> None:
@@ -41,4 +43,4 @@ class RemotePuller:
 
     def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
         """See `Puller.store`."""
-        self._anti_entropy.replica.merge_many(puts, on_commit)
+        self._context.replica.merge_many(puts, on_commit)

@@ -13,6 +13,7 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.long_jobs import LongJobs
 from dynamo_py.background.roll_call import DamageTimes
 from dynamo_py.background.supervise import Supervisor
@@ -92,27 +93,32 @@ class Background:
         self._copies, self._membership, self._up = copies, membership, frozenset[bytes]()
         replica = copies.replica
         self.throttle = throttle = Throttle(config.background_budget_ms)
+        self.context = context = BackgroundContext(
+            replica=replica, peers=peers, view=self._view, throttle=throttle, clock=clock
+        )
         self.tree_builder = TreeBuilder(copies.trees, throttle)
         self.leaf_reader = LeafReader(replica, throttle, on_unexpected)
-        self.anti_entropy = AntiEntropy(
-            replica, self.tree_builder, peers, self._view, throttle, clock=clock
-        )
+        self.anti_entropy = AntiEntropy(context, self.tree_builder)
         self.index_builder = IndexBuilder(copies, throttle.deferrable_permit, self._view)
         self.due_builder = DueIndexBuilder(
             copies.due, copies.store, throttle.permit, self._view, clock.wall_ms
         )
-        self.hint_delivery = HintDelivery(
-            replica, peers, throttle, self._view, publish_targets=membership.publish_hint_targets
-        )
+        self.hint_delivery = HintDelivery(context, publish_targets=membership.publish_hint_targets)
         self._construct_handovers(proposals, in_sync_replicas, peers)
         self._construct_upkeep(config, in_sync_replicas, environment, clock)
         self.exchange_scheduler = ExchangeScheduler(
             self.anti_entropy,
+            self._view,
             is_bootstrapping=self.bootstrap.is_bootstrapping,
             interval_s=config.exchange_interval_s,
         )
         self.tombstone_collector = TombstoneCollector(
-            *(replica, copies.due, proposals.floor, peers, self._view, throttle),
+            replica,
+            copies.due,
+            proposals.floor,
+            peers,
+            self._view,
+            throttle,
             clock=clock,
             random_=random.Random(environment.random.getrandbits(64)),
         )
@@ -149,7 +155,7 @@ class Background:
             target_owners=self.target_ring.latest,
             is_starting=lambda: in_sync_replicas.is_suspended,
             is_cleared=lambda: self.rollback_detection.remote_check.passed.granted.is_set(),
-            wall_ms=self.anti_entropy.clock.wall_ms,
+            wall_ms=self.context.clock.wall_ms,
         )
         self.rollback_detection: RollbackDetection = RollbackDetection(
             progress,
@@ -168,23 +174,31 @@ class Background:
         self, proposals: Proposals, in_sync_replicas: InSyncReplicas, peers: Peers
     ) -> None:
         """Construct the parts that fill new replicas and delete old ones."""
-        copies, exchanges = self._copies, self.anti_entropy
+        context, copies = self.context, self._copies
         self._handover = handover = ProposalHandover(proposals, peers, self._view)
         log = copies.change_log
-        self._departing_logs = departing = DepartingLogs(log, exchanges)
+        self._departing_logs = departing = DepartingLogs(context, self.anti_entropy, log)
         self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
-        self._copier = PartitionCopier(exchanges, copies.store, handover, logs)
-        self.receiver = TransferReceiver(self._copier)
+        self._copier = PartitionCopier(context, self.anti_entropy, copies.store, handover, logs)
+        self.receiver = TransferReceiver(context, self._copier, copies.trees)
         self.cleanup = Cleanup(
-            exchanges, self.receiver, handover, copies.eraser(), logged=log.coverage
+            context,
+            self.anti_entropy,
+            self.tree_builder,
+            self.receiver,
+            handover,
+            copies.eraser(),
+            logged=log.coverage,
         )
         self.former_logs = FormerLogs(
-            log, exchanges, departing, is_receiving=self.receiver.is_receiving
+            context, log, departing, is_receiving=self.receiver.is_receiving
         )
         self.receiver.on_abandoned.subscribe(self.former_logs.notify)
         self.former_logs.on_stopped.subscribe(self.cleanup.notify)
         self.damage_times = DamageTimes()
-        self.bootstrap = Bootstrap(in_sync_replicas, self._copier, self.receiver)
+        self.bootstrap = Bootstrap(
+            context, in_sync_replicas, copies.trees, self._copier, self.receiver
+        )
 
     def _construct_upkeep(
         self, config: NodeConfig, replicas: InSyncReplicas, environment: Environment, clock: Clock
@@ -259,12 +273,13 @@ class Background:
 
     def _construct_ring_changes(self, in_sync_replicas: InSyncReplicas) -> None:
         """Construct the parts that give tokens away and change the number of replicas."""
-        self.turn_arbiter = TurnArbiter(self._membership, self.anti_entropy.clock.monotonic)
+        self.turn_arbiter = TurnArbiter(self._membership, self.context.clock.monotonic)
         self.regrouping = Regrouping(self._copies, self.throttle, self._view)
         self.sender = TransferSender(
+            self.context,
             self._membership,
             self.target_ring,
-            self.anti_entropy,
+            self.tree_builder,
             in_sync_replicas,
             is_empty=self._may_skip_transfers,
             check_may_move=self.scrubber.damage.check_may_move,
@@ -287,9 +302,9 @@ class Background:
         loops = (
             ("transfer sender", self.sender.run),
             ("takeover", self._takeover.run),
-            ("zone switch", partial(switch_when_due, self._membership, self.anti_entropy.peers)),
+            ("zone switch", partial(switch_when_due, self._membership, self.context.peers)),
             ("replica step preparation", self.step_preparation.run),
-            ("replica steps", partial(step_when_ready, self._membership, self.anti_entropy.peers)),
+            ("replica steps", partial(step_when_ready, self._membership, self.context.peers)),
             ("leave", self._departure.run),
             ("bootstrap", self.bootstrap.run),
             ("hash trees", self.tree_builder.run),
@@ -408,4 +423,4 @@ class Background:
         self.hint_delivery._check()
         self.throttle._check()
         self.neighbourhoods._check()
-        self.anti_entropy.peers.in_flight._check()
+        self.context.peers.in_flight._check()

@@ -21,12 +21,14 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.copying.proposal_handover import ProposalHandover
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.observability.log import get_logger
 from dynamo_py.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.eraser import Eraser
 from dynamo_py.replica.runs import rows_per_page
@@ -52,7 +54,9 @@ class Cleanup:
 
     def __init__(
         self,
+        context: BackgroundContext,
         anti_entropy: AntiEntropy,
+        tree_builder: TreeBuilder,
         receiver: TransferReceiver,
         proposals: ProposalHandover,
         eraser: Eraser,
@@ -62,10 +66,11 @@ class Cleanup:
         """``logged`` always has the partitions whose change log on this node is running."""
         self._logged = logged
         self._anti_entropy = anti_entropy
-        self._trees = anti_entropy.tree_builder.trees
-        self._replica = anti_entropy.replica
-        self._throttle = anti_entropy.throttle
-        self._view = anti_entropy.view
+        self._tree_builder = tree_builder
+        self._trees = tree_builder.trees
+        self._replica = context.replica
+        self._throttle = context.throttle
+        self._view = context.view
         self._receiver = receiver
         self._proposals = proposals
         self._eraser = eraser
@@ -282,7 +287,7 @@ class Cleanup:
     async def _send_to_primaries(self, partition: int) -> int:
         """Send each primary the records it is missing. Return the root hash from before sending."""
         view = self._view()
-        root = (await self._anti_entropy.tree_builder.wait_built(partition)).root()
+        root = (await self._tree_builder.wait_built(partition)).root()
         for primary in view.preference_list(partition).primaries:
             if not view.is_up(primary):
                 raise NodeUnavailable(f"{view.name_of(primary)} is down")

@@ -22,13 +22,13 @@ from collections.abc import Callable, Sequence
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.copying.departing_logs import DepartingLogs
 from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
-from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.change_log.rows import OPEN, Coverage, left_at
 from dynamo_py.runtime.loop.signal import Signal
@@ -46,16 +46,16 @@ class FormerLogs:
 
     def __init__(
         self,
+        context: BackgroundContext,
         change_log: ChangeLog,
-        anti_entropy: AntiEntropy,
         departing: DepartingLogs,
         *,
         is_receiving: Callable[[int], bool],
     ) -> None:
         """``is_receiving`` returns whether a partition is being transferred to this node."""
         self._log = change_log
-        self._peers, self._view = anti_entropy.peers, anti_entropy.view
-        self._mirror = anti_entropy.replica.mirror
+        self._peers, self._view = context.peers, context.view
+        self._mirror = context.replica.mirror
         self._departing = departing
         self._is_receiving = is_receiving
         self._offers: dict[int, tuple[bytes, int]] = {}

@@ -23,11 +23,13 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.ownership_transfer.widths import widening
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.cluster import TransferFigures
@@ -95,11 +97,11 @@ class _IncomingPartition(msgspec.Struct):
 class TransferReceiver:
     """Copies the partitions that are being transferred to this node, and answers their senders."""
 
-    def __init__(self, copier: PartitionCopier) -> None:
-        self._copier, anti_entropy = copier, copier.anti_entropy
-        self._trees = anti_entropy.tree_builder.trees
-        self._view = anti_entropy.view
-        self._monotonic = anti_entropy.clock.monotonic
+    def __init__(self, context: BackgroundContext, copier: PartitionCopier, trees: Trees) -> None:
+        self._copier = copier
+        self._trees = trees
+        self._view = context.view
+        self._monotonic = context.clock.monotonic
         self._copies: dict[int, _IncomingPartition] = {}
         self._uncopied: set[int] = set()
         """The partitions among those that may be waiting for their copy, or being copied."""

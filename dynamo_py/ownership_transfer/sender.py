@@ -34,6 +34,7 @@ from typing import NamedTuple
 import trio
 
 from dynamo_py import ring
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ANSWER_S, ask, checked_reply, send
 from dynamo_py.cluster.changes.majorities import is_replacement
 from dynamo_py.cluster.membership import Membership
@@ -48,7 +49,7 @@ from dynamo_py.ownership_transfer.receiver import CONFIRMATIONS_MAX as RECEIVED_
 from dynamo_py.ownership_transfer.target_ring import TargetRing
 from dynamo_py.ownership_transfer.turns import Moves, OwnerTurns, needs_turns
 from dynamo_py.ownership_transfer.widths import widening
-from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each, in_parallel
 from dynamo_py.wire.levels import LEVEL_WITH_MANY_PARTITIONS
@@ -114,9 +115,10 @@ class TransferSender:
 
     def __init__(
         self,
+        context: BackgroundContext,
         membership: Membership,
         target_ring: TargetRing,
-        anti_entropy: AntiEntropy,
+        tree_builder: TreeBuilder,
         in_sync_replicas: InSyncReplicas,
         *,
         is_empty: Callable[[], bool],
@@ -131,11 +133,11 @@ class TransferSender:
         """
         self._membership = membership
         self._target_ring = target_ring
-        self._peers = anti_entropy.peers
-        self._tree_builder = anti_entropy.tree_builder
-        self._throttle = anti_entropy.throttle
+        self._peers = context.peers
+        self._tree_builder = tree_builder
+        self._throttle = context.throttle
         self._in_sync_replicas = in_sync_replicas
-        self._mirror = anti_entropy.replica.mirror
+        self._mirror = context.replica.mirror
         self._is_empty = is_empty
         self.check_may_move = check_may_move
         self._on_replaced = on_replaced

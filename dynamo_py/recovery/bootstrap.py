@@ -33,6 +33,7 @@ from contextlib import suppress
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
 from dynamo_py.cluster.view import Placement
@@ -46,6 +47,7 @@ from dynamo_py.recovery.last_replicas import replicas_on
 from dynamo_py.recovery.refill import Refill
 from dynamo_py.recovery.sources import Nodes, ReplicaFacts, SourcePlan
 from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
@@ -65,15 +67,21 @@ class Bootstrap:
     """The background loop that copies data to this node's replicas that are not in sync yet."""
 
     def __init__(
-        self, in_sync_replicas: InSyncReplicas, copier: PartitionCopier, receiver: TransferReceiver
+        self,
+        context: BackgroundContext,
+        in_sync_replicas: InSyncReplicas,
+        trees: Trees,
+        copier: PartitionCopier,
+        receiver: TransferReceiver,
     ) -> None:
         """``receiver`` knows which replicas an ownership transfer has already copied completely."""
         self._in_sync_replicas = in_sync_replicas
-        self._anti_entropy = anti_entropy = copier.anti_entropy
-        self._view = anti_entropy.view
+        self._trees = trees
+        self._peers = context.peers
+        self._view = context.view
         self._receiver = receiver
         self._copier = copier
-        self._refill = Refill(in_sync_replicas, anti_entropy)
+        self._refill = Refill(context, in_sync_replicas)
         self._work = Signal()
         view = self._view()
         self._count = view.regions[view.region].current
@@ -131,7 +139,7 @@ class Bootstrap:
                 self._follow(partition, plan)
                 # A leftover copy may have unknown damage. A transfer's copy is not read again.
                 if view.me not in old.primaries and not self._receiver.is_receiving(partition):
-                    self._anti_entropy.tree_builder.trees.mark_dirty(partition)
+                    self._trees.mark_dirty(partition)
 
     def on_damage(self, partition: int) -> None:
         """Handle a lost record by bootstrapping its replica again from the other primaries."""
@@ -174,7 +182,7 @@ class Bootstrap:
 
     def _reset(self, partition: int) -> None:
         self._follow(partition, rules.after_reset(self._facts(partition)))
-        self._anti_entropy.tree_builder.trees.mark_dirty(partition)
+        self._trees.mark_dirty(partition)
 
     def _drop(self, partition: int) -> None:
         self._refill.before_drop(partition)
@@ -253,7 +261,7 @@ class Bootstrap:
 
         try:
             for node in stand_ins:
-                if not (await ask(self._anti_entropy.peers, view, node, probe)).complete:
+                if not (await ask(self._peers, view, node, probe)).complete:
                     # That node needs the dead sources too, so retrying would not help.
                     self._added_by_step.pop(partition, None)
                     return
@@ -316,7 +324,7 @@ class Bootstrap:
         new = {p for p in partitions - replicas.established if set(replicas.sources(p)) - {source}}
         if new:
             with suppress(DynamoError):
-                held = await replicas_on(self._anti_entropy.peers, self._view(), source)
+                held = await replicas_on(self._peers, self._view(), source)
                 # A copy of a damaged replica would hide that records are missing.
                 return new & (held.established - held.damaged)
         return frozenset()

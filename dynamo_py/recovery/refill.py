@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.cluster.maps.members import LEAVING
@@ -27,7 +28,6 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.copying.remote_puller import is_remote
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.recovery.sources import Nodes, ReplicaFacts, for_refill
-from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.peer.membership import AskProgress, Progress
 
@@ -83,10 +83,10 @@ def overlap_every_majority(view: ClusterView, in_sync_count: int) -> bool:
 class Refill:
     """Keeps the remote sources of this node's replicas current."""
 
-    def __init__(self, in_sync_replicas: InSyncReplicas, anti_entropy: AntiEntropy) -> None:
+    def __init__(self, context: BackgroundContext, in_sync_replicas: InSyncReplicas) -> None:
         self._replicas = in_sync_replicas
-        self._anti_entropy = anti_entropy
-        self._view = anti_entropy.view
+        self._peers = context.peers
+        self._view = context.view
         self._chosen: dict[int, Nodes] = {}
         """The remote sources of each refilling partition, including the finished ones."""
         self._leavers: set[bytes] = set()
@@ -199,7 +199,7 @@ class Refill:
 
     async def _progress_of(self, node: bytes) -> Progress:
         view = self._view()
-        return await ask(self._anti_entropy.peers, view, node, AskProgress(view.me))
+        return await ask(self._peers, view, node, AskProgress(view.me))
 
     def _check(self) -> None:
         view = self._view()

@@ -21,6 +21,7 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask, while_up
 from dynamo_py.background.roll_call import RollCall
 from dynamo_py.cluster.maps.regions import FILLING
@@ -64,6 +65,7 @@ class CatchUp:
         self,
         region: str,
         backlog: RegionBacklog,
+        context: BackgroundContext,
         anti_entropy: AntiEntropy,
         missed_writes: MissedWrites,
         pulls: Pulls,
@@ -73,7 +75,8 @@ class CatchUp:
         self._region = region
         self._backlog = backlog
         self._anti_entropy = anti_entropy
-        self._view = anti_entropy.view
+        self._peers = context.peers
+        self._view = context.view
         self._interval_s = interval_s
         self._missed_writes = missed_writes
         self._pulls = pulls
@@ -129,7 +132,7 @@ class CatchUp:
         started_s, placement = trio.current_time(), view.remote[self._region]
         required = majority(placement.ring.replicas_in_force)
         holders: dict[int, list[bytes]] = {at: [] for at in sorted(self._backlog.partitions)}
-        roll_call = RollCall(self._anti_entropy.peers, self._view)
+        roll_call = RollCall(self._peers, self._view)
         for turn in range(placement.ring.replicas_in_force):
             peers = {
                 partition: node
@@ -239,7 +242,7 @@ class CatchUp:
     async def _request_pull(self, node: bytes, partition: int, only: Digests) -> None:
         view = self._view()
         asked = PullPartition(partition, view.placement_of(node).digest(partition), view.me, only)
-        await ask(self._anti_entropy.peers, view, node, asked, wait_s=PULL_S)
+        await ask(self._peers, view, node, asked, wait_s=PULL_S)
 
     async def _for_differing(
         self, peers: Mapping[int, bytes], work: Callable[[int], Awaitable[None]]

@@ -13,12 +13,13 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.causality import decode_outline
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.errors import Damaged
-from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.trees.hash_tree import digest_of
+from dynamo_py.replica.trees.trees import Trees
 
 SCANNED_RECORDS_MAX = 256
 """A replica with at most this many records is cheap to scan, so its log is not read."""
@@ -37,10 +38,10 @@ Digests = list[tuple[bytes, int]]
 class MissedWrites:
     """Lists this node's changes for one other region. No change is listed twice."""
 
-    def __init__(self, log: ChangeLog, anti_entropy: AntiEntropy) -> None:
+    def __init__(self, context: BackgroundContext, log: ChangeLog, trees: Trees) -> None:
         self._log = log
-        self._anti_entropy = anti_entropy
-        self._trees = anti_entropy.tree_builder.trees
+        self._context = context
+        self._trees = trees
         self._listed_until: dict[int, int] = {}
 
     def is_worthwhile(self, partition: int) -> bool:
@@ -64,11 +65,11 @@ class MissedWrites:
         since = max(since, self._listed_until.get(partition, 0))
         entries_left = self._trees.size(partition)[0]
         while since < until and entries_left > 0:
-            await self._anti_entropy.throttle.permit()
+            await self._context.throttle.permit()
             read = partial(self._log.entries.read, partition, since, until, PAGE_ENTRIES)
             page = await self._log.entries.prefetch.run(read)
             keys = sorted({key for _, key in page.entries})
-            if digests := await read_digests(self._anti_entropy, partition, keys, written_after):
+            if digests := await read_digests(self._context, partition, keys, written_after):
                 await send(digests)
             entries_left -= len(page.entries)
             since = self._listed_until[partition] = page.until
@@ -80,7 +81,7 @@ class MissedWrites:
 
 
 async def read_digests(
-    anti_entropy: AntiEntropy, partition: int, keys: Iterable[bytes], written_after: int = 0
+    context: BackgroundContext, partition: int, keys: Iterable[bytes], written_after: int = 0
 ) -> Digests:
     """Return the digests of this node's readable records with these keys, as background work.
 
@@ -91,13 +92,13 @@ async def read_digests(
     addresses = [(partition, key) for key in keys]
     for at, (_, key) in enumerate(addresses):
         if at % STEP_KEYS_MAX == 0:
-            await anti_entropy.replica.prefetch.records(addresses[at : at + STEP_KEYS_MAX])
+            await context.replica.prefetch.records(addresses[at : at + STEP_KEYS_MAX])
         if step_keys >= STEP_KEYS_MAX or step_bytes >= STEP_BYTES_MAX:
-            await anti_entropy.throttle.permit()
+            await context.throttle.permit()
             step_keys = step_bytes = 0
         step_keys += 1
         with suppress(Damaged):
-            if record := anti_entropy.replica.get(partition, key):
+            if record := context.replica.get(partition, key):
                 step_bytes += len(record)
                 if not written_after or decode_outline(record).context().timestamp > written_after:
                     found.append((key, digest_of(key, record)))

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import while_up
 from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
 from dynamo_py.net.links.link import OnReply
@@ -39,9 +40,10 @@ BUSY_ROWS = 64
 class Pulls:
     """Answers `PullPartition` requests, one at a time for each partition."""
 
-    def __init__(self, anti_entropy: AntiEntropy, relay: Relay) -> None:
+    def __init__(self, context: BackgroundContext, anti_entropy: AntiEntropy, relay: Relay) -> None:
+        self._context = context
         self._anti_entropy = anti_entropy
-        self._view = anti_entropy.view
+        self._view = context.view
         self._relay = relay
         self._queued: dict[tuple[int, bytes], tuple[PullPartition, OnReply]] = {}
         """At most one waiting request for each partition and source."""
@@ -101,10 +103,9 @@ class Pulls:
         anti_entropy, partition = self._anti_entropy, asked.partition
         if not asked.only:
             return await anti_entropy.pull(partition, asked.source, self)
-        await anti_entropy.tree_builder.wait_built(partition)
-        if not anti_entropy.tree_builder.trees.size(partition)[0]:
+        if await anti_entropy.would_copy_pages(partition):
             return ExchangeOutcome()  # An empty replica copies whole pages, which is cheaper.
-        own = set(await read_digests(anti_entropy, partition, (key for key, _ in asked.only)))
+        own = set(await read_digests(self._context, partition, (key for key, _ in asked.only)))
         keys = [key for key, digest in asked.only if (key, digest) not in own]
         if not keys:
             return ExchangeOutcome()

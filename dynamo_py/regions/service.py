@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.supervise import Supervisor
 from dynamo_py.cluster.joining.waiting_nodes import WaitingNodes
 from dynamo_py.cluster.membership import Membership
@@ -25,7 +26,7 @@ from dynamo_py.regions.pulls import Pulls
 from dynamo_py.regions.relay import Relay
 from dynamo_py.regions.streaming import RegionStream
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
-from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.regions import (
@@ -57,10 +58,11 @@ class RegionService:
 
     def __init__(
         self,
+        context: BackgroundContext,
         membership: Membership,
         anti_entropy: AntiEntropy,
         in_sync_replicas: InSyncReplicas,
-        change_log: ChangeLog,
+        copies: StoredCopies,
         supervisor: Supervisor,
         *,
         interval_s: Callable[[], float],
@@ -69,10 +71,12 @@ class RegionService:
     ) -> None:
         self._check_may_move = check_may_move
         self._membership = membership
+        self._context = context
         self._anti_entropy = anti_entropy
-        self._peers, self._view = anti_entropy.peers, anti_entropy.view
+        self._peers, self._view = context.peers, context.view
         self._in_sync_replicas = in_sync_replicas
-        self._change_log = change_log
+        self._change_log = copies.change_log
+        self._trees = copies.trees
         self._supervise = supervisor.supervise
         self._interval_s = interval_s
         self._confirmed = rollback_detection.confirmed
@@ -80,11 +84,11 @@ class RegionService:
         self._remotes: dict[str, _Remote] = {}
         self._has_had_remotes = False
         self._before = membership.view
-        relay = Relay(anti_entropy.replica, self._peers, self._view, in_sync_replicas.is_voting)
-        self._pulls = Pulls(anti_entropy, relay)
+        relay = Relay(context.replica, self._peers, self._view, in_sync_replicas.is_voting)
+        self._pulls = Pulls(context, anti_entropy, relay)
         self._lifecycle = RegionLifecycle(membership, self._peers)
         self.partitions_to_fill = self._lifecycle.partitions_to_fill
-        self.waiting_nodes = WaitingNodes(anti_entropy.clock.monotonic)
+        self.waiting_nodes = WaitingNodes(context.clock.monotonic)
         self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
             RegionPuts: relay.answer,
             PullPartition: self._pulls.answer,
@@ -129,14 +133,15 @@ class RegionService:
 
     def _add_remote(self, region: str) -> _Remote:
         backlog = RegionBacklog()
-        stream = RegionStream(region, backlog, self._anti_entropy.replica, self._peers, self._view)
+        stream = RegionStream(region, backlog, self._context.replica, self._peers, self._view)
         for partition in self._in_sync_replicas.held():
             backlog.reset(partition, trio.current_time())
         catch_up = CatchUp(
             region,
             backlog,
+            self._context,
             self._anti_entropy,
-            MissedWrites(self._change_log, self._anti_entropy),
+            MissedWrites(self._context, self._change_log, self._trees),
             self._pulls,
             interval_s=self._interval_s,
         )

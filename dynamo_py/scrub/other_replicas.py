@@ -13,11 +13,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.recovery.refill import overlap_every_majority
-from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.scrub.damage import KnownDamage
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS, LEVEL_WITH_SCRUBS
@@ -87,22 +87,22 @@ class OtherReplicas:
         return f"{names} may have lost records of partition {partition} too"
 
 
-async def ask_others(anti_entropy: AntiEntropy, partitions: Iterable[int]) -> OtherReplicas:
+async def ask_others(context: BackgroundContext, partitions: Iterable[int]) -> OtherReplicas:
     """Ask the other primaries of ``partitions``. Raises `WrongState` if the ring changes."""
-    view, states = anti_entropy.view(), {}
+    view, states = context.view(), {}
     nodes = {node for each in partitions for node in view.route(each).primaries} - {view.me}
     for node in filter(view.is_up, sorted(nodes)):
         with suppress(DynamoError):
-            states[node] = await _states_of(anti_entropy, view, node)
+            states[node] = await _states_of(context, view, node)
     new = {p for each in states.values() for p in set(each.waiting).intersection(each.complete)}
-    doubts = await _doubts_about(anti_entropy, view, new)
-    if anti_entropy.view().placement is not view.placement:
+    doubts = await _doubts_about(context, view, new)
+    if context.view().placement is not view.placement:
         raise WrongState("the ring is changing")
     return OtherReplicas(view, states, doubts)
 
 
 async def _doubts_about(
-    anti_entropy: AntiEntropy, view: ClusterView, partitions: set[int]
+    context: BackgroundContext, view: ClusterView, partitions: set[int]
 ) -> dict[int, str]:
     """Ask each node that may be a former primary of ``partitions`` whether it has lost records."""
     doubts = {}
@@ -111,18 +111,18 @@ async def _doubts_about(
             continue
         name = f"{view.name_of(node)} is not available, and"
         with suppress(DynamoError):
-            progress = await ask(anti_entropy.peers, view, node, AskProgress(view.me))
+            progress = await ask(context.peers, view, node, AskProgress(view.me))
             if not progress.is_starting:
                 name, lost = view.name_of(node), lost.intersection(progress.lost)
         doubts.update({p: f"{name} may have lost records of partition {p} too" for p in lost})
     return doubts
 
 
-async def _states_of(anti_entropy: AntiEntropy, view: ClusterView, node: bytes) -> ReplicaStates:
+async def _states_of(context: BackgroundContext, view: ClusterView, node: bytes) -> ReplicaStates:
     level = view.nodes[node].level
     if not 0 <= level < LEVEL_WITH_SCRUBS:
-        return await ask(anti_entropy.peers, view, node, AskReplicaStates(view.me))
-    progress = await ask(anti_entropy.peers, view, node, AskProgress(view.me))
+        return await ask(context.peers, view, node, AskReplicaStates(view.me))
+    progress = await ask(context.peers, view, node, AskProgress(view.me))
     if level >= LEVEL_WITH_REGIONS:
         return ReplicaStates(progress.in_sync, [], [])
     return ReplicaStates(sorted(view.placement.partitions_of(node) - {*progress.filling}), [], [])

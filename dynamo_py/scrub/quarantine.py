@@ -18,9 +18,9 @@ from contextlib import suppress
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.errors import DynamoError
 from dynamo_py.observability.log import get_logger
-from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.scrub.damage import KnownDamage
@@ -43,17 +43,17 @@ class Quarantine:
 
     def __init__(
         self,
+        context: BackgroundContext,
         storage: NodeStorage,
         damage: KnownDamage,
         replicas: InSyncReplicas,
-        anti_entropy: AntiEntropy,
         offload: Offload,
     ) -> None:
         self._storage, self._damage, self._replicas = storage, damage, replicas
-        self._anti_entropy, self._offload = anti_entropy, offload
+        self._context, self._offload = context, offload
         in_sync = set(replicas.held()).difference(replicas.incomplete())
         if storage.unchecked_store():
-            replicas.quarantined.update(set(range(anti_entropy.view().ring.partitions)) - in_sync)
+            replicas.quarantined.update(set(range(context.view().ring.partitions)) - in_sync)
 
     async def run(self, started: trio.Event, on_release: Callable[[], None]) -> None:
         """Release partitions, from the event ``started`` on, until none is left."""
@@ -73,7 +73,7 @@ class Quarantine:
         left = self._replicas.quarantined
         if not (kept := await self._offload(self._storage.unchecked_store)):
             left.clear()
-        others = await ask_others(self._anti_entropy, left)
+        others = await ask_others(self._context, left)
         left -= {partition for partition in left if others.have_every_write(partition)}
         advice = self._advice(others, kept)
         if advice and advice != self._damage.quarantine_advice:

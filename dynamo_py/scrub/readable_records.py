@@ -9,13 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ANSWER_S, send, wait_reply
-from dynamo_py.repair.anti_entropy.exchange import (
-    LISTING_S,
-    PAGE_ROWS,
-    PUSHES_MAX,
-    AntiEntropy,
-)
+from dynamo_py.repair.anti_entropy.exchange import LISTING_S, PAGE_ROWS, PUSHES_MAX
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import ABOVE_ALL, DamagedStore, KeyRange, Space
 from dynamo_py.wire.peer.replicas import GetPage, Page, ReplicaAcks, ReplicaPut, ReplicaPuts
@@ -40,10 +36,10 @@ def readable_rows(store: RowStore, partition: int, low: bytes, high: bytes) -> I
 
 
 async def push_readable(
-    store: RowStore, anti_entropy: AntiEntropy, partition: int, peer: bytes
+    context: BackgroundContext, store: RowStore, partition: int, peer: bytes
 ) -> None:
     """Return when ``peer`` has committed the records that differ. Raises `DynamoError`."""
-    peers, view = anti_entropy.peers, anti_entropy.view()
+    peers, view = context.peers, context.view()
     digest = view.placement.digest(partition)
 
     async def push(low: bytes, high: bytes, known: Row | None) -> None:
@@ -60,7 +56,7 @@ async def push_readable(
             page = await wait_reply(send(peers, view, peer, asked, wait_s=LISTING_S), Page)
             for number, (key, record) in enumerate(page.rows):
                 if number % PUSHES_MAX == 0:
-                    await anti_entropy.throttle.permit()
+                    await context.throttle.permit()
                 await push(low, key, known)
                 low, known = key, (key, record)
             start = page.next_start

@@ -23,9 +23,11 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.errors import DynamoError, StorageError, WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.scrub.other_replicas import OtherReplicas, ask_others
@@ -52,8 +54,10 @@ class StoreReplacement:
 
     def __init__(
         self,
+        context: BackgroundContext,
         storage: NodeStorage,
         store: Committer,
+        trees: Trees,
         scrubber: Scrubber,
         in_sync_replicas: InSyncReplicas,
         anti_entropy: AntiEntropy,
@@ -63,8 +67,10 @@ class StoreReplacement:
         self._storage, self._store, self._offload = storage, store, offload
         self._scrubber, self._damage = scrubber, scrubber.damage
         self._replicas = in_sync_replicas
+        self._context = context
         self._anti_entropy = anti_entropy
-        self._view = anti_entropy.view
+        self._trees = trees
+        self._view = context.view
         self._has_proposals = has_proposals
         self.reason = ""
         """The damage because of which the store must now be set aside, or ""."""
@@ -135,7 +141,7 @@ class StoreReplacement:
 
     async def _check_others(self) -> OtherReplicas:
         partitions = self._partitions()
-        others = await ask_others(self._anti_entropy, partitions)
+        others = await ask_others(self._context, partitions)
         pending = ""
         for partition in partitions:
             if len(others.primaries(partition)) < OTHERS_MIN:
@@ -163,14 +169,14 @@ class StoreReplacement:
         if self._replicas.is_suspended:
             return  # The start cannot finish, and records that may be rolled back must not spread.
         # A store that takes no writes cannot remove the hints that it has delivered.
-        for target in self._anti_entropy.replica.hints.targets():
+        for target in self._context.replica.hints.targets():
             if not view.is_up(target) or (self._is_writable() and not self._has_damaged_hints()):
                 raise WrongState(f"it still has hints for {view.name_of(target)}")
         others = await self._check_others()
         for partition in self._partitions():
             for node in others.complete(partition):
                 if not await self._push_by_tree(partition, node):
-                    await push_readable(self._store, self._anti_entropy, partition, node)
+                    await push_readable(self._context, self._store, partition, node)
 
     async def _push_by_tree(self, partition: int, node: bytes) -> bool:
         """Push the records that differ. Return False if damage may have hidden some of them."""
@@ -181,7 +187,7 @@ class StoreReplacement:
         if pushed.failed:
             raise WrongState(f"{self._view().name_of(node)} does not accept its records")
         # A tree ends at a malformed page, and an exchange reads nothing if the tree is empty.
-        has_records = self._anti_entropy.tree_builder.trees.size(partition)[0] > 0
+        has_records = self._trees.size(partition)[0] > 0
         return has_records and (Space.RECORDS, partition) not in self._damage.parts
 
     def _is_writable(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+from builders import build_context
 from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome, RootComparison
 
@@ -13,12 +14,12 @@ async def steps_of(copy) -> str:
     parts: Any = AsyncMock()
     parts.records.exchange.return_value = ExchangeOutcome()
     parts.records.compare_roots.return_value = RootComparison()
-    parts.records.view = lambda: Mock(members={})
     parts.paxos.take_over.return_value = [0]
     parts.paxos.proposed = Mock(return_value=set())
     parts.paxos.drop_leftovers.return_value = False
     parts.store.submit = Mock(side_effect=lambda changes, on_commit, durable: on_commit(None))
-    await copy(PartitionCopier(parts.records, parts.store, parts.paxos, parts.log))
+    context = build_context(view=lambda: Mock(members={}))
+    await copy(PartitionCopier(context, parts.records, parts.store, parts.paxos, parts.log))
     return " ".join(name for name, _, _ in parts.mock_calls)
 
 

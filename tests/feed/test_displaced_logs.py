@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from builders import build_context
 from dynamo_py.copying.departing_logs import DepartingLogs
 from dynamo_py.replica.change_log.clock import LogClock
 from dynamo_py.replica.change_log.rows import Coverage
@@ -29,8 +30,7 @@ def test_the_givers_downtime_is_replaced(of_displaced, downtimes, gaps):
     clock = LogClock(lambda: 100, lambda start, end: None)
     log = SimpleNamespace(entries=None, coverage=logs, cover=logs.__setitem__, clock=clock)
     view = SimpleNamespace(me=b"new", placement=placement(b"giver", b"new"))
-    anti_entropy = SimpleNamespace(throttle=SimpleNamespace(permit=None), view=lambda: view)
-    departing = DepartingLogs(log, anti_entropy)
+    departing = DepartingLogs(build_context(view=lambda: view), anti_entropy=None, log=log)
     departing.note_takeover(0, b"giver")
     if of_displaced is not None:
         departing._displaceable[0].logs[b"old"] = LogEntries([], 600, False, 1, of_displaced, [])

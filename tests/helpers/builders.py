@@ -8,6 +8,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+from dynamo_py.background.context import BackgroundContext
+from dynamo_py.background.throttle import Throttle
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.cluster.joining.ports import Ports
@@ -47,6 +49,12 @@ def idle_phases() -> PhaseQueues:
 
 def is_removal(change: RowChange) -> bool:
     return change.value is None or change.space is Space.META
+
+
+def build_context(**given: Any) -> BackgroundContext:
+    """Return a context with its own throttle. Using another omitted collaborator fails."""
+    stand_ins = {"replica": None, "peers": None, "view": None, "clock": None}
+    return BackgroundContext(**stand_ins | {"throttle": Throttle()} | given)
 
 
 def build_links(*args: Any, **given: Any) -> Links:

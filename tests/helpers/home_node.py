@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
 import pytest
 import trio
 import trio.testing
 
-from builders import build_committer, build_replica
+from builders import build_committer, build_context, build_replica
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import Dot, HybridClock, Minter, Record, Sibling, encode_record, vector_of
 from dynamo_py.cluster.maps.members import MEMBER, REMOVED, MemberMap
@@ -275,20 +274,17 @@ class Owner:
         tree_builder = TreeBuilder(self.trees, Throttle())
         nursery.start_soon(tree_builder.run)
         self.in_sync_replicas = InSyncReplicas(home.committer, membership.view.ring.partitions)
-        anti_entropy = SimpleNamespace(
-            peers=self.receivers,
-            view=lambda: membership.view,
-            replica=home.replica,
-            tree_builder=tree_builder,
-            throttle=Throttle(),
+        context = build_context(
+            peers=self.receivers, view=lambda: membership.view, replica=home.replica
         )
         self.replaced: list[int] = []
         self.during_claim = lambda: None
         self.target_ring = FixedTarget(membership.state.table.owners)
         self.sender = TransferSender(
+            context,
             cast(Any, membership),
             cast(Any, self.target_ring),
-            cast(Any, anti_entropy),
+            tree_builder,
             self.in_sync_replicas,
             is_empty=lambda: self.is_empty,
             check_may_move=lambda: None,

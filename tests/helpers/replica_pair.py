@@ -14,6 +14,7 @@ import trio
 import trio.testing
 
 from builders import build_committer, build_leaf_reader, build_replica, build_replica_requests
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import (
     NOTHING_SEEN,
@@ -100,9 +101,14 @@ class Side:
                 self.replica, self.trees, self.leaf_reader, is_bootstrapping=lambda partition: False
             ),
         )
-        self.anti_entropy = AntiEntropy(
-            self.replica, self.tree_builder, pair, lambda: self.view, self.throttle, clock=clock
+        self.context = BackgroundContext(
+            replica=self.replica,
+            peers=pair,
+            view=lambda: self.view,
+            throttle=self.throttle,
+            clock=clock,
         )
+        self.anti_entropy = AntiEntropy(self.context, self.tree_builder)
         self.loops: tuple[Callable[[], Awaitable[None]], ...] = (
             self.committer.run,
             self.tree_builder.run,

@@ -61,7 +61,7 @@ async def test_a_get_and_a_put_that_meet_a_bug_end_at_once_and_leave_nothing_beh
     figures = node.metrics()
     assert figures["unexpected_errors_total"] == len(places)
     assert figures["requests_in_flight"] == 0
-    assert not node.background.anti_entropy.peers.in_flight._open
+    assert not node.background.context.peers.in_flight._open
     assert node.replica.boot != boot, "as after a failed commit"
     node._check()
     logged = [record for record in caplog.records if record.levelno == logging.ERROR]

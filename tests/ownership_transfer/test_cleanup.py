@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from builders import NO_ERASER
+from builders import NO_ERASER, build_context
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.errors import Damaged, NodeUnavailable
 from dynamo_py.ownership_transfer import cleanup
@@ -35,8 +35,7 @@ P = 0
 class Primaries:
     """Exchanges with the primaries, which a test can watch and fail."""
 
-    def __init__(self, tree_builder) -> None:
-        self.tree_builder = tree_builder
+    def __init__(self) -> None:
         self.done: list[tuple[int, bytes]] = []
         self.failed: dict[bytes, int] = {}
         self.errors: dict[bytes, NodeUnavailable] = {}
@@ -72,11 +71,9 @@ class Holder:
         self.trees = Trees(home.committer, on_damage=home.damaged.append, wall_ms=int)
         home.replica._on_changes = self.trees.note_changes
         self.throttle = Permits()
-        tree_builder = TreeBuilder(self.trees, Throttle())
+        self.tree_builder = tree_builder = TreeBuilder(self.trees, Throttle())
         nursery.start_soon(tree_builder.run)
-        self.primaries = Primaries(tree_builder)
-        self.primaries.replica, self.primaries.throttle = home.replica, self.throttle
-        self.primaries.view = lambda: home.view
+        self.primaries = Primaries()
         self.receiving: set[int] = set()
         self.is_recently_started = False
         receiver = SimpleNamespace(
@@ -86,7 +83,9 @@ class Holder:
         )
         self.logged: set[int] = set()
         self.cleanup = Cleanup(
+            build_context(replica=home.replica, throttle=self.throttle, view=lambda: home.view),
             cast(Any, self.primaries),
+            tree_builder,
             cast(Any, receiver),
             NO_PROPOSALS,
             NO_ERASER,
@@ -104,7 +103,7 @@ class Holder:
 
     async def be_replaced(self) -> None:
         """Another node has taken this node's place in partition P, and everything held of it."""
-        await self.primaries.tree_builder.wait_built(P)
+        await self.tree_builder.wait_built(P)
         self.cleanup.on_replaced(P)
 
     def held(self, partition=P) -> int:

@@ -30,9 +30,7 @@ def test_a_copy_has_every_record_of_its_giver_and_confirming_it_costs_little():
         pair.write_on_both(5)
         for number in range(300):
             giver.write(key_of(number), b"new", b"n%015d" % number)
-        receiver = TransferReceiver(
-            PartitionCopier(copying.anti_entropy, copying.committer, NO_PROPOSALS, NO_LOGS)
-        )
+        receiver = _receiver_on(copying)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(receiver.run)
             progress = AwaitedReply()
@@ -48,6 +46,11 @@ def test_a_copy_has_every_record_of_its_giver_and_confirming_it_costs_little():
             nursery.cancel_scope.cancel()
 
     play(test)
+
+
+def _receiver_on(side) -> TransferReceiver:
+    copier = PartitionCopier(side.context, side.anti_entropy, side.committer, NO_PROPOSALS, NO_LOGS)
+    return TransferReceiver(side.context, copier, side.trees)
 
 
 def _owned_by_second(pair) -> None:
@@ -68,10 +71,16 @@ def test_a_copy_is_removed_after_its_primary_has_every_record_in_it():
         for number in range(300, 310):
             primary.write(key_of(number), b"there alone", b"t%015d" % number)
         mine, theirs = holder.rows(), primary.rows()
-        receiver = TransferReceiver(
-            PartitionCopier(holder.anti_entropy, holder.committer, NO_PROPOSALS, NO_LOGS)
+        receiver = _receiver_on(holder)
+        cleanup = Cleanup(
+            holder.context,
+            holder.anti_entropy,
+            holder.tree_builder,
+            receiver,
+            NO_PROPOSALS,
+            NO_ERASER,
+            logged=(),
         )
-        cleanup = Cleanup(holder.anti_entropy, receiver, NO_PROPOSALS, NO_ERASER, logged=())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cleanup.run)
             await trio.sleep(KEEP_S + 5)

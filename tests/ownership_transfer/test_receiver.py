@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from builders import build_context
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, StorageError
@@ -96,13 +97,11 @@ class Receiver:
         self.trees = Trees(home.committer, on_damage=home.damaged.append, wall_ms=int)
         tree_builder = TreeBuilder(self.trees, Throttle())
         self.abandoned = 0
-        self.anti_entropy.tree_builder, self.anti_entropy.clock = tree_builder, TrioClock()
-        self.anti_entropy.view = lambda: home.view
-        self.receiver = TransferReceiver(
-            PartitionCopier(
-                cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS, NO_LOGS
-            )
+        context = build_context(view=lambda: home.view, clock=TrioClock())
+        copier = PartitionCopier(
+            context, cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS, NO_LOGS
         )
+        self.receiver = TransferReceiver(context, copier, self.trees)
         self.receiver.on_abandoned.subscribe(self._on_abandoned)
         self.answers: list[Any] = []
         """The answers to `CopyPartition`."""

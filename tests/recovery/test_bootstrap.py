@@ -8,6 +8,7 @@ from typing import Any, cast
 import pytest
 import trio
 
+from builders import build_context
 from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
 from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.recovery.bootstrap import RETRY_S, Bootstrap
@@ -28,12 +29,9 @@ class ScriptedExchanges:
         self.troubles: dict[tuple[int, bytes], list[DynamoError]] = {}
         self.compared: list[tuple[bytes, list[int]]] = []
         self.exchanged: list[tuple[int, bytes]] = []
-        self.rebuilt: list[int] = []
-        self.tree_builder = SimpleNamespace(trees=SimpleNamespace(mark_dirty=self.rebuilt.append))
         self.at_once = 0
         self.at_once_max = 0
         self.meanwhile = lambda: None
-        self.peers = SimpleNamespace(ask=lambda *asked, wait_s, on_reply: on_reply(GONE))
 
     def _trouble(self, place):
         if self.troubles.get(place):
@@ -65,14 +63,18 @@ def start(make_home, nursery, autojump_clock):
         home = make_home(owners)
         in_sync_replicas = InSyncReplicas(home.committer, 4)
         anti_entropy = ScriptedExchanges()
-        anti_entropy.view = lambda: home.view
+        peers = SimpleNamespace(ask=lambda *asked, wait_s, on_reply: on_reply(GONE))
+        context = build_context(view=lambda: home.view, peers=peers)
+        trees: Any = SimpleNamespace(mark_dirty=lambda partition: None)
         taken: set[tuple[int, int]] = set()
         receiver = SimpleNamespace(
             is_confirmed=lambda *copy: copy in taken,
             is_receiving=lambda partition: partition in dict(taken),
         )
-        copier = PartitionCopier(cast(Any, anti_entropy), home.committer, NO_PROPOSALS, NO_LOGS)
-        bootstrap = Bootstrap(in_sync_replicas, copier, cast(Any, receiver))
+        copier = PartitionCopier(
+            context, cast(Any, anti_entropy), home.committer, NO_PROPOSALS, NO_LOGS
+        )
+        bootstrap = Bootstrap(context, in_sync_replicas, trees, copier, cast(Any, receiver))
         nursery.start_soon(bootstrap.run)
         return SimpleNamespace(
             home=home,

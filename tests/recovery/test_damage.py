@@ -64,7 +64,7 @@ async def test_a_tree_is_rebuilt_for_each_new_damage_but_not_for_a_repair(sim, e
     sim.split([1], [2, 3])
     damaged, copies = addresses(sim.host(1), Space.RECORDS), sim.nodes[1].copies
     partition, trees = damaged[0][1], copies.trees
-    root = (await sim.nodes[1].background.anti_entropy.tree_builder.wait_built(partition)).root()
+    root = (await sim.nodes[1].background.tree_builder.wait_built(partition)).root()
     for address in damaged:
         sim.host(1).rows.corrupt(address)
         copies.replica.scan(partition, b"", 2)

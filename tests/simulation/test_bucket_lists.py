@@ -120,7 +120,7 @@ def test_a_replica_for_which_hints_are_waiting_is_asked_last(partitions):
             behind.replica.drop(partition, behind.replica.scan(partition, b"", 9))
         view = replace(behind.view, hinted=frozenset([behind.view.me]))
         first = view.partition_of(routing_key("b", "k"))
-        counter = KeyCounting(lambda: view, behind.background.anti_entropy.peers, wall_ms=lambda: 1)
+        counter = KeyCounting(lambda: view, behind.background.context.peers, wall_ms=lambda: 1)
         page = await counter.count(CountKeys(first, b"", further=partitions - 1))
         assert [each.bucket for each in page.counts] == ["b"]
 

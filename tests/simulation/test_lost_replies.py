@@ -238,7 +238,7 @@ async def test_damage_voids_only_the_replies_about_its_partition(sim, eu):
     ids = [sim.nodes[k].view.me for k in (1, 2, 3)]
     sim.nodes[3].replica.report_damage(0)
     await trio.sleep(5)
-    roll_call = RollCall(node.background.anti_entropy.peers, lambda: node.view)
+    roll_call = RollCall(node.background.context.peers, lambda: node.view)
     sim.nodes[2].replica.report_damage(0)
     await eventually(lambda: sim.nodes[2].in_sync_replicas.is_voting(0))
     await roll_call.take(ids)

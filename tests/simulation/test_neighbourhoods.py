@@ -201,7 +201,7 @@ async def test_an_outsider_repairs_a_replica_but_cannot_bring_a_purged_value_bac
     await at.purge()
     late = ReplicaPuts([ReplicaPut(at.partition, KEY, 0, record, is_repair=True)])
     with pytest.raises(NodeUnavailable, match="offered writes"):
-        await ask(reader.background.anti_entropy.peers, reader.view, at.ids[behind], late)
+        await ask(reader.background.context.peers, reader.view, at.ids[behind], late)
     assert not at.holders()
 
 
@@ -210,9 +210,9 @@ async def test_entering_waits_for_running_work_and_rejects_records_from_before(s
     record, k, primary = await at.write(), at.outsiders[0], at.primaries[0]
     puts = ReplicaPuts([ReplicaPut(at.partition, KEY, 0, record)])
     own = sim.nodes[primary]
-    with sim.nodes[k].background.anti_entropy.peers.in_flight.work_on(at.partition):
+    with sim.nodes[k].background.context.peers.in_flight.work_on(at.partition):
         with pytest.raises(NodeUnavailable, match="still entering"):
-            await ask(own.background.anti_entropy.peers, own.view, at.ids[k], puts)
+            await ask(own.background.context.peers, own.view, at.ids[k], puts)
         await trio.sleep(1)
         assert at.is_asked(k)
         assert not at.gate(k).admits(at.partition)
@@ -228,7 +228,7 @@ async def test_a_record_from_a_neighbours_previous_process_is_not_read_after_the
     own = sim.nodes[k]
     digest = own.view.route(at.partition).placement_digest
     puts = ReplicaPuts([ReplicaPut(at.partition, KEY, digest, record)])
-    await ask(own.background.anti_entropy.peers, own.view, at.ids[primary], puts)  # Echoes.
+    await ask(own.background.context.peers, own.view, at.ids[primary], puts)  # Echoes.
     delay_s, sent_s = 5.0, sim.now
     end_delay = sim.network.slow({(sim.host(k).machine, sim.host(primary).machine): delay_s})
     with trio.move_on_after(0.01):

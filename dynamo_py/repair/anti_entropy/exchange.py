@@ -34,13 +34,11 @@ from typing import Protocol, TypeVar
 import msgspec
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ANSWER_S, M, ask, send, wait_reply
-from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.hlc import AHEAD_MS_MAX
-from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import Damaged, NodeUnavailable, ProtocolError, StorageError
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
@@ -48,7 +46,6 @@ from dynamo_py.repair.anti_entropy.leaf_reader import LeafRange, read_leaves
 from dynamo_py.repair.anti_entropy.root_sums import equal_partitions
 from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.replica.commits import Commits
-from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.runs import BUSY_RUN_ROWS, RUN_ROWS_MIN, Rows, rows_per_page
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.trees.hash_tree import FANOUT, LEAVES, digest_of
@@ -61,7 +58,6 @@ from dynamo_py.replica.trees.range_digests import (
     overlapping,
 )
 from dynamo_py.replica.trees.repair_plan import differing, newest_ms, plan_repair, reused_dots
-from dynamo_py.runtime.environment import Clock
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import HEAD
 from dynamo_py.wire.levels import (
@@ -196,22 +192,9 @@ class ExchangeOutcome(msgspec.Struct):
 class AntiEntropy:
     """Compares this node's replicas with other nodes' replicas, repairs them, and keeps metrics."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        tree_builder: TreeBuilder,
-        peers: PeerAsking,
-        view: Callable[[], ClusterView],
-        throttle: Throttle,
-        *,
-        clock: Clock,
-    ) -> None:
-        self.replica = replica
-        self.tree_builder = tree_builder
-        self.peers = peers
-        self.view = view
-        self.throttle = throttle
-        self.clock = clock
+    def __init__(self, context: BackgroundContext, tree_builder: TreeBuilder) -> None:
+        self._context = context
+        self._tree_builder = tree_builder
         self.run_turn = trio.Lock()
         """Held until a run is committed, so that a client's write waits for only one run."""
         self._exchanges = 0
@@ -245,30 +228,30 @@ class AntiEntropy:
 
     async def _in_equal_blocks(self, peer: bytes, partitions: Sequence[int]) -> list[int]:
         """Return the partitions that are found equal without comparing each of their roots."""
-        view = self.view()
+        view = self._context.view()
         seen = view.nodes.get(peer)
         if len(partitions) <= ROOTS_MAX or seen is None or seen.level < LEVEL_WITH_MANY_PARTITIONS:
             return []
 
         async def ask_sums(asked: GetRootSums) -> RootSums:
-            await self.throttle.permit()
-            return await ask(self.peers, self.view(), peer, asked)
+            await self._context.throttle.permit()
+            return await ask(self._context.peers, self._context.view(), peer, asked)
 
-        trees = self.tree_builder.trees
+        trees = self._tree_builder.trees
         return await equal_partitions(partitions, view.placement_of(peer), trees, ask_sums)
 
     async def _ask_roots(
         self, peer: bytes, partitions: Sequence[int], found: RootComparison
     ) -> list[int]:
         """Add each partition to ``found``. Return the partitions for which a root is unknown."""
-        view = self.view()
-        await self.throttle.permit()
+        view = self._context.view()
+        await self._context.throttle.permit()
         digest = view.placement_of(peer).digest
         asked = GetRoots([PartitionPlacement(p, digest(p)) for p in partitions])
-        roots = await ask(self.peers, view, peer, asked)
+        roots = await ask(self._context.peers, view, peer, asked)
         unknown = []
         for index, (partition, theirs) in enumerate(zip(partitions, roots.roots, strict=False)):
-            tree = self.tree_builder.trees.tree(partition)
+            tree = self._tree_builder.trees.tree(partition)
             if tree is not None and theirs == tree.root():
                 found.equal.append(partition)
             elif index in roots.bootstrapping:
@@ -298,26 +281,43 @@ class AntiEntropy:
         Raises `NodeUnavailable` if the peer does not answer or the ring is changing. Errors from
         the store are propagated.
         """
-        exchange = _Exchange(self, partition, peer, is_fetching, is_urgent, None, repairs_former)
+        exchange = _Exchange(
+            self,
+            self._context,
+            self._tree_builder,
+            partition,
+            peer,
+            _is_fetching=is_fetching,
+            _is_urgent=is_urgent,
+            _repairs_former=repairs_former,
+        )
         return await self._run(partition, exchange)
 
     async def pull(self, partition: int, peer: bytes, puller: Puller) -> ExchangeOutcome:
         """Like `exchange`, but for a peer in another region, to which nothing is sent."""
-        return await self._run(partition, _Exchange(self, partition, peer, True, False, puller))
+        return await self._run(partition, self._new_pull(partition, peer, puller))
 
     async def pull_keys(
         self, partition: int, peer: bytes, puller: Puller, keys: Sequence[bytes]
     ) -> ExchangeOutcome:
         """Like `pull`, but fetch only these keys, without comparing the replicas."""
-        exchange = _Exchange(self, partition, peer, True, False, puller)
-        return await self._run(partition, exchange, keys)
+        return await self._run(partition, self._new_pull(partition, peer, puller), keys)
+
+    async def would_copy_pages(self, partition: int) -> bool:
+        """Return whether this node's replica is empty, so that an exchange copies whole pages."""
+        await self._tree_builder.wait_built(partition)
+        records, _ = self._tree_builder.trees.size(partition)
+        return records == 0
+
+    def _new_pull(self, partition: int, peer: bytes, puller: Puller) -> _Exchange:
+        return _Exchange(self, self._context, self._tree_builder, partition, peer, _puller=puller)
 
     async def _run(
         self, partition: int, exchange: _Exchange, keys: Sequence[bytes] | None = None
     ) -> ExchangeOutcome:
-        await self.replica.gate.enter(partition)
+        await self._context.replica.gate.enter(partition)
         try:
-            with self.peers.in_flight.work_on(partition):
+            with self._context.peers.in_flight.work_on(partition):
                 await (exchange.run() if keys is None else exchange.fetch(keys))
         finally:
             self._exchanges += 1
@@ -346,19 +346,21 @@ class _Exchange:
     """The state of one exchange."""
 
     _anti_entropy: AntiEntropy
+    _context: BackgroundContext
+    _tree_builder: TreeBuilder
     _partition: int
     _peer: bytes
-    _is_fetching: bool
-    _is_urgent: bool
-    _puller: Puller | None
+    _is_fetching: bool = True
+    _is_urgent: bool = False
+    _puller: Puller | None = None
     _repairs_former: bool = False
     outcome: ExchangeOutcome = field(default_factory=ExchangeOutcome)
 
     def __post_init__(self) -> None:
         # A replica that only pushes is about to be removed, so writes in flight will not reach it.
         self._is_settling = self._is_fetching and not self._is_urgent
-        self._replica = self._anti_entropy.replica
-        self._view = self._anti_entropy.view()
+        self._replica = self._context.replica
+        self._view = self._context.view()
         # A former primary needs no records, and a node of another region pulls them itself.
         self._is_pushing = self._repairs_former or self._view.is_primary(
             self._partition, self._peer
@@ -367,8 +369,8 @@ class _Exchange:
 
     async def run(self) -> None:
         """Compare the two replicas, and repair the differences."""
-        trees = self._anti_entropy.tree_builder.trees
-        await self._anti_entropy.tree_builder.wait_built(self._partition)
+        trees = self._tree_builder.trees
+        await self._tree_builder.wait_built(self._partition)
         records = trees.size(self._partition)[0]
         if not self._is_fetching and records <= SMALL_RECORDS:
             # A replica that only pushes has usually missed writes, so the roots would differ
@@ -406,10 +408,10 @@ class _Exchange:
 
     async def _roots(self) -> tuple[int, int | None]:
         """Return the roots of this node's tree and the peer's tree, read at about the same time."""
-        await self._anti_entropy.tree_builder.wait_built(self._partition)
+        await self._tree_builder.wait_built(self._partition)
         asked = GetRoots([PartitionPlacement(self._partition, self._placement_digest)])
         reply = await self._ask(asked, Roots)
-        tree = await self._anti_entropy.tree_builder.wait_built(self._partition)
+        tree = await self._tree_builder.wait_built(self._partition)
         return tree.root(), reply.roots[0] if reply.roots else None
 
     async def _repair_below(self, inner: list[int], roots: tuple[int, int | None]) -> None:
@@ -437,7 +439,7 @@ class _Exchange:
             return (await self._ask(message, TreeHashes)).hashes
 
         theirs = await self._retry_until_built(ask_hashes)
-        tree = await self._anti_entropy.tree_builder.wait_built(self._partition)
+        tree = await self._tree_builder.wait_built(self._partition)
         mine = [hash_ for index in indices for hash_ in tree.children(level, index)]
         found = differing(mine, theirs)
         return [indices[at // FANOUT] * FANOUT + at % FANOUT for at in found]
@@ -478,7 +480,7 @@ class _Exchange:
 
     async def _narrowed(self, span: KeysAfter) -> list[KeysAfter]:
         """Return the narrowest parts of a differing span that both replicas can compare."""
-        builder = self._anti_entropy.tree_builder
+        builder = self._tree_builder
         bounds = (await builder.wait_ranges(self._partition)).divide(span)
         if bounds == list(span):
             return [span]
@@ -507,7 +509,7 @@ class _Exchange:
                 return (await self._ask(message, RangeSums)).ranges
 
             theirs = await self._retry_until_built(ask_ranges)
-            mine = await self._anti_entropy.tree_builder.wait_ranges(self._partition)
+            mine = await self._tree_builder.wait_ranges(self._partition)
             differing, start = differing_ranges(mine.page(start, RANGES_MAX), theirs, start)
             found += differing
         return found
@@ -681,7 +683,7 @@ class _Exchange:
 
     async def _store_runs(self, rows: Rows, commits: Commits) -> Rows:
         """Like `_store_run`, but in two halves if clients' writes would wait too long otherwise."""
-        if len(rows) <= BUSY_RUN_ROWS or self._anti_entropy.throttle.rate == math.inf:
+        if len(rows) <= BUSY_RUN_ROWS or self._context.throttle.rate == math.inf:
             return await self._store_run(rows, commits)
         halves = rows[: len(rows) // 2], rows[len(rows) // 2 :]
         return [row for half in halves for row in await self._store_run(half, commits)]
@@ -729,7 +731,7 @@ class _Exchange:
                 )
 
     def _check_overdue(self, records: Iterable[bytes]) -> None:
-        now_ms = self._anti_entropy.clock.wall_ms()
+        now_ms = self._context.clock.wall_ms()
         ages_ms = (now_ms - newest_ms(decode_record(encoded)) for encoded in records)
         # If a wrong clock has dated a record in the future, its real age is unknown.
         self.outcome.is_overdue = self.outcome.is_overdue or not all(
@@ -766,7 +768,7 @@ class _Exchange:
         if self._is_urgent:
             await trio.lowlevel.checkpoint()
         else:
-            await self._anti_entropy.throttle.permit()
+            await self._context.throttle.permit()
 
     async def _ask(self, message: Message, kind: type[M], *, wait_s: float = ANSWER_S) -> M:
         await self._wait_permit()
@@ -775,7 +777,7 @@ class _Exchange:
     def _send(self, message: Message, wait_s: float) -> AwaitedReply:
         self._anti_entropy.count_bytes(self.outcome, message)
         wait_s = REMOTE_S if self._puller else wait_s
-        return send(self._anti_entropy.peers, self._view, self._peer, message, wait_s=wait_s)
+        return send(self._context.peers, self._view, self._peer, message, wait_s=wait_s)
 
     async def _receive(self, reply: AwaitedReply, kind: type[M]) -> M:
         started_s = trio.current_time()

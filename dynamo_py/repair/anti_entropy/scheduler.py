@@ -78,12 +78,13 @@ class ExchangeScheduler:
     def __init__(
         self,
         anti_entropy: AntiEntropy,
+        view: Callable[[], ClusterView],
         *,
         is_bootstrapping: Callable[[int], bool],
         interval_s: float,
     ) -> None:
         self._anti_entropy = anti_entropy
-        self._view = anti_entropy.view
+        self._view = view
         self._interval_s = interval_s
         self._is_bootstrapping = is_bootstrapping
         self._peers: dict[bytes, _Peer] = {}

@@ -30,15 +30,12 @@ from functools import partial
 import msgspec
 import trio
 
+from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.pages import Pages
-from dynamo_py.background.throttle import Throttle
-from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.observability.log import get_logger
 from dynamo_py.repair.hinted_handoff.flow_control import Rate, Window
 from dynamo_py.replica.hints import Hint, HintPage
-from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.client.cluster import HintFigures, HintsKept
 from dynamo_py.wire.messages import Done, Message
@@ -85,20 +82,17 @@ class HintDelivery:
 
     def __init__(
         self,
-        replica: Replica,
-        peers: Peers,
-        throttle: Throttle,
-        view: Callable[[], ClusterView],
+        context: BackgroundContext,
         *,
         publish_targets: Callable[[tuple[bytes, ...]], None],
     ) -> None:
         """Whenever the set of target nodes changes, ``publish_targets`` is called with the new set,
         to announce it to the other nodes."""
-        self._replica = replica
-        self._hints = replica.hints
-        self._peers = peers
-        self._throttle = throttle
-        self._view = view
+        self._replica = context.replica
+        self._hints = context.replica.hints
+        self._peers = context.peers
+        self._throttle = context.throttle
+        self._view = context.view
         self._publish_targets = publish_targets
         self._published: tuple[bytes, ...] | None = None
         self._work = Signal()

@@ -268,7 +268,7 @@ async def test_a_stale_node_serves_no_page_and_inherits_the_fence_with_the_promi
     with pytest.raises(DynamoError, match="is moving"):
         await stale.requests.ask(Scan(0, b"strong/b\0", b"", 9, Quorum(), 0), timeout_s=1)
     assert not stale.proposals.is_fenced
-    await ask(stale.background.anti_entropy.peers, stale.view, sim.nodes[2].view.me, GetBallots([]))
+    await ask(stale.background.context.peers, stale.view, sim.nodes[2].view.me, GetBallots([]))
     assert stale.proposals.is_fenced
     await eventually(lambda: all(sim.nodes[k].proposals.is_fenced for k in (2, 3)))
 

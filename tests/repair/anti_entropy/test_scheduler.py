@@ -78,9 +78,9 @@ def start(make_home, nursery, autojump_clock):
             home.view = replace(home.view, me=me)
         anti_entropy = ScriptedAntiEntropy()
         bootstrapping: set[int] = set()
-        anti_entropy.view = lambda: home.view
         scheduler = ExchangeScheduler(
             cast(Any, anti_entropy),
+            lambda: home.view,
             is_bootstrapping=bootstrapping.__contains__,
             interval_s=INTERVAL_S,
         )

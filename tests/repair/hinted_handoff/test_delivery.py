@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 import trio
 
+from builders import build_context
 from dynamo_py.background.supervise import Supervisor
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import decode_record
@@ -70,13 +71,10 @@ def start(make_home, nursery, autojump_clock):
         targets = ScriptedTargets(nursery)
         throttle = Throttle()
         published: list[tuple[bytes, ...]] = []
-        delivery = HintDelivery(
-            home.replica,
-            cast(Any, targets),
-            throttle,
-            lambda: home.view,
-            publish_targets=published.append,
+        context = build_context(
+            replica=home.replica, peers=targets, throttle=throttle, view=lambda: home.view
         )
+        delivery = HintDelivery(context, publish_targets=published.append)
         found = SimpleNamespace(
             home=home,
             targets=targets,

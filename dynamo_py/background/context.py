@@ -1,0 +1,28 @@
+"""The collaborators that most parts of a node's background work need."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from dynamo_py.background.throttle import Throttle
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.replica.replica import Replica
+from dynamo_py.runtime.environment import Clock
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class BackgroundContext:
+    """Gives background work access to this node's records, the other nodes, and the throttle.
+
+    A node has one context. A collaborator that only a few parts need does not belong here: those
+    parts take it as an argument, so that their constructors show the dependency.
+    """
+
+    replica: Replica
+    peers: PeerAsking
+    view: Callable[[], ClusterView]
+    """Returns the current view of the cluster, which can change at every `await`."""
+    throttle: Throttle
+    clock: Clock
