@@ -8,6 +8,7 @@ import re
 
 import pytest
 
+from planted_bugs import CORRECT
 from studies.mutants import MUTANTS, ROOT, Mutant, load, load_all, unchanged
 
 
@@ -29,6 +30,17 @@ def test_the_given_changes_of_a_bug_apply_without_it(name: str) -> None:
     for file, source in given.items():
         compile(source, file, "exec")
     assert with_bug.sources(ROOT) != given
+
+
+def test_every_bug_that_names_an_assertion_is_planted_by_its_test() -> None:
+    def is_planted(mutant: Mutant) -> bool:
+        file, _, name = mutant.test.partition("::")
+        function = name.removesuffix(f"[{CORRECT}]")
+        decorated = rf"^@with_planted_bugs\n(@.*\n)*(async )?def {re.escape(function)}\("
+        source = (ROOT / file).read_text(encoding="utf-8")
+        return function != name and bool(re.search(decorated, source, re.MULTILINE))
+
+    assert [each.name for each in load_all() if each.assertion and not is_planted(each)] == []
 
 
 def test_every_planted_bug_has_a_reason() -> None:

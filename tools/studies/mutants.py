@@ -7,6 +7,8 @@ Each bug (mutant) is a TOML file in `tests/simulation/mutants`, with these field
     workloads    the clients' workloads; a mix of all workloads by default
     topology     "regions" or "replicas" if the bug needs them; "fixed" by default
     test         a deterministic test that exposes the bug, if random seeds rarely do
+    assertion    a part of the message of the assertion that the bug must trip in that test;
+                 the test suite checks this (`tests/helpers/planted_bugs.py`)
     [[change]]   replaces the text ``before``, which must occur once in ``file``, with ``after``
     [[given]]    a harmless change that creates the conditions for the bug to appear;
                  the code without the bug must still pass with this change
@@ -72,6 +74,7 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workloads: str = WORKLOADS
     topology: str = TOPOLOGY
     test: str = ""
+    assertion: str = ""
     given: tuple[Edit, ...] = ()
     name: str = ""
     """The name of the mutant's file, without the extension."""
@@ -136,7 +139,7 @@ def unchanged(mutant: Mutant) -> Mutant:
     conditions += "" if mutant.topology == TOPOLOGY else f", {mutant.topology}"
     conditions += ", otherwise set" if mutant.given else ""
     name = f"(unchanged: {'its test' if mutant.test else mutant.faults}{conditions})"
-    return replace(mutant, name=name, why="to compare with", change=())
+    return replace(mutant, name=name, why="to compare with", assertion="", change=())
 
 
 # --- running the simulator on a copy ----------------------------------------------------------
