@@ -183,9 +183,27 @@ def guides() -> list[str]:
     return [f"{each}/{page.name}" for each in folders for page in ROOT.glob(f"docs/{each}/*.md")]
 
 
-def test_the_table_in_the_readme_lists_every_guide():
-    table = chapter((ROOT / "README.md").read_text(encoding="utf-8"), "## Documentation")
-    assert [name for name in guides() if f"(docs/{name})" not in table] == []
+def linked_pages(index: str) -> set[Path]:
+    folder = (ROOT / "docs" / index).parent
+    targets = re.findall(r"\]\(([^)#]+\.md)", text_of(index))
+    return {(folder / target).resolve() for target in targets}
+
+
+def test_the_index_lists_every_page():
+    pages = {page.resolve() for page in ROOT.glob("docs/*/**/*.md")}
+    notes = {page for page in pages if page.parent.name == "design" and page.name != "README.md"}
+    assert pages - notes - linked_pages("README.md") == set()
+    # The design notes have their own index.
+    assert notes - linked_pages("design/README.md") == set()
+
+
+def test_the_index_is_the_only_page_outside_a_folder():
+    assert [page.name for page in ROOT.glob("docs/*.md")] == ["README.md"]
+
+
+def test_pages_have_lower_case_names():
+    names = {page.name for page in ROOT.glob("docs/**/*.md")} - {"README.md"}
+    assert [name for name in names if not re.fullmatch(r"[a-z0-9-]+\.md", name)] == []
 
 
 def test_the_limits_of_a_guide_are_its_last_section():

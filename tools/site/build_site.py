@@ -32,6 +32,7 @@ NOT_SEARCHED = (
     "ARCHITECTURE.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
+    "docs/README.md",
     "docs/reference/node-protocol.md",
     "docs/reference/client-protocol.md",
     "docs/contributing/",
@@ -39,7 +40,7 @@ NOT_SEARCHED = (
     "gossip/",
     "ring/",
 )
-"""Path prefixes of the pages that the search leaves out, because few users need them."""
+"""Path prefixes of the pages that the search leaves out: the index, and pages for few users."""
 
 SEARCH_BOOSTS = {
     "docs/develop/python-client.md": 1.3,
@@ -65,7 +66,7 @@ DEFINITION_MARK = "\N{WORD JOINER}"
 """An invisible mark around a name or a glossary term that starts a table row. The search index has
 no tables, so search-ranking.js needs the mark to tell a definition from a mention."""
 
-PAGES_WITHOUT_SIDEBAR = ("README.md", "docs/learn/tutorial.md")
+PAGES_WITHOUT_SIDEBAR = ("README.md", "docs/README.md")
 """Pages that are alone in their section, so that a sidebar would list only the page itself."""
 
 

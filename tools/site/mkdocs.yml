@@ -68,55 +68,57 @@ markdown_extensions:
       # The same anchors as on GitHub.
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
 
+# One tab for each folder of docs/, in the order of docs/README.md.
 nav:
   - Home: README.md
-  - Tutorial: docs/learn/tutorial.md
-  - Concepts:
+  - Contents: docs/README.md
+  - Learn:
+      - Tutorial: docs/learn/tutorial.md
       - How it works: docs/learn/how-it-works.md
       - Consistency: docs/learn/consistency.md
-      - Common questions: docs/learn/faq.md
+      - From an embedded store to two regions: docs/learn/from-embedded-to-regions.md
+      - Coming from Redis or DynamoDB: docs/learn/coming-from-redis-or-dynamodb.md
+      - The shopping-cart demo: docs/learn/shopping-cart-demo.md
+      - Frequently asked questions: docs/learn/faq.md
       - Feature maturity: docs/learn/feature-maturity.md
       - Glossary: docs/learn/glossary.md
-  - Guides:
-      - The Python API: docs/develop/python-client.md
+  - Develop:
+      - The Python client: docs/develop/python-client.md
       - Connecting with a URL: docs/develop/connecting.md
-      - From embedded to two regions: docs/learn/from-embedded-to-regions.md
-      - Coming from Redis or DynamoDB: docs/learn/coming-from-redis-or-dynamodb.md
       - Embedded stores: docs/develop/embedded-stores.md
       - Typed buckets and models: docs/develop/models.md
       - Merging edits by field: docs/develop/merging-by-field.md
-      - Strong buckets: docs/develop/strong-buckets.md
-      - Distributed locks: docs/develop/locks.md
-      - Transactions: docs/develop/transactions.md
-      - Ordered scans: docs/develop/sorted-buckets.md
-      - Change feed: docs/develop/change-feed.md
       - Secondary indexes: docs/develop/secondary-indexes.md
+      - Sorted buckets: docs/develop/sorted-buckets.md
+      - The change feed: docs/develop/change-feed.md
+      - Strong buckets: docs/develop/strong-buckets.md
+      - Transactions: docs/develop/transactions.md
+      - Distributed locks: docs/develop/locks.md
       - Data modelling: docs/develop/data-modelling.md
       - Recipes: docs/develop/recipes.md
       - A shop in FastAPI: docs/develop/fastapi-shop.md
-      - The shopping-cart demo: docs/learn/shopping-cart-demo.md
+      - Testing your program: docs/develop/testing.md
       - Caches for Flask and Django: docs/develop/caches.md
       - Celery results: docs/develop/celery.md
       - The HTTP API: docs/develop/http.md
-      - Analysis: docs/develop/dask-ray-and-arrow.md
-      - Import and export: docs/operate/import-and-export.md
-      - Testing your program: docs/develop/testing.md
-  - Operations:
+      - Dask, Ray and Arrow: docs/develop/dask-ray-and-arrow.md
+  - Operate:
       - A first production cluster: docs/operate/first-cluster.md
       - Deployment: docs/operate/deployment.md
-      - Running a cluster: docs/operate/running-a-cluster.md
-      - Moving to more partitions: docs/operate/more-partitions.md
-      - Regions: docs/operate/regions.md
-      - The web console: docs/operate/web-console.md
       - Sizing nodes and clusters: docs/operate/sizing.md
       - Choosing a storage engine: docs/operate/storage-engines.md
-      - Finding the cause of a problem: docs/operate/doctor.md
-      - Troubleshooting: docs/operate/troubleshooting.md
+      - Regions: docs/operate/regions.md
+      - Running a cluster: docs/operate/running-a-cluster.md
       - Backup and restore: docs/operate/backups.md
       - Upgrades: docs/operate/upgrades.md
+      - Import and export: docs/operate/import-and-export.md
+      - Moving to more partitions: docs/operate/more-partitions.md
+      - The web console: docs/operate/web-console.md
+      - Finding the cause of a problem: docs/operate/doctor.md
+      - Troubleshooting: docs/operate/troubleshooting.md
       - Security: SECURITY.md
       - TLS certificates: docs/operate/certificates.md
-      - Users and permissions: docs/operate/users.md
+      - Users and rights: docs/operate/users.md
   - Reference:
       - Python API reference: docs/reference/python-api.md
       - Command line: docs/reference/command-line.md
@@ -126,49 +128,49 @@ nav:
       # build_site.py fills in the pages of docs/reference that are not listed elsewhere.
       - Formats and details: [REFERENCE_PAGES]
       - Client protocol: docs/reference/client-protocol.md
-      - Changelog: CHANGELOG.md
-  - Internals:
-      - Architecture: ARCHITECTURE.md
-      - Contributing: CONTRIBUTING.md
-      - Running the simulator: docs/contributing/simulator.md
-      - Benchmarks and stress tests: docs/contributing/benchmarks.md
       - Protocol between nodes: docs/reference/node-protocol.md
+      - Changelog: CHANGELOG.md
+  - Design:
+      - Architecture: ARCHITECTURE.md
+      - Overview of the notes: docs/design/README.md
+      - The request path: docs/design/hot-path.md
+      - Tail latency: docs/design/tail-latency.md
+      - Clients: docs/design/clients.md
+      - Shared directories: docs/design/shared-directories.md
+      - Wire format: docs/design/wire-format.md
+      - Contexts and retries: docs/design/contexts.md
+      - CRDTs: docs/design/data-types.md
+      - Merging by field: docs/design/merging-by-field.md
+      - Expiry: docs/design/expiry.md
+      - Strong buckets: docs/design/strong-buckets.md
+      - Transactions: docs/design/transactions.md
+      - Locks: docs/design/locks.md
+      - Groups and indexes: docs/design/groups-and-indexes.md
+      - Bucket properties: docs/design/bucket-properties.md
+      - Storage: docs/design/storage.md
+      - Scans over many partitions: docs/design/scans.md
+      - Cold reads: docs/design/cold-reads.md
+      - Connections: docs/design/connections.md
+      - Membership in large clusters: docs/design/membership.md
+      - Token assignment: docs/design/claim.md
+      - Ownership transfer: docs/design/ownership-transfer.md
+      - Anti-entropy: docs/design/anti-entropy.md
+      - Recovery: docs/design/recovery.md
+      - Tombstone collection: docs/design/tombstones.md
+      - Neighbourhoods: docs/design/neighbourhoods.md
+      - The change feed: docs/design/change-feed.md
+      - Consistent cuts: docs/design/cuts.md
+      - Regions: docs/design/regions.md
+      - The home region: docs/design/home-region.md
+      - Changing N: docs/design/replica-count.md
+      - Throttling background work: docs/design/throttle.md
+      - Users and permissions: docs/design/users.md
+      - The simulator: docs/design/simulation.md
+      - Linux and macOS: docs/design/platforms.md
+      - Dependencies: docs/design/dependencies.md
       - The ring package: ring/README.md
       - The gossip package: gossip/README.md
-      - Design notes:
-          - Overview: docs/design/README.md
-          - The request path: docs/design/hot-path.md
-          - Tail latency: docs/design/tail-latency.md
-          - Clients: docs/design/clients.md
-          - Shared directories: docs/design/shared-directories.md
-          - Wire format: docs/design/wire-format.md
-          - Contexts and retries: docs/design/contexts.md
-          - CRDTs: docs/design/data-types.md
-          - Merging by field: docs/design/merging-by-field.md
-          - Expiry: docs/design/expiry.md
-          - Strong buckets: docs/design/strong-buckets.md
-          - Transactions: docs/design/transactions.md
-          - Locks: docs/design/locks.md
-          - Groups and indexes: docs/design/groups-and-indexes.md
-          - Bucket properties: docs/design/bucket-properties.md
-          - Storage: docs/design/storage.md
-          - Scans over many partitions: docs/design/scans.md
-          - Cold reads: docs/design/cold-reads.md
-          - Connections: docs/design/connections.md
-          - Membership in large clusters: docs/design/membership.md
-          - Token assignment: docs/design/claim.md
-          - Ownership transfer: docs/design/ownership-transfer.md
-          - Anti-entropy: docs/design/anti-entropy.md
-          - Recovery: docs/design/recovery.md
-          - Tombstone collection: docs/design/tombstones.md
-          - Neighbourhoods: docs/design/neighbourhoods.md
-          - The change feed: docs/design/change-feed.md
-          - Consistent cuts: docs/design/cuts.md
-          - Regions: docs/design/regions.md
-          - The home region: docs/design/home-region.md
-          - Changing N: docs/design/replica-count.md
-          - Throttling background work: docs/design/throttle.md
-          - Users and permissions: docs/design/users.md
-          - The simulator: docs/design/simulation.md
-          - Linux and macOS: docs/design/platforms.md
-          - Dependencies: docs/design/dependencies.md
+  - Contributing:
+      - How to contribute: CONTRIBUTING.md
+      - Running the simulator: docs/contributing/simulator.md
+      - Benchmarks and stress tests: docs/contributing/benchmarks.md
