@@ -81,7 +81,7 @@ def test_a_system_without_a_load_has_an_empty_cell():
 
 def copy_pages(directory: Path) -> None:
     for page in (README, PERFORMANCE):
-        (directory / page).parent.mkdir(exist_ok=True)
+        (directory / page).parent.mkdir(parents=True, exist_ok=True)
         (directory / page).write_text((ROOT / page).read_text())
 
 
