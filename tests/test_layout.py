@@ -234,17 +234,14 @@ def findings() -> dict[Rule, str]:
     return {rule: "\n".join(lines) for rule, lines in found.items()}
 
 
-@pytest.mark.slow
 def test_the_clock_and_randomness_are_passed_in(findings: dict[Rule, str]) -> None:
     assert findings[hidden_inputs] == ""
 
 
-@pytest.mark.slow
 def test_nothing_depends_on_the_salted_hash(findings: dict[Rule, str]) -> None:
     assert findings[salted_hashes] == ""
 
 
-@pytest.mark.slow
 def test_no_constructor_has_a_lambda_as_a_default(findings: dict[Rule, str]) -> None:
     assert findings[lambda_defaults] == ""
 
