@@ -54,6 +54,13 @@ MODULES_WITH_HIDDEN_INPUTS = ALLOWED_OF_MODULE.keys() | {
     name.split(".")[0] for name in FORBIDDEN_NAMES
 }
 
+# The modules that define levels or build the view, and the simulator, whose hosts have levels.
+LEVEL_MODULES = ("dynamo_py/wire/", "dynamo_py/cluster/view.py", "dynamo_py/testing/")
+# The objects whose `level` is never unknown: links, handshakes, queries and Merkle tree requests.
+LEVEL_OWNERS = frozenset({"self", "link", "incoming", "source", "terms", "match", "asked"})
+# The module that turns gossip into the view. It reads `addresses.level`, which may be unknown.
+VIEW_BUILDER = "dynamo_py/cluster/membership.py"
+
 
 @dataclass(frozen=True)
 class Module:
@@ -199,6 +206,28 @@ def lambda_defaults(module: Module) -> Iterator[str]:
                     yield module.at(default, "a lambda as a default: require the argument")
 
 
+def raw_levels(module: Module) -> Iterator[str]:
+    """Yield every place that decides for itself what a member's level or release supports."""
+    is_builder = module.path == VIEW_BUILDER
+    for node in module.nodes:
+        if isinstance(node, ast.Attribute) and node.attr == "level":
+            owner = last_name(node.value)
+            if owner not in LEVEL_OWNERS and not (is_builder and owner == "addresses"):
+                yield module.at(node, "a member's level may be unknown: ask the view or NodeView")
+        elif isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Slice):
+            if last_name(node.value) == "RELEASES":
+                yield module.at(node, "a slice of RELEASES: use is_release_known_to_lack")
+        elif last_name(node) == "UNKNOWN_LEVEL" and not is_builder:
+            yield module.at(node, "UNKNOWN_LEVEL: ask the view or NodeView")
+
+
+def last_name(node: ast.AST) -> str:
+    """Return ``b`` for the expressions ``b`` and ``a.b``, and "" for any other."""
+    if isinstance(node, ast.Attribute):
+        return node.attr
+    return node.id if isinstance(node, ast.Name) else ""
+
+
 def missing_docstrings(module: Module) -> Iterator[str]:
     """The module, if it has no docstring."""
     if not ast.get_docstring(module.tree):
@@ -218,17 +247,21 @@ def findings() -> dict[Rule, str]:
         missing_docstrings: [],
         long_functions: [],
         lambda_defaults: [],
+        raw_levels: [],
     }
     for module in modules(*LIBRARY):
         found[salted_hashes] += salted_hashes(module)
         found[lambda_defaults] += lambda_defaults(module)
         if module.path not in WORLD:
             found[hidden_inputs] += hidden_inputs(module)
+        if not module.path.startswith(LEVEL_MODULES):
+            found[raw_levels] += raw_levels(module)
         if module.path != FACE:
             found[face_imports] += face_imports(module)
         found[missing_docstrings] += missing_docstrings(module)
         found[long_functions] += long_functions(module)
     for module in modules("tools"):
+        found[raw_levels] += raw_levels(module)
         found[missing_docstrings] += missing_docstrings(module)
         found[long_functions] += long_functions(module)
     return {rule: "\n".join(lines) for rule, lines in found.items()}
@@ -258,6 +291,28 @@ def test_no_constructor_has_a_lambda_as_a_default(findings: dict[Rule, str]) -> 
 def test_the_rule_on_lambda_defaults_sees_parameters_and_fields(body: str, is_found: bool) -> None:
     module = Module("example.py", ast.parse(f"class Door:\n    {body}"))
     assert bool(list(lambda_defaults(module))) is is_found
+
+
+def test_only_the_view_interprets_the_levels_of_members(findings: dict[Rule, str]) -> None:
+    assert findings[raw_levels] == ""
+
+
+@pytest.mark.parametrize(
+    ("source", "is_found"),
+    [
+        ("view.level >= LEVEL_WITH_ARCS", True),
+        ("0 <= seen.level < LEVEL_WITH_ARCS", True),
+        ("level = view.nodes[node].level", True),
+        ("level == UNKNOWN_LEVEL", True),
+        ("node.release in RELEASES[:LEVEL_WITH_ARCS]", True),
+        ("view.members_known_to_lack(LEVEL_WITH_ARCS)", False),
+        ("link.level < LEVEL_WITH_ARCS", False),
+        ("RELEASES[-1]", False),
+    ],
+)
+def test_the_rule_on_levels_tells_members_from_links(source: str, is_found: bool) -> None:
+    module = Module("example.py", ast.parse(source))
+    assert bool(list(raw_levels(module))) is is_found
 
 
 def test_every_module_has_a_docstring(findings: dict[Rule, str]) -> None:

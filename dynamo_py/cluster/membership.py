@@ -528,13 +528,12 @@ class Membership:
         release that cannot purge, it disables purging instead.
         """
         view = self.view
-        if view.level >= LEVEL_WITH_PURGING and next(iter(view.nodes), None) != self._me:
+        is_mixed = bool(view.members_known_to_lack(LEVEL_WITH_PURGING))
+        if not is_mixed and next(iter(view.nodes), None) != self._me:
             return  # The usual case, which needs no walk over the members.
-        levels = {node: seen.level for node, seen in view.nodes.items()}
-        can_purge = (node for node in view.up if levels[node] >= LEVEL_WITH_PURGING)
+        can_purge = (n for n in view.up if view.nodes[n].is_known_to_support(LEVEL_WITH_PURGING))
         if min(can_purge, default=None) != self._me:
             return
-        is_mixed = any(0 <= level < LEVEL_WITH_PURGING for level in levels.values())
         if not (is_mixed or await self._is_ready_to_purge()):
             return
         try:
@@ -677,7 +676,9 @@ class Membership:
     def _is_relayed(self, news: Table) -> bool:
         """Return whether ``news`` travels from partner to partner. A whole state never does."""
         is_whole = bool(news.regions) or len(news.entries) == news.partitions
-        return self.is_large and self.view.level >= LEVEL_WITH_LARGE_CLUSTERS and not is_whole
+        if is_whole or not self.is_large:
+            return False
+        return not self.view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS)
 
     def _on_decided(self, news: Table) -> None:
         """Send new entries to all members that are up, either directly or through partners.

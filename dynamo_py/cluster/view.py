@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import compress, islice
 from operator import is_not
+from typing import Literal
 
 import msgspec
 
@@ -64,11 +65,28 @@ class NodeView(msgspec.Struct, frozen=True):
     client_address: str = ""
     http_address: str = ""
     level: int = 0
-    """The member's protocol level (see `dynamo_py.wire.levels`), or `UNKNOWN_LEVEL`."""
+    """The member's protocol level (see `dynamo_py.wire.levels`), or `UNKNOWN_LEVEL`.
+
+    If the cluster has locked older releases out, a member that has not reported its level has the
+    lowest level that handshakes admit. Use the methods below instead of comparing this field.
+    """
     machine: str = ""
     """The machine that the member runs on. Empty if no member has configured a machine name."""
     region: str = FIRST
     """The id of the member's region."""
+
+    def is_known_to_support(self, level: int) -> bool:
+        """Return whether the member has at least ``level``. False if its level is unknown."""
+        return self.level >= level
+
+    def is_known_to_lack(self, level: int) -> bool:
+        """Return whether the member is below ``level``. False if its level is unknown."""
+        return UNKNOWN_LEVEL < self.level < level
+
+    @property
+    def release(self) -> str:
+        """The name of the member's release, for display. Empty if its level is unknown."""
+        return release_of(self.level)
 
 
 class Placement:
@@ -216,6 +234,10 @@ class Route(msgspec.Struct, frozen=True):
     """The partition's `Placement.digest`."""
 
 
+def _upgrade_message(level: int, feature: str, names: Sequence[str]) -> str:
+    return f"{feature} need release {release_of(level)} on every node: upgrade {', '.join(names)}"
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterView:
     """An immutable snapshot of the cluster. Every change produces a new snapshot."""
@@ -254,8 +276,10 @@ class ClusterView:
     """A cache of `route`, by partition."""
     _client_digest: list[int] = field(default_factory=list, init=False, compare=False, repr=False)
     """A cache of `client_digest`, which every reply needs."""
-    _levels: set[int] = field(init=False, compare=False, repr=False)
-    """The distinct protocol levels of the members, which many requests check."""
+    _lowest_level: int = field(init=False, compare=False, repr=False)
+    """The lowest protocol level of any member, which is `UNKNOWN_LEVEL` if one is unknown."""
+    _lowest_known_level: int = field(init=False, compare=False, repr=False)
+    """The lowest of the known protocol levels, or 0 if none is known."""
     _by_region: dict[str, Mapping[bytes, NodeView]] = field(
         default_factory=dict, init=False, compare=False, repr=False
     )
@@ -266,7 +290,10 @@ class ClusterView:
     """A cache of `node_at`."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "_levels", {seen.level for seen in self.nodes.values()})
+        # Many requests ask about levels, and should not have to visit every member.
+        levels = {seen.level for seen in self.nodes.values()}
+        object.__setattr__(self, "_lowest_level", min(levels, default=0))
+        object.__setattr__(self, "_lowest_known_level", min(levels - {UNKNOWN_LEVEL}, default=0))
 
     @property
     def table(self) -> OwnershipTable:
@@ -365,12 +392,29 @@ class ClusterView:
             self._gateways[region, partition] = found
         return found
 
-    def names_below(self, level: int) -> list[str]:
-        """Return the names of the members whose protocol level is below ``level``."""
-        if min(self._levels, default=level) >= level:
+    def members_known_to_lack(self, level: int) -> list[str]:
+        """Return the sorted names of the members below ``level``, without those of unknown level.
+
+        Ask this if a member that is down must not block a feature, and if it does no lasting harm
+        should that member turn out to be older.
+        """
+        if self._lowest_known_level >= level:
             return []
-        below = (seen for seen in self.nodes.values() if seen.level < level)
-        return sorted(seen.name for seen in below if self._last_level(seen) < level)
+        return sorted(seen.name for seen in self.nodes.values() if seen.is_known_to_lack(level))
+
+    def members_that_may_lack(self, level: int) -> list[str]:
+        """Return the sorted names of the members below ``level``, and of those of unknown level.
+
+        Ask this before a step that an older member could not follow, such as storing a new format.
+        A member that is down is not listed if it supported ``level`` when it was last seen,
+        provided that this node can reach a majority of its region.
+        """
+        if self._lowest_level >= level:
+            return []
+        return sorted(seen.name for seen in self.nodes.values() if self._may_lack(seen, level))
+
+    def _may_lack(self, seen: NodeView, level: int) -> bool:
+        return seen.level < level and self._last_level(seen) < level
 
     def _last_level(self, seen: NodeView) -> int:
         # An isolated node must not trust its memory, because the others may have been downgraded.
@@ -378,32 +422,37 @@ class ClusterView:
             return seen.level
         return self.last_levels.get(seen.node, seen.level)
 
-    def check_level(
-        self, level: int, what: str, remembered: Mapping[bytes, int] | None = None
+    def require_support(
+        self, level: int, feature: str, *, if_unknown: Literal["allow", "allow_if_down", "reject"]
     ) -> None:
-        """Raise an error unless all members support the protocol level ``level``.
+        """Raise `WrongState` if a member is below ``level``, which ``feature`` (a plural) needs.
 
-        ``what`` names the feature that needs this level, for the error message. Raises `WrongState`
-        if a member runs an older release. Raises `NodeUnavailable` if a member has not reported its
-        release yet, because a node that has just joined will do so soon. ``remembered`` has the
-        levels to assume for such members.
+        ``if_unknown`` says how to treat a member of unknown level: "allow" asks
+        `members_known_to_lack`, and the other two ask `members_that_may_lack`. If only such members
+        are in the way, the error is `NodeUnavailable`, which clients retry, because a node that
+        has just joined will report its level soon.
         """
-        if not self.names_below(level):
+        if if_unknown == "allow":
+            if names := self.members_known_to_lack(level):
+                raise WrongState(_upgrade_message(level, feature, names))
             return
-        assumed = (remembered or {}).get
-        below = [
-            (seen.name, assumed(node, self._last_level(seen)) if seen.level < 0 else seen.level)
-            for node, seen in self.nodes.items()
-            if seen.level < level
-        ]
-        if older := sorted(name for name, its_level in below if its_level < level):
-            is_known = self.level < level or any(0 <= its_level < level for _, its_level in below)
-            kind = WrongState if is_known else NodeUnavailable
-            raise kind(
-                f"{what} need release {release_of(level)} on every node: upgrade"
-                f" {', '.join(older)}, or start it if it is down",
-                outcome="not_applied",
-            )
+        if not self.members_that_may_lack(level):
+            return
+        older = self.members_known_to_lack(level)
+        unknown = []
+        for seen in self.nodes.values():
+            is_excused = if_unknown == "allow_if_down" and seen.node not in self.up
+            if seen.level != UNKNOWN_LEVEL or is_excused:
+                continue
+            last_level = self._last_level(seen)
+            if last_level == UNKNOWN_LEVEL:
+                unknown.append(seen.name)
+            elif last_level < level:
+                older.append(seen.name)
+        if older or unknown:
+            kind = WrongState if older else NodeUnavailable
+            message = _upgrade_message(level, feature, sorted(older + unknown))
+            raise kind(f"{message}, or start it if it is down", outcome="not_applied")
 
     def partition_of(self, routing_key: bytes) -> int:
         """Return the partition that a routing key belongs to."""
@@ -482,9 +531,9 @@ class ClusterView:
         return node in self.up
 
     @property
-    def level(self) -> int:
-        """The lowest protocol level among the members whose level is known."""
-        return min(self._levels - {UNKNOWN_LEVEL}, default=0)
+    def oldest_release(self) -> str:
+        """The name of the oldest release that a member is known to run, for display."""
+        return release_of(self._lowest_known_level)
 
     @property
     def others_up(self) -> list[NodeView]:
@@ -537,7 +586,7 @@ class ClusterView:
         member that runs an older release.
         """
         release = release_of(LEVEL_WITH_ZONE_SPREAD)
-        older = sorted(n.name for n in self.nodes.values() if 0 <= n.level < LEVEL_WITH_ZONE_SPREAD)
+        older = self.members_known_to_lack(LEVEL_WITH_ZONE_SPREAD)
         upgrade = f": upgrade {', '.join(older)}" if older else ""
         if count := len(self.placement.unspread_partitions):
             return [

@@ -6,7 +6,7 @@ from dynamo_py.causality.attempts import TIMESTAMP_BYTES
 from dynamo_py.causality.data_types import DATA_TYPES, END, EXPIRE, TYPE_FIELD
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import InvalidRequest
 from dynamo_py.replica.data_types import COUNTER, STATE_BYTES_MAX
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.client.values import EVERYWHERE, Get, Put, Quorum, Scan
@@ -16,7 +16,7 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_EXPIRE,
     LEVEL_WITH_FIELDS,
     LEVEL_WITH_SORTED,
-    release_of,
+    LEVEL_WITH_STRONG,
 )
 
 _EVERYWHERE = Quorum(EVERYWHERE)
@@ -37,7 +37,7 @@ def check_put(put: Put, view: ClusterView) -> None:
     if put.data_type == EXPIRE:
         check_expire(put, view)
     if put.fields or put.data_type:
-        view.check_level(LEVEL_WITH_FIELDS, "named fields")
+        view.require_support(LEVEL_WITH_FIELDS, "named fields", if_unknown="reject")
     if put.bounds is not None:
         check_bounds(put, view)
 
@@ -53,7 +53,7 @@ def check_strong(message: Get | Put, view: ClusterView) -> None:
             f"a value in a strong bucket has at most {STRONG_VALUE_BYTES_MAX} bytes; this one has"
             f" {len(message.value or b'')}: put it into another bucket, and its key here"
         )
-    check_members("strong buckets", view)
+    view.require_support(LEVEL_WITH_STRONG, "strong buckets", if_unknown="allow")
 
 
 def _is_too_large(put: Put) -> bool:
@@ -63,13 +63,13 @@ def _is_too_large(put: Put) -> bool:
 
 
 def check_sorted(key: bytes, view: ClusterView, *, is_new: bool = False) -> None:
-    """If ``key`` is in a sorted bucket, raise an error unless all members support such buckets.
+    """If ``key`` is in a sorted bucket, raise an error if a member is too old for such buckets.
 
     If ``is_new`` is true, also reject a key whose group name is empty.
     """
     if not is_sorted(key):
         return
-    check_members("sorted buckets", view)
+    view.require_support(LEVEL_WITH_SORTED, "sorted buckets", if_unknown="allow")
     own = key.partition(SEPARATOR)[2]
     if is_new and own.startswith(b"/"):
         raise InvalidRequest(
@@ -82,7 +82,8 @@ def check_scan(scan: Scan, view: ClusterView) -> None:
     """Reject a scan for which members with an older release would return the wrong keys."""
     check_sorted(scan.prefix, view)
     if scan.low or scan.high or scan.reverse:
-        check_members("scans with a start, a stop or in reverse", view)
+        feature = "scans with a start, a stop or in reverse"
+        view.require_support(LEVEL_WITH_SORTED, feature, if_unknown="allow")
 
 
 def check_bounds(put: Put, view: ClusterView) -> None:
@@ -95,29 +96,12 @@ def check_bounds(put: Put, view: ClusterView) -> None:
     minimum, maximum = put.bounds or (None, None)
     if minimum is not None and maximum is not None and minimum > maximum:
         raise InvalidRequest(f"minimum: {minimum} is above the maximum of {maximum}")
-    check_members("counters with a minimum or a maximum", view, LEVEL_WITH_BOUNDS)
+    feature = "counters with a minimum or a maximum"
+    view.require_support(LEVEL_WITH_BOUNDS, feature, if_unknown="allow")
 
 
 def check_expire(put: Put, view: ClusterView) -> None:
     """Raise an error unless ``put`` is a valid change of an expiry time that all members merge."""
     if not put.is_decided and len(put.value or b"") != TIMESTAMP_BYTES:
         raise InvalidRequest(f"the value of an expire is a timestamp of {TIMESTAMP_BYTES} bytes")
-    check_members("calls of expire", view, LEVEL_WITH_EXPIRE)
-
-
-def check_members(what: str, view: ClusterView, level: int = LEVEL_WITH_SORTED) -> None:
-    """Raise `WrongState` if a member is known to be below ``level``, which ``what`` needs."""
-    if older := older_members(view, level):
-        raise WrongState(
-            f"{what} need release {release_of(level)} on every node: upgrade {', '.join(older)}"
-        )
-
-
-def older_members(view: ClusterView, level: int = LEVEL_WITH_SORTED) -> list[str]:
-    """Return the names of the members known to be below ``level``.
-
-    The default is the level that added strong and sorted buckets.
-    """
-    if view.level >= level:
-        return []
-    return sorted(node.name for node in view.nodes.values() if 0 <= node.level < level)
+    view.require_support(LEVEL_WITH_EXPIRE, "calls of expire", if_unknown="allow")

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from dynamo_py.cluster.maps.buckets import apply_read_defaults
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.bucket_kinds import older_members
 from dynamo_py.coordinator.get import OwnCopies
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.replica.trees.hash_tree import digest_of
@@ -21,6 +20,7 @@ from dynamo_py.ring import is_sorted
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import Copy, GetCopy, Quorum
 from dynamo_py.wire.keys import split_routing_key
+from dynamo_py.wire.levels import LEVEL_WITH_SORTED
 from dynamo_py.wire.peer.replicas import ReplicaGet
 
 COPIES = 2
@@ -38,7 +38,8 @@ def own_copy(
     split_routing_key(asked.key)  # Raises if the key is malformed.
     partition = view.partition_of(asked.key)
     route, name = view.route(partition), view.name_of(view.me)
-    if is_strong(asked.key) or (is_sorted(asked.key) and older_members(view)):
+    may_be_misplaced = is_sorted(asked.key) and view.members_known_to_lack(LEVEL_WITH_SORTED)
+    if is_strong(asked.key) or may_be_misplaced:
         return Copy(None, 0, now_ms, name, 0, is_busy)
     found = own_copies([ReplicaGet(partition, asked.key, 0)]).records[0]
     quorum = apply_read_defaults(view.buckets.properties_of_key(asked.key), Quorum())

@@ -112,7 +112,7 @@ class ProposalHandover:
         """
         view = self._view()
         seen = view.nodes.get(source)
-        if seen is not None and 0 <= seen.level < LEVEL_WITH_STRONG:
+        if seen is not None and seen.is_known_to_lack(LEVEL_WITH_STRONG):
             return partitions  # Its release has no strong buckets, so there is nothing to copy.
         if seen is not None and seen.region != view.region:
             return partitions  # Promises are valid only within one region.

@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from random import Random
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.bucket_kinds import check_members
 from dynamo_py.coordinator.raw_records import covers_strong_keys
 from dynamo_py.coordinator.replicas.cuts import GUARDED, NONCE_BYTES, CutId
 from dynamo_py.coordinator.replicas.peers import PeerAsking
@@ -71,7 +70,7 @@ class CutCoordinator:
             raise InvalidRequest(f"a cut covers 1 to {PREFIXES_MAX} buckets or prefixes")
         view = self._view()
         view.check_open()
-        check_members("consistent cuts", view, LEVEL_WITH_CUTS)
+        view.require_support(LEVEL_WITH_CUTS, "consistent cuts", if_unknown="allow")
         has_strong_keys = any(map(covers_strong_keys, asked.prefixes))
         is_guarded = has_strong_keys and view.regions.deciding == view.region
         is_outside_home = has_strong_keys and not is_guarded

@@ -26,7 +26,6 @@ from dynamo_py.causality.intents import is_held
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.bucket_kinds import check_members
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.raw_records import covers_strong_keys, public_records
 from dynamo_py.coordinator.replicas.cuts import CutLost, decode_cut_id
@@ -192,7 +191,7 @@ class FeedCoordinator:
 
     def _rounds(self, deadline: float) -> Rounds:
         view = self._coordinator.view
-        check_members("change feeds", view, LEVEL_WITH_CHANGES)
+        view.require_support(LEVEL_WITH_CHANGES, "change feeds", if_unknown="allow")
         return Rounds(self._peers, view, partial(self._coordinator.left_s, deadline))
 
     def _allow_deferring(self, rounds: Rounds, prefix: bytes, position: FeedPosition) -> None:
@@ -324,7 +323,8 @@ class _PageReader:
     def _arc_for(self, node: bytes) -> ListedArc | None:
         """Return the short form of a node's partitions, unless the cursor tells them apart."""
         view, sweep, partitions = self._view, self._sweep, self._partitions
-        if view.nodes[node].level < LEVEL_WITH_ARCS or not sweep.is_uniform(node, partitions):
+        supports_arcs = view.nodes[node].is_known_to_support(LEVEL_WITH_ARCS)
+        if not supports_arcs or not sweep.is_uniform(node, partitions):
             return None
         first, ring = partitions.start, view.placement.ring_digest
         is_unscanned = first in sweep.unscanned
@@ -438,7 +438,7 @@ class _PageReader:
     @cached_property
     def _older_members(self) -> set[bytes]:
         members = self._view.local_nodes.items()
-        return {node for node, seen in members if 0 <= seen.level < LEVEL_WITH_FORMER_LOGS}
+        return {node for node, seen in members if seen.is_known_to_lack(LEVEL_WITH_FORMER_LOGS)}
 
     async def _locate(self) -> None:
         members = self._view.local_nodes.keys() - self._older_members

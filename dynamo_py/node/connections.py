@@ -224,9 +224,9 @@ class Connections:
         Such nodes may have connected just before the cluster switched to that rule.
         """
         has_new_rule = view.members.spreads_over_zones or view.regions.entries
-        if has_new_rule and view.level < LEVEL_WITH_ZONE_SPREAD:
+        if has_new_rule and view.members_known_to_lack(LEVEL_WITH_ZONE_SPREAD):
             nodes = view.nodes.values()
-            older = {seen.node for seen in nodes if 0 <= seen.level < LEVEL_WITH_ZONE_SPREAD}
+            older = {seen.node for seen in nodes if seen.is_known_to_lack(LEVEL_WITH_ZONE_SPREAD)}
             reason = WrongState("its release places replicas by another rule")
             self.incoming_links.close_if(older.__contains__, reason)
 

@@ -95,7 +95,7 @@ class Regrouping:
             self._partitions.update(self._store.occupied(Space.RECORDS, everything) or [0])
         while True:
             pause_s = math.inf
-            if self._partitions and not self._view().names_below(LEVEL_WITH_SORTED):
+            if self._partitions and not self._view().members_that_may_lack(LEVEL_WITH_SORTED):
                 try:
                     await self._search()
                     await self._set_marker()

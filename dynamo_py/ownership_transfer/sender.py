@@ -244,7 +244,7 @@ class TransferSender:
 
     def _by_receiver(self, copies: Sequence[tuple[int, bytes]]) -> list[tuple[list[int], bytes]]:
         """Group the copies for `_copy_all`. An earlier release needs a reminder for each copy."""
-        if self._membership.view.names_below(LEVEL_WITH_MANY_PARTITIONS):
+        if self._membership.view.members_that_may_lack(LEVEL_WITH_MANY_PARTITIONS):
             return [([partition], receiver) for partition, receiver in copies]
         grouped: dict[bytes, list[int]] = {}
         for partition, receiver in copies:

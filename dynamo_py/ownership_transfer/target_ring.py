@@ -89,7 +89,8 @@ class TargetRing:
         """
         state = self._state
         present, members = state.table.owners, state.members.in_region(state.region)
-        prefers_own_zone = self._membership.view.level >= LEVEL_WITH_LARGE_CLUSTERS
+        view = self._membership.view
+        prefers_own_zone = not view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS)
         if prefers_own_zone != self._prefers_own_zone:
             self._prefers_own_zone, self._target = prefers_own_zone, None
         if present != self._current_owners:

@@ -64,7 +64,7 @@ def _arbiter(view: ClusterView) -> bytes:
 
 
 def _supports_turns(view: ClusterView, node: bytes) -> bool:
-    return node in view.nodes and view.nodes[node].level >= LEVEL_WITH_LARGE_CLUSTERS
+    return node in view.nodes and view.nodes[node].is_known_to_support(LEVEL_WITH_LARGE_CLUSTERS)
 
 
 @dataclass

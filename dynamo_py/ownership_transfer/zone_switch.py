@@ -45,7 +45,7 @@ def is_switch_due(view: ClusterView) -> bool:
         and all(seen.state == UP for seen in view.nodes.values())
         and not is_handing_over(view.regions[view.region].current)
         and view.nodes.keys() >= set(view.ring.owners)
-        and not view.names_below(LEVEL_WITH_ZONE_SPREAD)
+        and not view.members_that_may_lack(LEVEL_WITH_ZONE_SPREAD)
     )
 
 

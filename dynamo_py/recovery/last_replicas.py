@@ -80,7 +80,7 @@ async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> Held
             return HeldReplicas(filling)
         raise NodeUnavailable(f"{view.name_of(node)} is still starting")
     in_sync, seen = frozenset(progress.in_sync), view.nodes.get(node)
-    if seen is not None and 0 <= seen.level < LEVEL_WITH_REGIONS:  # It sends only `filling`.
+    if seen is not None and seen.is_known_to_lack(LEVEL_WITH_REGIONS):  # It sends only `filling`.
         in_sync = view.placement.partitions_of(node) - filling
     if seen is not None and is_remote(view, node):
         # It rejects this request until it knows that its whole region was not rolled back.

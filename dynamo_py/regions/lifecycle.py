@@ -179,7 +179,9 @@ def _are_spare(view: ClusterView, nodes: Collection[bytes]) -> bool:
     bootstrap from the rest. Without this exception, one node with a flaky link or in a crash loop
     would block the change for ever. A leaving region can spare no node, because all have to reply.
     """
-    if view.level < LEVEL_WITH_ROLL_CALLS or not all(node in view.nodes for node in nodes):
+    if view.members_known_to_lack(LEVEL_WITH_ROLL_CALLS):
+        return False
+    if not all(node in view.nodes for node in nodes):
         return False
     for region, count in Counter(view.nodes[node].region for node in nodes).items():
         replicas = len(view.placement_in(region).preference_list(0).primaries)

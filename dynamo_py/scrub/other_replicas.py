@@ -119,10 +119,10 @@ async def _doubts_about(
 
 
 async def _states_of(context: BackgroundContext, view: ClusterView, node: bytes) -> ReplicaStates:
-    level = view.nodes[node].level
-    if not 0 <= level < LEVEL_WITH_SCRUBS:
+    seen = view.nodes[node]
+    if not seen.is_known_to_lack(LEVEL_WITH_SCRUBS):
         return await ask(context.peers, view, node, AskReplicaStates(view.me))
     progress = await ask(context.peers, view, node, AskProgress(view.me))
-    if level >= LEVEL_WITH_REGIONS:
+    if seen.is_known_to_support(LEVEL_WITH_REGIONS):
         return ReplicaStates(progress.in_sync, [], [])
     return ReplicaStates(sorted(view.placement.partitions_of(node) - {*progress.filling}), [], [])

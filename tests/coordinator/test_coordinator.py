@@ -429,7 +429,7 @@ async def test_named_fields_wait_for_members_whose_release_is_old_or_unknown(wor
     world.view = with_levels(world.view, 1, 0, 1, UNKNOWN_LEVEL, 1)
     with pytest.raises(WrongState, match="upgrade n1, n3, or start it if it is down"):
         await world.put(fields=fields)
-    assert world.view.level == 0
+    assert world.view.oldest_release == "0.1"
     world.view = with_levels(world.view, 1, 1, 1, UNKNOWN_LEVEL, 1)
     with pytest.raises(NodeUnavailable, match="start it if it is down") as caught:
         await world.put(fields=fields)  # It may only be joining: clients try again.

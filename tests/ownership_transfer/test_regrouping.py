@@ -47,7 +47,7 @@ class Searching:
 @pytest.fixture
 async def searching(make_home, monkeypatch, autojump_clock) -> Searching:
     home = make_home([0, 1, 2, 3])
-    monkeypatch.setattr(type(home.view), "names_below", lambda view, level: [])
+    monkeypatch.setattr(type(home.view), "members_that_may_lack", lambda view, level: [])
     return Searching(home)
 
 
@@ -111,7 +111,9 @@ async def test_nothing_moves_while_a_member_places_keys_as_before(searching, nur
     levels = []
     older = ["n2"]
     monkeypatch.setattr(
-        type(searching.home.view), "names_below", lambda view, level: levels.append(level) or older
+        type(searching.home.view),
+        "members_that_may_lack",
+        lambda view, level: levels.append(level) or older,
     )
     key = b"sorted/x\0a/1"
     wrong = (searching.home.view.partition_of(key) + 1) % PARTITIONS

@@ -7,10 +7,11 @@ from typing import Any, cast
 
 import pytest
 import trio
+from msgspec import structs
 
 from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.maps.regions import ONE_REGION
-from dynamo_py.cluster.view import DOWN, UP
+from dynamo_py.cluster.view import DOWN, UP, NodeView
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
 from dynamo_py.recovery.discard import Kept
 from dynamo_py.recovery.progress import OwnProgress
@@ -68,9 +69,11 @@ class Members:
             me=me,
             ring=SimpleNamespace(partitions=4),
             nodes={
-                node: SimpleNamespace(
+                node: NodeView(
                     node=node,
                     name=f"n{k}",
+                    zone="",
+                    weight=1,
                     membership=MEMBER,
                     level=0,
                     state=UP if k in ups else DOWN,
@@ -375,7 +378,8 @@ async def test_a_holder_still_counts_after_it_has_given_the_partition_up_but_not
 ):
     found = start(5, watermarks={4: RECORDED}, ups=(0, 1, 3, 4))
     members, (_, holder, down, *_) = found.members, found.members.ids
-    members.view.nodes[holder].level = LEVEL
+    nodes = members.view.nodes
+    nodes[holder] = structs.replace(nodes[holder], level=LEVEL)
     members.recorded[holder] = Progress(0, in_sync=[0])
     found.in_sync_replicas.hold(1, [down])
     await trio.sleep(10)
@@ -400,7 +404,8 @@ async def test_a_holder_counts_only_for_the_partitions_that_it_lists(
     """It may take over a removed member's token while this node waits for a majority."""
     found = start(3, watermarks={2: RECORDED})
     holder = found.members.ids[1]
-    found.members.view.nodes[holder].level = LEVEL
+    nodes = found.members.view.nodes
+    nodes[holder] = structs.replace(nodes[holder], level=LEVEL)
     found.members.recorded[holder] = Progress(0, in_sync=in_sync)
     await found.rollback_detection.confirmed.wait()
     assert found.kept == kept

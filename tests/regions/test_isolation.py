@@ -120,7 +120,7 @@ async def test_regions_without_seeds_find_each_other_after_a_long_cut_with_resta
     sim.cut("us")
     await trio.sleep(30)
     await restart(sim, range(1, 7))
-    sim.nodes[4].view.check_level(LEVEL_WITH_REGIONS, "all features")
+    sim.nodes[4].view.require_support(LEVEL_WITH_REGIONS, "all features", if_unknown="reject")
     await work(us, 10)
     sim.heal()
     await eventually(partial(all_see_each_other, sim), 6)

@@ -161,7 +161,7 @@ def test_the_release_that_regions_imply_does_not_replace_a_stored_release(monkey
         sim.crash(1)
         sim.restart(1)
         await sim.wait_converged()
-        sim.nodes[1].view.check_level(LEVEL, "new features")
+        sim.nodes[1].view.require_support(LEVEL, "new features", if_unknown="reject")
 
     monkeypatch.setattr("dynamo_py.gossip.GossipConfig", partial(GossipConfig, forget_after_s=5))
     Simulation(regions={"eu": 3}, partitions=8).run(main)

@@ -103,7 +103,7 @@ def test_a_former_single_node_does_not_repeat_the_change_of_another_node(loss) -
         await until(lambda: len(sim.nodes) == 3)
         await sim.wait_converged()
         # A new node accepts counters only after gossip has brought it each member's release.
-        await until(lambda: not any(node.view.names_below(1) for node in sim.nodes.values()))
+        await until(lambda: not any(n.view.members_that_may_lack(1) for n in sim.nodes.values()))
         sim.split([1], [2, 3])
         writer = embedded(sim, 2)
         retry = await with_retry(writer, lambda: add(writer))

@@ -92,7 +92,7 @@ def test_the_first_commit_waits_for_the_release_of_a_new_member():
         for node in sim.nodes[1], sim.nodes[2]:
             while len(node.view.nodes) < 3:
                 await node.membership.changed.wait()
-        assert any(sim.nodes[k].view.names_below(LEVEL) for k in (1, 2))
+        assert any(sim.nodes[k].view.members_that_may_lack(LEVEL) for k in (1, 2))
         await commit(sim)
 
     Simulation(nodes=2, partitions=8).run(main)

@@ -96,7 +96,7 @@ def check_releases(view: ClusterView, feature: str) -> None:
     """Raise an error that names the members whose release is too old for region entries."""
     # A cluster with region entries admits no older release, so unreachable members do not matter.
     if not view.regions.entries:
-        view.check_level(LEVEL_WITH_REGIONS, feature)
+        view.require_support(LEVEL_WITH_REGIONS, feature, if_unknown="reject")
 
 
 def obstacles(

@@ -240,7 +240,7 @@ def _check_levels(state: ClusterState, view: ClusterView) -> None:
     Such a member would disagree with the others about the primaries. Once any member has a machine
     name, nodes of older releases are rejected in the handshake, so this check is no longer needed.
     """
-    older = view.names_below(LEVEL_WITH_MACHINES)
+    older = view.members_that_may_lack(LEVEL_WITH_MACHINES)
     if older and not state.members.machines:
         raise _needs_upgrade(f"{', '.join(older)}, or start it if it is down")
 

@@ -39,7 +39,6 @@ from dynamo_py.causality.visibility import visible_values
 from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import BY_FIELD
-from dynamo_py.coordinator.bucket_kinds import older_members
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.page_work import current_work
 from dynamo_py.coordinator.raw_records import public_records
@@ -59,7 +58,12 @@ from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.finding import BY_CLIENT, Find, FoundPage
 from dynamo_py.wire.client.values import Fetched, Get, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR, split_routing_key
-from dynamo_py.wire.levels import LEVEL_WITH_CONDITIONS, LEVEL_WITH_INDEX, LEVEL_WITH_QUOTED_STEPS
+from dynamo_py.wire.levels import (
+    LEVEL_WITH_CONDITIONS,
+    LEVEL_WITH_INDEX,
+    LEVEL_WITH_QUOTED_STEPS,
+    LEVEL_WITH_SORTED,
+)
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.index import Entries, GetEntries
 from dynamo_py.wire.terms import HEADER_INDEX, has_quoted_step, is_top_level
@@ -149,7 +153,8 @@ class _Answers:
         for node in sorted(nodes, key=view.me.__eq__):
             if node == view.me:
                 self._phases.send_now()
-            on_reply = partial(self._on_reply, node, view.nodes[node].level < LEVEL_WITH_CONDITIONS)
+            truncates = not view.nodes[node].is_known_to_support(LEVEL_WITH_CONDITIONS)
+            on_reply = partial(self._on_reply, node, truncates)
             peers.ask(view, node, self._message, wait_s=wait_s, on_reply=on_reply)
 
     def _on_reply(self, node: bytes, truncates: bool, reply: Message | DynamoError) -> None:
@@ -277,10 +282,11 @@ class FindCoordinator:
             page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
             if current_work().are_others_waiting():
                 break
-        is_mixed = not asked.conditions and view.level < LEVEL_WITH_CONDITIONS
+        is_mixed = not asked.conditions and view.members_known_to_lack(LEVEL_WITH_CONDITIONS)
         if is_mixed and has_long_term((start, *page.positions, page.next_start)):
             # Such a client may ask release 0.3 for another page, which orders long terms by key.
-            view.check_level(LEVEL_WITH_CONDITIONS, "index terms of 256 bytes or more")
+            feature = "index terms of 256 bytes or more"
+            view.require_support(LEVEL_WITH_CONDITIONS, feature, if_unknown="reject")
         return page
 
     async def _page(
@@ -437,7 +443,9 @@ class FindCoordinator:
         wait_s = self._coordinator.left_s(deadline) / 2
         until_s = trio.current_time() + wait_s
         nodes = [
-            n for n in view.local_nodes if view.is_up(n) and view.nodes[n].level >= match.level
+            node
+            for node, seen in view.local_nodes.items()
+            if view.is_up(node) and seen.is_known_to_support(match.level)
         ]
         if spare := self._spare.among(view, nodes):
             answers.ask(self._peers, [n for n in nodes if n not in spare], wait_s=wait_s)
@@ -544,7 +552,8 @@ class _Match:
 def _records_per_node(view: ClusterView, asked: Find) -> int:
     """Return how many records each node sends with its entries: its share of a full page."""
     # A strong key may have a newer proposal, and gets reject sorted keys beside older members.
-    if is_strong(asked.bucket) or (is_sorted(asked.bucket) and older_members(view)):
+    may_be_misplaced = is_sorted(asked.bucket) and view.members_known_to_lack(LEVEL_WITH_SORTED)
+    if is_strong(asked.bucket) or may_be_misplaced:
         return 0
     return math.ceil(asked.limit * view.ring.replicas_in_force / len(view.local_nodes))
 

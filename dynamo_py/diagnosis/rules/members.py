@@ -14,7 +14,7 @@ from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, unreserved_files
 from dynamo_py.wire.client.cluster import LostMajority, NodeStatus
 from dynamo_py.wire.client.regions import Region
 from dynamo_py.wire.client.vitals import NodeVitals
-from dynamo_py.wire.levels import LEVEL_WITH_VITALS, RELEASES
+from dynamo_py.wire.levels import LEVEL_WITH_VITALS, is_release_known_to_lack
 
 BRIEF_OUTAGE_MS = 60_000
 """A node that has been down, or starting, for less than this time may just be restarting."""
@@ -161,8 +161,8 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
     if has_others:
         return f"{advice}; while another node is down, this may need --force, and can lose writes"
     # Earlier releases do not report the nodes that a bootstrap waits for.
-    older = RELEASES[:LEVEL_WITH_VITALS]
-    if unknown := [node.name for node in running if node.incomplete > 0 and node.release in older]:
+    older = [node for node in running if is_release_known_to_lack(node.release, LEVEL_WITH_VITALS)]
+    if unknown := [node.name for node in older if node.incomplete > 0]:
         return (
             f"{advice}; if the bootstrap of {listed(unknown)} does not finish, this needs --force,"
             " and can lose writes"
@@ -234,7 +234,7 @@ def _file_limit(vitals: NodeVitals, members: int) -> Iterator[Finding]:
 
 def _not_examined(found: Situation) -> Iterator[Finding]:
     missing = [n for n in found.nodes if n.name not in found.vitals_of and not found.is_down(n)]
-    older = [node.name for node in missing if node.release in RELEASES[:LEVEL_WITH_VITALS]]
+    older = [n.name for n in missing if is_release_known_to_lack(n.release, LEVEL_WITH_VITALS)]
     silent = tuple(node.name for node in missing if node.name not in older)
     if older:
         evidence = "releases before 0.5 do not measure their disks, links and clients"

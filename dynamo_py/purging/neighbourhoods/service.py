@@ -38,7 +38,7 @@ log = get_logger(__name__)
 
 def needs_neighbourhoods(view: ClusterView) -> bool:
     """Return whether a region has outgrown one neighbourhood, and all members can switch."""
-    if len(view.nodes) <= NEIGHBOURS_MIN or view.names_below(LEVEL_WITH_NEIGHBOURHOODS):
+    if len(view.nodes) <= NEIGHBOURS_MIN or view.members_that_may_lack(LEVEL_WITH_NEIGHBOURHOODS):
         return False
     return max(Counter(seen.region for seen in view.nodes.values()).values()) > NEIGHBOURS_MIN
 

@@ -29,5 +29,7 @@ def is_collector(view: ClusterView, partition: int) -> bool:
 
 def can_share_rounds(view: ClusterView, partition: int) -> bool:
     """Return whether the partition needs rounds, and they may cover other partitions too."""
-    levels = [view.nodes[node].level for node in participants(view, partition)]
-    return len(levels) > 1 and min(levels) >= LEVEL_WITH_SHARED_ROUNDS
+    members = [view.nodes[node] for node in participants(view, partition)]
+    if len(members) <= 1:
+        return False
+    return all(seen.is_known_to_support(LEVEL_WITH_SHARED_ROUNDS) for seen in members)

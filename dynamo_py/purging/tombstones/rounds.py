@@ -145,7 +145,8 @@ class PurgeRounds:
             reply(BarrierPassed([]) if isinstance(answer, Done) else answer)
 
         # Neighbourhoods lock older releases out, and need `ConfirmBatch.processes` to arrive.
-        if view.members.has_neighbourhoods or view.nodes[node].level >= LEVEL_WITH_SHARED_ROUNDS:
+        has_neighbourhoods = view.members.has_neighbourhoods
+        if has_neighbourhoods or view.nodes[node].is_known_to_support(LEVEL_WITH_SHARED_ROUNDS):
             self._peers.ask(view, node, request, wait_s=wait_s, on_reply=reply)
         elif len(request.partitions) == 1:
             self._peers.ask(view, node, request.unbatched(), wait_s=wait_s, on_reply=on_older_reply)

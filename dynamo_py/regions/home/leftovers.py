@@ -38,7 +38,8 @@ async def has_no_proposals(peers: PeerAsking, view: ClusterView, node: bytes) ->
         known = (await ask(peers, view, node, GetBallots([]))).home
         if known.opened != view.regions.home_state.opened:
             return False
-        if view.nodes[node].level >= LEVEL_WITH_NEIGHBOURHOODS:  # One reply covers all partitions.
+        if view.nodes[node].is_known_to_support(LEVEL_WITH_NEIGHBOURHOODS):
+            # One reply covers all partitions.
             return (await ask(peers, view, node, AskPromise(0, 0, 0, view.me))).is_cleared
     except DynamoError:
         return False

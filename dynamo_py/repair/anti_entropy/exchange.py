@@ -64,7 +64,6 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_MANY_PARTITIONS,
     LEVEL_WITH_RANGE_SUMS,
     LEVEL_WITH_SPANS,
-    UNKNOWN_LEVEL,
 )
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.anti_entropy import (
@@ -230,7 +229,8 @@ class AntiEntropy:
         """Return the partitions that are found equal without comparing each of their roots."""
         view = self._context.view()
         seen = view.nodes.get(peer)
-        if len(partitions) <= ROOTS_MAX or seen is None or seen.level < LEVEL_WITH_MANY_PARTITIONS:
+        has_root_sums = seen is not None and seen.is_known_to_support(LEVEL_WITH_MANY_PARTITIONS)
+        if len(partitions) <= ROOTS_MAX or not has_root_sums:
             return []
 
         async def ask_sums(asked: GetRootSums) -> RootSums:
@@ -472,9 +472,9 @@ class _Exchange:
 
     async def _differing_ranges(self) -> list[KeysAfter]:
         """Return sorted key ranges that contain all differences."""
-        if self._peer_level >= LEVEL_WITH_SPANS:
+        if self._is_peer_known_to_support(LEVEL_WITH_SPANS):
             return await self._narrowed((b"", None))
-        if self._peer_level >= LEVEL_WITH_RANGE_SUMS:
+        if self._is_peer_known_to_support(LEVEL_WITH_RANGE_SUMS):
             return await self._differing_among_all()
         return [(b"", None)]
 
@@ -791,10 +791,9 @@ class _Exchange:
     def _rows_max(self) -> int:
         return min(PAGE_ROWS, self._puller.rows_max) if self._puller else PAGE_ROWS
 
-    @property
-    def _peer_level(self) -> int:
+    def _is_peer_known_to_support(self, level: int) -> bool:
         peer = self._view.nodes.get(self._peer)
-        return UNKNOWN_LEVEL if peer is None else peer.level
+        return peer is not None and peer.is_known_to_support(level)
 
     @property
     def _peer_name(self) -> str:

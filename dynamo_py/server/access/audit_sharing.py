@@ -63,7 +63,8 @@ class AuditSharing:
         behind = [node for node, count in self._sent.items() if count < self._count]
         for node in behind:
             seen = others[node]
-            if node in view.up and node not in self._in_flight and seen.level >= LEVEL_WITH_AUDITED:
+            accepts_lines = seen.is_known_to_support(LEVEL_WITH_AUDITED)
+            if accepts_lines and node in view.up and node not in self._in_flight:
                 self._in_flight.add(node)
                 lines = self._lines[-(self._count - self._sent[node]) :]
                 on_reply = partial(self._on_reply, node, self._count)

@@ -147,7 +147,7 @@ class Administration:
     async def _scrub(self, asked: Scrub) -> ScrubReport:
         view = self._membership.view
         members = [view.member_named(name) for name in asked.nodes] or list(view.nodes.values())
-        older = {seen.node for seen in members if 0 <= seen.level < LEVEL_WITH_SCRUBS}
+        older = {seen.node for seen in members if seen.is_known_to_lack(LEVEL_WITH_SCRUBS)}
         able = {seen.node for seen in members} - older
         found = await ask_members(self._peers, view, able & view.up, asked)
         return ScrubReport(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Literal
 
 import trio
 
@@ -18,7 +19,6 @@ from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.buckets import BucketEntry, Buckets, GetBuckets, SetBucket
 from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.levels import (
-    LEVEL,
     LEVEL_WITH_CONDITIONS,
     LEVEL_WITH_FIELD_MERGE,
     LEVEL_WITH_FIELDS,
@@ -99,11 +99,11 @@ class BucketRequests:
         if change.w == EVERYWHERE:
             check_releases(view, 'buckets with w="everywhere"')
         added = set(change.indexed.split(",") if change.indexed else ())
-        assumed = None
+        if_unknown: Literal["allow_if_down", "reject"] = "reject"
         if single and single.exists:
             added.add(single.name)
             # A member that has been down since this node started must not stop an application.
-            assumed = dict.fromkeys(view.nodes.keys() - view.up, LEVEL)
+            if_unknown = "allow_if_down"
         added.difference_update(self._state.buckets.properties_of(change.bucket).indexes)
         for is_asked, level, what in (
             (change.http, LEVEL_WITH_FIELDS, "these properties"),
@@ -118,7 +118,7 @@ class BucketRequests:
             ),
         ):
             if is_asked:
-                view.check_level(level, what, assumed)
+                view.require_support(level, what, if_unknown=if_unknown)
 
     async def _spread(self, entry: BucketEntry, members: frozenset[bytes]) -> None:
         """Wait until ``members`` have ``entry``.

@@ -19,7 +19,6 @@ from dynamo_py.ring import NEIGHBOURS_MIN
 from dynamo_py.server.admin.all_members import stats_of_all
 from dynamo_py.server.admin.lost_majorities import lost_majorities
 from dynamo_py.wire.client.cluster import NodeStatus, Status
-from dynamo_py.wire.levels import release_of
 from dynamo_py.wire.peer.membership import NodeFacts
 
 UNKNOWN = -1
@@ -60,7 +59,7 @@ class ClusterStatus:
             waiting_for(view, stats, ahead_ms),
             view.ring.partitions,
             view.ring.replicas,
-            release_of(view.level),
+            view.oldest_release,
             view.placement_warnings()
             + [f"{found.name}: {warning}" for found in known for warning in found.warnings],
             lost_majorities(view, stats),
@@ -98,7 +97,7 @@ class ClusterStatus:
             found.incomplete if found else UNKNOWN,
             seen.http_address,
             found is not None and found.starting,
-            release_of(seen.level),
+            seen.release,
             seen.machine,
             self._state_ms(seen.node),
             found is not None and found.disk_full,

@@ -98,12 +98,12 @@ class FencingRequests:
     async def _ask_all_partitions(self, ballot: int) -> int:
         """Make every partition promise at least ``ballot``, and return the highest promise."""
         view = self._view()
-        if view.level < LEVEL_WITH_STRONG:
-            view.check_level(LEVEL_WITH_STRONG, "fencing tokens")
+        if view.members_known_to_lack(LEVEL_WITH_STRONG):
+            view.require_support(LEVEL_WITH_STRONG, "fencing tokens", if_unknown="reject")
         promised: dict[int, _Promises] = {}
         roll_call = RollCall(self._peers, self._view)
         highest, left, has_sent = 0, bitmap_of(range(view.ring.partitions)), False
-        if view.level >= LEVEL_WITH_ARCS:
+        if not view.members_known_to_lack(LEVEL_WITH_ARCS):
             placement, has_sent = view.placement_in(_reachable_home(view, 0)), True
             needed = majority(placement.ring.replicas_in_force)
             highest, counted = await self._ask_arcs(view, placement, ballot)

@@ -41,7 +41,8 @@ class KeyCounting:
             raise InvalidRequest(f"there is no partition {asked.partition}")
         further = min(asked.further, view.ring.partitions - asked.partition - 1)
         asked = msgspec.structs.replace(asked, now_ms=self._wall_ms(), further=further)
-        if further and view.level >= LEVEL_WITH_ARCS and (page := await self._arc(view, asked)):
+        is_arc = further and not view.members_known_to_lack(LEVEL_WITH_ARCS)
+        if is_arc and (page := await self._arc(view, asked)):
             return page
         asked = msgspec.structs.replace(asked, further=0)
         failure: DynamoError | None = None

@@ -339,7 +339,7 @@ class MemberRequests:
         sizes, silent = await self._sizes(region) if is_sized else ({}, [])
         target = await self._target(now.owners, after, replicas)
         # The cluster starts to spread replicas over zones as soon as that changes the placement.
-        can_spread = not view.names_below(LEVEL_WITH_ZONE_SPREAD)
+        can_spread = not view.members_that_may_lack(LEVEL_WITH_ZONE_SPREAD)
         return plan_of(
             ClusterLayout(view.members.in_region(region), now.owners, now.replicas),
             ClusterLayout(after.merged((), spreads_over_zones=can_spread), target, replicas),
@@ -356,7 +356,7 @@ class MemberRequests:
         if not any(claimant.weight for claimant in claimants.values()):
             return owners
         present = changes.owners_for_claim(owners, members)
-        is_upgraded = self._membership.view.level >= LEVEL_WITH_LARGE_CLUSTERS
+        is_upgraded = not self._membership.view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS)
         # Use a thread, because the claim can take several tenths of a second if few layouts are
         # valid.
         claim = partial(ring.claim, present, claimants, replicas, prefers_own_zone=is_upgraded)

@@ -116,7 +116,7 @@ class RegionRequests:
         if existing := view.regions.named(asked.name):
             _check_repeated(existing, asked)
             return []
-        view.check_level(LEVEL_WITH_REGIONS, "regions")
+        view.require_support(LEVEL_WITH_REGIONS, "regions", if_unknown="reject")
         replicas = asked.replicas or view.regions[view.region].target.replicas
         _check_replicas(view, replicas)
         reports = await ask_members(self._peers, view, view.up, GetRegionReport())

@@ -23,7 +23,7 @@ from dynamo_py.wire.client.users import (
     User,
     Users,
 )
-from dynamo_py.wire.levels import LEVEL_WITH_ACCESS, release_of
+from dynamo_py.wire.levels import LEVEL_WITH_ACCESS
 from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
 
@@ -103,13 +103,8 @@ class UserRequests:
         await self._membership.state.decide(access=new)
 
     def _refuse_older_nodes(self) -> None:
-        nodes = self._membership.view.nodes.values()
         # Ignore nodes that are down, so that rights can still be revoked. They may miss the change.
-        if older := [node.name for node in nodes if 0 <= node.level < LEVEL_WITH_ACCESS]:
-            raise WrongState(
-                f"users need release {release_of(LEVEL_WITH_ACCESS)} on every node: upgrade"
-                f" {', '.join(older)}"
-            )
+        self._membership.view.require_support(LEVEL_WITH_ACCESS, "users", if_unknown="allow")
 
     def _control(self) -> AccessControl:
         if self._access_control is None:

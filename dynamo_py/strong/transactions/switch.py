@@ -25,16 +25,17 @@ GOSSIP_S = 1.0
 
 
 async def allow_transactions(membership: Membership) -> None:
-    """Run steps 1 and 2. Raises the errors of `ClusterView.check_level`, or `StorageError`."""
+    """Run steps 1 and 2. Raises the errors of `ClusterView.require_support`, or `StorageError`."""
     may_have_older = not membership.view.members.has_neighbourhoods
     with trio.move_on_after(GOSSIP_S):
-        while may_have_older and membership.view.names_below(0):
+        # Every release supports level 0, so this waits for the members of unknown level.
+        while may_have_older and membership.view.members_that_may_lack(0):
             await membership.changed.wait()
     view = membership.view
     if view.members.has_transactions:
         return
     if may_have_older:
-        view.check_level(LEVEL_WITH_TRANSACTIONS, "transactions")
+        view.require_support(LEVEL_WITH_TRANSACTIONS, "transactions", if_unknown="reject")
     try:
         await membership.state.decide(has_transactions=True)
     except DynamoError as error:

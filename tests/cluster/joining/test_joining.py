@@ -79,7 +79,7 @@ async def ask_founder(state, *, join=JOIN, addresses=None, up=(A, B), is_serving
     view = SimpleNamespace(
         me=A,
         cluster="c",
-        names_below=lambda needed: [e.name for e in state.members.present if level < needed],
+        members_that_may_lack=lambda need: [e.name for e in state.members.present if level < need],
         address_of=lambda node: known.get(node, ""),
         is_up=lambda node: node in up,
         name_of=lambda node: state.members.get(node).name,

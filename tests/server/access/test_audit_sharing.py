@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 import trio
 
+from dynamo_py.cluster.maps.members import MEMBER
+from dynamo_py.cluster.view import NodeView
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.server.access import audit_sharing
 from dynamo_py.server.access.audit_sharing import AuditSharing
@@ -25,7 +27,7 @@ class Members:
 
     def view(self) -> Any:
         nodes = {
-            node: SimpleNamespace(peer_address="host:1", level=level)
+            node: NodeView(node, "", "", 1, MEMBER, peer_address="host:1", level=level)
             for node, level in self.levels.items()
         }
         return SimpleNamespace(me=b"1", nodes=nodes, up=self.up)

@@ -52,7 +52,7 @@ def state() -> FakeState:
 @pytest.fixture
 async def requests(state, autojump_clock) -> BucketRequests:
     view = SimpleNamespace(
-        names_below=lambda level: [],
+        members_that_may_lack=lambda level: [],
         regions=ONE_REGION,
         remote={},
         me=b"me",

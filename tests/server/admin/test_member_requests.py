@@ -85,7 +85,6 @@ class Cluster:
             nodes_in=lambda region: nodes,
             region="",
             remote={},
-            level=4,
             members=self.state.members,
             placement_in=lambda region: self.state.placement,
             name_of=self._name,
@@ -96,7 +95,8 @@ class Cluster:
                 seen for node, seen in nodes.items() if node != N1 and seen.name not in self.down
             ],
             address_of=lambda node: f"{self._name(node)}:7701",
-            names_below=lambda level: [],
+            members_known_to_lack=lambda level: [],
+            members_that_may_lack=lambda level: [],
         )
 
     def _name(self, node: bytes) -> str:

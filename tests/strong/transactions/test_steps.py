@@ -22,11 +22,10 @@ from dynamo_py.strong.register import Limits
 from dynamo_py.strong.transactions.plan import abort_step, forget_step, plan_commit, releases_of
 from dynamo_py.strong.transactions.register import TransactionRegister
 from dynamo_py.wire.client.transactions import Commit, CommitPart
-from dynamo_py.wire.levels import LEVEL
 
 NOW_MS = 1_700_000_000_000
 A, B, C = KEYS = [b"strong/b\0" + name for name in (b"a", b"b", b"c")]
-VIEW = SimpleNamespace(me=b"n", nodes={}, level=LEVEL, check_level=lambda level, what: None)
+VIEW = SimpleNamespace(me=b"n", nodes={}, require_support=lambda level, feature, if_unknown: None)
 
 
 def write_id(lane):

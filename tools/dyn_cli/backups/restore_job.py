@@ -40,7 +40,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.cluster import GetStatus
-from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, RELEASES
+from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, is_release_known_to_lack
 
 T = TypeVar("T")
 
@@ -213,7 +213,7 @@ class _Run:
     async def _warn_of_older_nodes(self) -> None:
         with suppress(DynamoError):  # The request needs permission to read everything.
             status = await ask_for(self._requests, GetStatus(), timeout_s=TIMEOUT_S)
-            if status.release in RELEASES[:LEVEL_WITH_ORIGINAL_TIMES]:
+            if is_release_known_to_lack(status.release, LEVEL_WITH_ORIGINAL_TIMES):
                 note(
                     "a node runs a release before 0.4: values that it restores count as newer than"
                     " any backup in a later --merge, and strong keys may get their bucket's ttl"

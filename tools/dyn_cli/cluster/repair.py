@@ -162,10 +162,14 @@ async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeSta
     """Probe the nodes that would remain. Equal replicas do not prove that they can write."""
     from dynamo_py.diagnosis.examination import vitals_of_all
     from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
-    from dynamo_py.wire.levels import LEVEL_WITH_VITALS, RELEASES
+    from dynamo_py.wire.levels import LEVEL_WITH_VITALS, is_release_known_to_lack
 
     others = [seen for seen in nodes if seen.name != node and seen.state == "up"]
-    able = [seen for seen in others if seen.release not in ("", *RELEASES[:LEVEL_WITH_VITALS])]
+    able = [
+        seen
+        for seen in others
+        if seen.release and not is_release_known_to_lack(seen.release, LEVEL_WITH_VITALS)
+    ]
     vitals = await vitals_of_all(store.low_level.requests, able, CHECK_S, PROBE_S) if able else []
     answering = {seen.name for seen in others if seen not in able and seen.keys >= 0}
     answering |= {each.node for each in vitals}
