@@ -30,6 +30,7 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.ownership_transfer.widths import widening
 from dynamo_py.replica.trees.trees import Trees
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.cluster import TransferFigures
@@ -183,7 +184,7 @@ class TransferReceiver:
         copy = self._copies.get(partition)
         progress = CopyProgress(copy.is_copied, copy.problem) if copy else CopyProgress(False, "")
         if copy is None or copy.problem:
-            self.copy_partition(CopyPartition(partition, 0, source, 0, 0), lambda reply: None)
+            self.copy_partition(CopyPartition(partition, 0, source, 0, 0), ignore)
         else:
             copy.requested_s = self._monotonic()
             copy.answer()  # A sender's waiting request would otherwise never become old enough.

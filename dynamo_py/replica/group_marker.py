@@ -10,6 +10,7 @@ from __future__ import annotations
 from dynamo_py.errors import Damaged, StorageError
 from dynamo_py.replica.tombstones.due_index import is_current
 from dynamo_py.replica.trees.tree_journal import BatchedStore
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.storage.engine import RowChange, Space
 
 _ADDRESS = (Space.META, 0, b"grouped-1")
@@ -31,7 +32,7 @@ class GroupMarker:
     def set(self) -> None:
         """Record that no committed or pending key is misplaced. Store errors propagate."""
         # If the commit fails, the next start merely searches again.
-        self._store.submit([RowChange(*_ADDRESS, b"")], lambda error: None)
+        self._store.submit([RowChange(*_ADDRESS, b"")], ignore)
         self.is_set = True
 
     def clear(self) -> None:

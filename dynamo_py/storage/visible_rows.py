@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 
 from dynamo_py.errors import Damaged, Overloaded, StorageError
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import DiskReads
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import (
@@ -157,7 +158,7 @@ class VisibleRows(ABC):
         ]
         if changes:
             with suppress(StorageError, Overloaded):  # If this fails, the rows stay damaged.
-                self.submit(changes, lambda error: None)
+                self.submit(changes, ignore)
 
     def occupied(self, space: Space, among: range) -> list[int]:
         """Return the sorted partitions in a range that may have a committed or pending row.

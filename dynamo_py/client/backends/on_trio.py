@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from threading import get_ident
 
 import trio
@@ -25,15 +25,14 @@ from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import NoTimestamps
 from dynamo_py.net.links.links import Links
-from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.observability.tracing import recorder
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.outside_trio import wrong_loop
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.cluster import GetRing
-from dynamo_py.wire.frames import Frame
 
 
 class TrioRequests(RemoteRequests):
@@ -77,7 +76,8 @@ class TrioRequests(RemoteRequests):
             hello=self._hello,
             on_welcome=self._on_welcome,
             timestamps=NoTimestamps(),
-            handle=_ignore_requests,
+            # Nodes send no requests to clients.
+            handle=ignore,
             on_lost=self._on_lost,
             on_refused=self._on_refused,
             on_stale_ring=self._on_stale_ring,
@@ -182,7 +182,3 @@ def repeat_in(nursery: trio.Nursery, step: Step, delay_s: float) -> Callable[[],
 
     nursery.start_soon(run, delay_s)
     return scope.cancel
-
-
-def _ignore_requests(link: Link, frames: Sequence[Frame]) -> None:
-    """Ignore requests from a node, because nodes send no requests to clients."""

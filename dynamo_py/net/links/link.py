@@ -65,6 +65,7 @@ from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.transit_delay import SHORT_MS, moment_ms
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.large_values import Segments
 from dynamo_py.runtime.process_limits import explanation, refusal_of
 from dynamo_py.wire.codec import decode_body, encode_body, encode_request
@@ -199,18 +200,14 @@ class ByteSink(Protocol):
         ...
 
 
-def _ignore_event(*event: object) -> None:
-    """Do nothing. This is the default for callbacks that an owner does not need."""
-
-
 class LinkOwner(NamedTuple):
     """The clocks, callbacks and options that a node or client provides to its links."""
 
     monotonic: Callable[[], float]
     timestamps: Timestamps = NoTimestamps()
-    handle: Callable[[Any, Sequence[Frame]], None] = _ignore_event
+    handle: Callable[[Any, Sequence[Frame]], None] = ignore
     """Called with the link and the requests that have arrived together. It must not block."""
-    refusal: Callable[[int], Refusal | None] = _ignore_event
+    refusal: Callable[[int], Refusal | None] = ignore
     """Called before each chunk of received bytes is decoded. It returns which requests in the chunk
     to reject, or None. The argument is how many milliseconds the chunk has waited, or 0 if unknown.
     """
@@ -219,9 +216,9 @@ class LinkOwner(NamedTuple):
     Without this, an overloaded node would answer every request too late."""
     probe: Message | None = None
     """A cheap request that every node answers. If None, `sweep` never closes a silent link."""
-    on_silent: Callable[[Any], None] = _ignore_event
+    on_silent: Callable[[Any], None] = ignore
     """Called with a link that stays silent after a probe. Other links may be dead too."""
-    on_stale_ring: Callable[[], None] = _ignore_event
+    on_stale_ring: Callable[[], None] = ignore
     """Called when a reply reports that the node's ring differs from the ring that the request
     used."""
     on_unexpected: OnUnexpected = raise_again

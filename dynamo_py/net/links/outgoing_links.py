@@ -34,6 +34,7 @@ from dynamo_py.net.links.link import (
 )
 from dynamo_py.net.links.on_demand import DemandLimits, DialQueue, Queued
 from dynamo_py.observability.unexpected_errors import refusal
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import LookUp
 from dynamo_py.wire.messages import Message
 
@@ -254,7 +255,7 @@ class OutgoingLinks(Generic[L]):
     def probe(self, address: str) -> None:
         """Send a probe on the link to ``address``, so that the link is closed if it is dead."""
         if self._owner.probe is not None and self.is_connected(address):
-            self.request(address, self._owner.probe, wait_s=SILENT_S, on_reply=lambda reply: None)
+            self.request(address, self._owner.probe, wait_s=SILENT_S, on_reply=ignore)
 
     def hurry(self, address: str) -> None:
         """Skip the backoff and dial ``address`` immediately, because its node appears to be up.

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from dynamo_py.errors import DynamoError
 from dynamo_py.replica.store import RowStore
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.storage.engine import RowChange, Space
 
 _KEY = b"last backup"
@@ -26,4 +27,4 @@ class LastBackup:
         self.time_ms = now_ms
         row = RowChange(Space.META, 0, _KEY, now_ms.to_bytes(8))
         with suppress(DynamoError):
-            self._store.submit([row], lambda error: None)
+            self._store.submit([row], ignore)

@@ -44,7 +44,7 @@ from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import decode_outline, decode_record
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import Damaged, StorageError
+from dynamo_py.errors import Damaged
 from dynamo_py.observability.log import get_logger
 from dynamo_py.purging.tombstones.batches import BatchResult, Candidates
 from dynamo_py.purging.tombstones.participants import (
@@ -59,6 +59,7 @@ from dynamo_py.replica.tombstones.collection_candidates import is_gone_at, is_ov
 from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.tombstones.inspections import DAMAGED, WATCHES_MAX
 from dynamo_py.replica.trees.hash_tree import digest_of
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.strong.receipts import floor_after_collection
@@ -287,7 +288,8 @@ class TombstoneCollector:
             floor = self._floor_for(partition, row)
             if floor is None:
                 continue
-            self._floor.raise_to(floor, _ignore)
+            # The removal that follows cannot commit before the floor.
+            self._floor.raise_to(floor, ignore)
             rows.append(row)
         if rows:
             self._replica.records.before_forgetting()
@@ -352,10 +354,6 @@ class TombstoneCollector:
             "tombstones_pending": self._due.pending(),
             "tombstones_overdue_seconds": self.sweeps.overdue_s(),
         }
-
-
-def _ignore(error: StorageError | None) -> None:
-    """Ignore the floor's commit result. The removal that follows cannot commit before the floor."""
 
 
 def _obstacle(view: ClusterView, partition: int, states: Mapping[bytes, KeyState]) -> str:

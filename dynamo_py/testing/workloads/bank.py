@@ -18,6 +18,7 @@ from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import RecordPages
 from dynamo_py.client.transactions import Transaction
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.checkers.feeds import values_at
@@ -47,7 +48,7 @@ class BankTransfers(Workload):
         weights = {self._transfer: 12, self._audit: 4, self._rewrite: 2, self._audit_cut: 1}
         (action,) = client.random.choices(list(weights), list(weights.values()))
         await trio.sleep(client.random.uniform(0, CALL_S))
-        await self.settle(action(client), lambda _: None)
+        await self.settle(action(client), ignore)
 
     async def _transfer(self, client: Client) -> None:
         bucket = client.store.bucket(self.name, codec="json")

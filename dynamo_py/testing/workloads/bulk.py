@@ -12,6 +12,7 @@ from dynamo_py.backup.sending import hybrid_time, restore_keys
 from dynamo_py.client.results import Fetched, fetched
 from dynamo_py.client.scans.whole_buckets import RecordPages, delete_keys
 from dynamo_py.errors import DynamoError, SomeFailed
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.history import Outcome
 from dynamo_py.testing.workloads.listed import Listed
@@ -175,7 +176,7 @@ class ReplacedKeys(Workload):
         for each in keys.values():
             each.wanted = []
         call = client.random.choice((self._overwrite, self._overwrite, self._restore, self._drop))
-        await self.settle(call(client, prefix, keys), lambda outcome: None)
+        await self.settle(call(client, prefix, keys), ignore)
 
     def _new_value(self) -> bytes:
         return b"%d" % next(self._numbers)

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import DynamoError
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.workloads.workload import TIMEOUT_S, Client, FinalReader, Workload
 
@@ -38,7 +39,7 @@ class BlindConflicts(Workload):
         """Write or delete one of the three current keys."""
         self._steps += 1
         await self._set_properties(client)
-        await self.settle(self._write(client), lambda outcome: None)
+        await self.settle(self._write(client), ignore)
 
     async def _set_properties(self, client: Client) -> None:
         is_late = self._last_wins_from_step is not None and self._steps >= self._last_wins_from_step

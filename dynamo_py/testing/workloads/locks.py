@@ -10,6 +10,7 @@ import trio
 
 from dynamo_py.client.locks import Lease
 from dynamo_py.errors import DynamoError
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.checkers.locks import Held, check_leases, check_locks
 from dynamo_py.testing.history import Outcome
@@ -73,7 +74,7 @@ class Locks(Workload):
                 if client.random.random() < self._habits.raced_share:
                     nursery.start_soon(self._renew, lease)
                     await trio.sleep(client.random.uniform(0, 0.001))
-                await self.settle(release.aclose(), lambda outcome: None)
+                await self.settle(release.aclose(), ignore)
             held = replace(held, left_after_release_s=lease.left)
         self.leases.append(held)
 
