@@ -229,7 +229,7 @@ def _identity_in(state: Table, stated: NodeIdentity, tables: SortedTables) -> No
     """Correct an identity with the cluster state, which has a checksum."""
     node_id = stated.node_id
     if node_id not in (each.node.hex() for each in state.members):
-        others = stored_addresses(tables.get)
+        others = stored_addresses(tables)
         own = [e.node for e in state.members if e.state != REMOVED and e.node not in others]
         if len(own) != 1:
             raise WrongState(

@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dynamo_py.errors import Damaged, DynamoError, StorageError
+from dynamo_py.errors import DynamoError, StorageError
+from dynamo_py.replica.state_rows import load_state
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.storage.engine import RowChange, Space
 
@@ -116,8 +117,4 @@ class OwnProgress:
 
 def _stored(store: RowStore) -> _Row:
     """Return the stored row. If it is damaged, return a row that makes the store look oldest."""
-    try:
-        row = store.get(Space.META, 0, _KEY)
-        return _Row() if row is None else _decoder.decode(row)
-    except (Damaged, msgspec.MsgspecError):
-        return _Row(unconfirmed=0)
+    return load_state(store, _KEY, _decoder.decode, missing=_Row(), damaged=_Row(unconfirmed=0))

@@ -30,11 +30,12 @@ from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.errors import Damaged, DynamoError, WrongState
+from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.recovery.progress import OwnProgress
 from dynamo_py.recovery.testimony import Sponsors, Testimony
 from dynamo_py.replica.commits import Commits, commit
+from dynamo_py.replica.state_rows import load_state
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.peer.regions import GetDelivered
@@ -95,10 +96,8 @@ class RemoteCheck:
         self._progress = progress
         self._peers = peers
         self._view = view
-        self._stored: _Unchecked | None = None
-        with suppress(Damaged, msgspec.MsgspecError):
-            if row := self._store.get(Space.META, 0, _KEY):
-                self._stored = msgspec.msgpack.decode(row, type=_Unchecked)
+        decode = msgspec.msgpack.Decoder(_Unchecked).decode
+        self._stored = load_state(self._store, _KEY, decode, missing=None, damaged=None)
         self._state = self._stored or _Unchecked(progress.opened, frozenset(view().remote))
         self.passed = Clearance(view)
         self.has_only_last_replicas = False

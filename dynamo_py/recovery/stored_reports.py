@@ -6,13 +6,12 @@ together with its sender.
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import msgspec
 
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.errors import Damaged, DynamoError
+from dynamo_py.errors import DynamoError
 from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.state_rows import load_state
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
 
@@ -32,9 +31,8 @@ class StoredReports:
         self._stored = membership.reports.stored
         self._waiting: dict[bytes, int] = {}
         self._is_saved, self._skips_left = True, 0
-        with suppress(Damaged, msgspec.MsgspecError):
-            if row := store.get(Space.META, 0, _KEY):
-                self._stored.update(msgspec.msgpack.decode(row, type=dict[bytes, int]))
+        decode = msgspec.msgpack.Decoder(dict[bytes, int]).decode
+        self._stored.update(load_state(store, _KEY, decode, missing={}, damaged={}))
 
     async def save(self) -> bool:
         """Store the reports that had arrived by the previous call. The next call retries a failure.

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from dynamo_py.causality.write_ids import STRONG_SEQUENCE_BYTES, TICKS_PER_MS
 from dynamo_py.errors import Damaged, StorageError
+from dynamo_py.replica.state_rows import load_state
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.storage.engine import RowChange, Space
 
@@ -26,11 +27,9 @@ class RetryFloor:
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
-        self.value = 0
-        self._stored = 0
-        with suppress(Damaged):  # The next promise from another primary restores a lost floor.
-            row = store.get(Space.META, 0, _KEY)
-            self.value = self._stored = int.from_bytes(row or b"", "big")
+        # The next promise from another primary restores a lost floor.
+        self._stored = load_state(store, _KEY, int.from_bytes, missing=0, damaged=0)
+        self.value = self._stored
 
     def raise_to(self, floor: int, on_commit: OnCommit) -> None:
         """Raise the floor, and call ``on_commit`` when it is on disk. Propagates store errors."""
