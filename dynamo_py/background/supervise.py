@@ -14,6 +14,7 @@ import trio
 
 from dynamo_py.errors import DynamoError
 from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.backoff import Backoff
 
 PAUSE_FIRST_S = 0.1
 PAUSE_MAX_S = 5.0
@@ -32,7 +33,7 @@ class Supervisor:
 
     async def supervise(self, name: str, loop: Callable[[], Awaitable[None]]) -> None:
         """Run ``loop`` until cancelled, and restart it when it fails or returns."""
-        pause_s = PAUSE_FIRST_S
+        backoff = Backoff(PAUSE_FIRST_S, PAUSE_MAX_S)
         while True:
             failed = False
             started = trio.current_time()
@@ -45,8 +46,11 @@ class Supervisor:
                 reason = "; ".join(_messages(group))
                 log.warning("background work failed", loop=name, reason=reason)
             ran_well = not failed or trio.current_time() - started > PAUSE_MAX_S
-            pause_s = PAUSE_FIRST_S if ran_well else min(pause_s * 2, PAUSE_MAX_S)
-            await trio.sleep(pause_s * self._random.uniform(0.5, 1.0))
+            if ran_well:
+                backoff.reset()
+            else:
+                backoff.double()
+            await trio.sleep(backoff.pause_s * self._random.uniform(0.5, 1.0))
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics by name."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.errors import DynamoError
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.wire.client.scrub import NodeScrub, Scrub, ScrubReport
 
 POLL_S, POLL_S_MAX = 0.01, 0.5
@@ -27,7 +28,8 @@ async def scrub(
     """
     latest: dict[str, NodeScrub] = {}
     older: set[str] = set()
-    heard_s, pause_s = requests.monotonic(), POLL_S
+    heard_s = requests.monotonic()
+    backoff = Backoff(POLL_S, POLL_S_MAX)
     while True:
         asked = Scrub(prefix, list(nodes), [(name, each.run) for name, each in latest.items()])
         try:
@@ -46,5 +48,4 @@ async def scrub(
                 return ScrubReport(finished, sorted(older), report.silent)
             total = sum(each.rows_total for each in latest.values())
             on_progress(min(1, sum(each.rows for each in latest.values()) / max(1, total)))
-        await requests.pause(pause_s)
-        pause_s = min(2 * pause_s, POLL_S_MAX)
+        await requests.pause(backoff.take_pause_s())

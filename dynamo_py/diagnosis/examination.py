@@ -21,6 +21,7 @@ from dynamo_py.errors import (
     Overloaded,
     ProtocolError,
 )
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.fan_out import fan_out
 from dynamo_py.storage.disk_health import HUNG_S
 from dynamo_py.wire.client.activity import Activity, GetActivity
@@ -152,12 +153,14 @@ async def vitals_of_all(
 
 async def probed(ask: Callable[[GetVitals], Awaitable[Vitals]], wait_s: float) -> list[NodeVitals]:
     """Start probes, and return each node's last vitals when all have ended or after ``wait_s``."""
-    started_s, pause_s = trio.current_time(), POLL_S
+    started_s = trio.current_time()
+    backoff = Backoff(POLL_S, POLL_S_MAX)
     latest = {each.node: each for each in (await ask(GetVitals(probe_age_ms=0))).nodes}
     asked_s = started_s
     while asked_s < started_s + wait_s and any(each.is_probing for each in latest.values()):
-        await trio.sleep(LARGE_POLL_S if is_large(latest) else pause_s)
-        asked_s, pause_s = trio.current_time(), min(2 * pause_s, POLL_S_MAX)
+        await trio.sleep(LARGE_POLL_S if is_large(latest) else backoff.pause_s)
+        backoff.double()
+        asked_s = trio.current_time()
         # This also starts the probe of a node that has missed the first request.
         asked = GetVitals(probe_age_ms=round((asked_s - started_s + DIRECT_S) * 1000))
         found = {each.node: each for each in (await ask(asked)).nodes}

@@ -19,13 +19,14 @@ import os
 import select
 import signal
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import dynamo_py.http.application
 import dynamo_py.http.metrics
 import dynamo_py.node.node  # noqa: F401  # Load the program before forking; see above.
 from dynamo_py.config import NodeConfig
 from dynamo_py.observability.log import get_logger, write_repeated_lines
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.parent_exit import terminate_with_parent
 
 PAUSE_S_MIN = 1.0
@@ -49,7 +50,7 @@ class _Process:
     started_s: float = 0.0
     due_s: float = 0.0
     """The time at which to start the node, if it is not running."""
-    pause_s: float = PAUSE_S_MIN
+    backoff: Backoff = field(default_factory=lambda: Backoff(PAUSE_S_MIN, PAUSE_S_MAX))
     """The delay before the next restart."""
     status: int = 0
     """The exit status of the node's most recent process."""
@@ -167,10 +168,10 @@ class _Processes:
             return
         now_s = self._monotonic()
         if now_s - ended.started_s >= STEADY_S:
-            ended.pause_s = PAUSE_S_MIN
-        ended.due_s = now_s + ended.pause_s
-        log.error("node has ended: it is started again", node=node, status=how, in_s=ended.pause_s)
-        ended.pause_s = min(2 * ended.pause_s, PAUSE_S_MAX)
+            ended.backoff.reset()
+        pause_s = ended.backoff.take_pause_s()
+        ended.due_s = now_s + pause_s
+        log.error("node has ended: it is started again", node=node, status=how, in_s=pause_s)
 
 
 def _exit_with_parent(parent: int) -> None:

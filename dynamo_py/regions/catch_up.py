@@ -33,6 +33,7 @@ from dynamo_py.regions.backlog import RegionBacklog
 from dynamo_py.regions.missed_writes import Digests, MissedWrites
 from dynamo_py.regions.pulls import Pulls
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.peer.regions import PullPartition
 
@@ -80,7 +81,7 @@ class CatchUp:
         self._interval_s = interval_s
         self._missed_writes = missed_writes
         self._pulls = pulls
-        self._pause_s = POLL_S
+        self._backoff = Backoff(POLL_S, POLL_S_MAX)
         self._has_pull_failed = False
         self._checks = 0
         self._listed: set[int] = set()
@@ -95,18 +96,22 @@ class CatchUp:
             self._backlog.postpone(trio.current_time())
         checked_s = trio.current_time()
         while True:
-            await trio.sleep(self._pause_s)
+            await trio.sleep(self._backoff.pause_s)
             self._listed.clear()
             await self._offer_missed_writes(self._view())
             view = self._view()
             if not view.is_reachable(self._region):
                 await self._wait_reconnected()
-                checked_s, self._pause_s = trio.current_time(), POLL_S
+                checked_s = trio.current_time()
+                self._backoff.reset()
                 continue
             self._backlog.keep(view.placement.partitions_of(view.me))
             self._has_pull_failed = False
             is_stuck = not await self._repair(view) and self._has_pull_failed
-            self._pause_s = min(2 * self._pause_s, POLL_S_MAX) if is_stuck else POLL_S
+            if is_stuck:
+                self._backoff.double()
+            else:
+                self._backoff.reset()
             # While this node is catching up, a check would scan its replicas without any result.
             intervals = POSTPONED_INTERVALS_MAX if self._pulls.is_busy else 1
             if trio.current_time() >= checked_s + intervals * self._interval_s():
@@ -264,7 +269,7 @@ class CatchUp:
         return equal
 
     def _check(self) -> None:
-        assert POLL_S <= self._pause_s <= POLL_S_MAX
+        assert POLL_S <= self._backoff.pause_s <= POLL_S_MAX
         assert all(0 <= partition < self._view().ring.partitions for partition in self._listed)
 
 

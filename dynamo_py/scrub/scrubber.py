@@ -24,6 +24,7 @@ import trio
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import StorageError
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.scrub.damage import KnownDamage, is_replica_state
@@ -56,7 +57,7 @@ STARTUP_ROWS_MAX = 20_000
 
 class _ScrubRetry(NamedTuple):
     due_at: float
-    next_pause_s: float
+    backoff: Backoff
 
 
 class Scrubber:
@@ -295,10 +296,10 @@ class Scrubber:
         if verdict is not Integrity.BAD_ROWS:
             self._retries.pop(part, None)
         elif retry is None:  # The first remedy usually works, so the next check looks again.
-            self._retries[part] = _ScrubRetry(now_s, CHECK_S)
+            self._retries[part] = _ScrubRetry(now_s, Backoff(CHECK_S, RETRY_S_MAX))
         elif now_s >= retry.due_at:
-            pause_s = retry.next_pause_s
-            self._retries[part] = _ScrubRetry(now_s + pause_s, min(2 * pause_s, RETRY_S_MAX))
+            pause_s = retry.backoff.take_pause_s()
+            self._retries[part] = _ScrubRetry(now_s + pause_s, retry.backoff)
 
     def _set_verdict(self, tables: PartScrub, part: StorePart, verdict: Integrity) -> None:
         if verdict is not self.damage.parts.get(part, Integrity.INTACT):

@@ -58,6 +58,7 @@ from dynamo_py.errors import (
     with_final_outcome,
 )
 from dynamo_py.resolve import Resolver
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties
 
@@ -393,14 +394,15 @@ class Update:
         This is needed only for nodes before release 0.3, which store a conflicting update as a
         sibling instead of rejecting it.
         """
-        key, pause_s = self._target.key, MERGE_PAUSE_S
+        key = self._target.key
+        merge_backoff = Backoff(MERGE_PAUSE_S, backoff.PAUSE_S_MAX)
         while done.siblings_count > 1:
             read = await self._read()
             found = self._target.fetched(key, read)
             if len(found.siblings) < 2:
                 return replace(done, siblings_count=1)
             value = resolved(found, self._resolve)
-            if self._left() <= pause_s:
+            if self._left() <= merge_backoff.pause_s:
                 raise SiblingsFound(
                     f"{key!r} still has several values: other clients go on writing it. Give this"
                     " call more time, or use a counter, a set or a map",
@@ -409,8 +411,7 @@ class Update:
             merged = self._draft(value, unchanged_draft(found, read), self._replaced(read), None)
             done = await self._put(merged, is_change=False)
             if done.siblings_count > 1:
-                await self._requests.pause(pause_s)
-                pause_s = min(2 * pause_s, backoff.PAUSE_S_MAX)
+                await self._requests.pause(merge_backoff.take_pause_s())
         return done
 
     def _timed_out(self) -> DeadlineExceeded:

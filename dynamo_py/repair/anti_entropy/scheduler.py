@@ -27,6 +27,7 @@ from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import DynamoError
 from dynamo_py.observability.log import get_logger
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.client.cluster import PairSync, Sync
@@ -67,7 +68,7 @@ class _Peer(msgspec.Struct):
     due: float = -math.inf
     all_due: float = -math.inf
     """The time at which the next full round, over all shared partitions, is due."""
-    pause_s: float = RETRY_FIRST_S
+    backoff: Backoff = msgspec.field(default_factory=lambda: Backoff(RETRY_FIRST_S))
     is_busy: bool = False
     pairs: dict[int, PairState] = msgspec.field(default_factory=dict)
 
@@ -117,7 +118,7 @@ class ExchangeScheduler:
         peer = self._peers.get(node)
         if peer is not None:
             peer.due = peer.all_due = -math.inf
-            peer.pause_s = RETRY_FIRST_S
+            peer.backoff.reset()
             self._changed.set()
 
     def _update_pairs(self, view: ClusterView) -> None:
@@ -132,7 +133,7 @@ class ExchangeScheduler:
             peer = self._peers[node] = before.get(node) or _Peer()
             if not peer.pairs.keys() >= set(shared[node]):
                 peer.due = min(peer.due, trio.current_time() + SETTLE_S)
-                peer.pause_s = RETRY_FIRST_S
+                peer.backoff.reset()
                 self._changed.set()
             peer.pairs = {p: peer.pairs.get(p) or PairState() for p in shared[node]}
 
@@ -173,13 +174,12 @@ class ExchangeScheduler:
         finally:
             peer.is_busy = False
         if is_equal:
-            peer.pause_s = RETRY_FIRST_S
+            peer.backoff.reset()
             pause_s = max(0.0, peer.all_due - trio.current_time())
         else:
             is_bootstrapping = any(state.problem == BOOTSTRAPPING for state in peer.pairs.values())
             pause_max_s = RETRY_BOOTSTRAPPING_S if is_bootstrapping else self._interval_s
-            pause_s = min(peer.pause_s, pause_max_s, self._interval_s)
-            peer.pause_s *= 2
+            pause_s = min(peer.backoff.take_pause_s(), pause_max_s, self._interval_s)
         peer.due = min(peer.due, trio.current_time() + pause_s)
         self._changed.set()
 

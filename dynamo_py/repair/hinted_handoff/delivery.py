@@ -36,6 +36,7 @@ from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.observability.log import get_logger
 from dynamo_py.repair.hinted_handoff.flow_control import Rate, Window
 from dynamo_py.replica.hints import Hint, HintPage
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.client.cluster import HintFigures, HintsKept
 from dynamo_py.wire.messages import Done, Message
@@ -171,7 +172,7 @@ class HintDelivery:
     async def _deliver(self, target: _Target) -> None:
         """Send rounds of hints to one target, until no hints are left or the target is down."""
         log.info("hinted handoff started", node=self._name(target), hints=self._hints_left(target))
-        pause_s = PAUSE_FIRST_S
+        backoff = Backoff(PAUSE_FIRST_S, PAUSE_MAX_S)
         try:
             while self._hints_left(target) and self._view().is_up(target.node):
                 confirmed = target.confirmed
@@ -181,8 +182,11 @@ class HintDelivery:
                     await target.answered.wait()
                 if self._hints_left(target):
                     is_progress = target.confirmed > confirmed
-                    pause_s = PAUSE_FIRST_S if is_progress else min(pause_s * 2, PAUSE_MAX_S)
-                    await trio.sleep(pause_s)
+                    if is_progress:
+                        backoff.reset()
+                    else:
+                        backoff.double()
+                    await trio.sleep(backoff.pause_s)
         finally:
             self._running.discard(target.node)
         # Since the last check of the loop condition, the target may have come back or received

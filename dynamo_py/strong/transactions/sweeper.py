@@ -23,6 +23,7 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.tombstones.due_index import ALL_UNFINISHED, DueIndex
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.strong.proposals import Proposals
@@ -182,10 +183,10 @@ class TransactionSweeper:
         """Find the entries from before a restart or a failed commit, until cancelled."""
         # Commits conflict with an old intent until it is found. A starting node therefore searches
         # early, and repeatedly, because its due index may still be loading.
-        pause_s = SWEEP_S if self._coordinator.view.members.has_transactions else SEARCH_S
+        first_s = SWEEP_S if self._coordinator.view.members.has_transactions else SEARCH_S
+        backoff = Backoff(first_s, SEARCH_S)
         while True:
-            await trio.sleep(pause_s)
-            pause_s = min(2 * pause_s, SEARCH_S)
+            await trio.sleep(backoff.take_pause_s())
             for partition in sorted(self._due.partitions_in([ALL_UNFINISHED])):
                 start: bytes | None = b""
                 with suppress(DynamoError):

@@ -16,6 +16,7 @@ from dyn_cli.framework.failures import Refused
 from dynamo_py.client.routing.bulk import IN_FLIGHT_MAX
 from dynamo_py.errors import DynamoError, SomeFailed
 from dynamo_py.ring import partition_of, position_of
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.values import VALUES_MAX
 from dynamo_py.wire.keys import bucket_prefix
@@ -30,6 +31,7 @@ KEYS_PER_CURSOR = 100
 SAMPLED = 8
 """Number of records that a bulk load looks up first, to detect that they already exist."""
 ATTEMPTS_MAX = 5
+RETRY_FIRST_S = 0.1
 WORKERS = 2
 """Number of tasks that share a bulk load. While one waits for the end of its batch, the other keeps
 sending."""
@@ -193,6 +195,7 @@ async def _put(
 ) -> Mapping[bytes | str, DynamoError]:
     """Write records with retries. Return the last error of each record that was not written."""
     failed: dict[bytes | str, DynamoError] = {}
+    backoff = Backoff(RETRY_FIRST_S)
     for attempt in range(ATTEMPTS_MAX):
         try:
             await bucket.overwrite_many(records, timeout=timeout_s)
@@ -203,5 +206,5 @@ async def _put(
         failed |= {key: error for key, error in errors.items() if not error.retryable}
         records = {key: records[key] for key in records if key in errors.keys() - failed.keys()}
         if records and attempt < ATTEMPTS_MAX - 1:
-            await trio.sleep(2.0**attempt / 10)
+            await trio.sleep(backoff.take_pause_s())
     return failed | {key: errors[key] for key in records}
