@@ -21,6 +21,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import InvalidRequest, Overloaded, QuorumNotMet, WrongState
 from dynamo_py.feed.rounds import ROUND_SHARE, Rounds
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, lowest_of
 from dynamo_py.wire.client.cuts import (
     OUTSIDE_HOME,
@@ -93,7 +94,7 @@ class CutCoordinator:
         finally:
             discard = KeepSnapshot(cut, user, keeps=False)
             for node in sorted(unused):
-                self._peers.ask(view, node, discard, wait_s=ROUND_S, on_reply=lambda reply: None)
+                self._peers.ask(view, node, discard, wait_s=ROUND_S, on_reply=ignore)
         return TakenCut(cut, time_ms, is_outside_home, has_transactions)
 
     async def _keep(self, asked: RenewCut | ReleaseCut, user: str) -> Done:

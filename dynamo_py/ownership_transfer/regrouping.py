@@ -31,6 +31,7 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.ring import SORTED, group_of
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import KeyRange, RowPage, Space, with_prefix
 from dynamo_py.wire.keys import SEPARATOR
@@ -161,9 +162,6 @@ class Regrouping:
                     replica.hints.keep(home, key, record, encoded, target=node)
             if view.me in route.primaries:
                 put = ReplicaPut(home, key, route.placement_digest, encoded)
-                replica.merge([put], _ignore)
+                # The deletion that follows cannot commit before this merge.
+                replica.merge([put], ignore)
         replica.drop(partition, RowPage(tuple(rows)))
-
-
-def _ignore(error: object) -> None:
-    """Ignore the merge's commit result. The deletion that follows cannot commit before it."""

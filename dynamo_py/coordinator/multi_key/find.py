@@ -51,6 +51,7 @@ from dynamo_py.replica.index.entries import has_long_term, key_of_entry
 from dynamo_py.replica.index.fields import indexed_fields
 from dynamo_py.replica.index.filters import FilteredSearch
 from dynamo_py.ring import is_sorted
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.environment import Phases
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.wire.bitmaps import add_vote, bitmap_of, members_of
@@ -408,13 +409,13 @@ class FindCoordinator:
         Return None if the build has advanced but is not finished in time.
         """
         answers = await self._answers(view, asked, match, deadline)
-        before, pause_s = dict(answers.building), POLL_S
+        before = dict(answers.building)
+        backoff = Backoff(POLL_S)
         until_s = trio.current_time() + min(BUILD_WAIT_S, match.left_s() / 2)
         while answers.without_quorum and answers.building:
             if (wait_s := until_s - trio.current_time()) < POLL_S:
                 return answers if answers.building == before else None
-            await trio.sleep(min(pause_s, wait_s))
-            pause_s *= 2
+            await trio.sleep(min(backoff.take_pause_s(), wait_s))
             known, answers = answers.building, await self._answers(view, asked, match, deadline)
             # Each check has less time than the previous one, so a slow node may not have answered.
             answers.building.update({node: known[node] for node in known if node in answers.silent})
