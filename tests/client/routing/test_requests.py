@@ -281,6 +281,15 @@ async def test_a_quorum_missed_until_the_deadline_is_the_final_error(running_clu
         assert len(attempts) > 3
 
 
+async def test_a_request_outlasts_over_a_thousand_failed_rounds(running_cluster, monkeypatch):
+    """The pause must stop doubling, because 2**1024 does not fit into a float."""
+    monkeypatch.setattr("dynamo_py.client.routing.requests.PAUSE_S_MAX", 0.0)
+    failures = (QuorumNotMet("1 of 2", required=2, acked=("n1",)) for _ in range(1100))
+    async with running_cluster(1) as cluster, connected(cluster) as requests:
+        cluster.answer_all(lambda message: next(failures, STORED))
+        assert await requests.ask(put(requests), timeout_s=60) == STORED
+
+
 @pytest.mark.parametrize("retry_after", [1000.0, 0.0, -5.0, float("inf")])
 async def test_the_deadline_bounds_the_pause_that_a_node_asks_for(running_cluster, retry_after):
     async with running_cluster(2) as cluster, connected(cluster) as requests:
