@@ -59,13 +59,14 @@ PYTEST := $(BIN)/python -m pytest $(PYTEST_OPTIONS)
 # To choose the interpreter yourself, run `make PYTHON=/path/to/python3 test`.
 PYTHON = $(shell tools/fastest-python)
 
-.PHONY: help bench bench-analysis bench-compare bench-peers demo shop test test-all test-rest test-long tests check lint ruff types \
+.PHONY: bench bench-analysis bench-backups bench-compare bench-partitions bench-peers bench-regions \
+	help demo shop test test-all test-rest test-long tests check lint ruff types \
 	imports compiled up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
 	test-lowest-client install-tests install-pythons install-client install-long \
 	compiled-clients compiled-client compiled-lowest-client
 
 help: ## list the targets
-	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
+	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 25
 
 demo: $(RUN_READY) ## run a shopping cart on three real nodes, and kill and restart a node
 	@$(BIN)/python -m shopping_cart.demo
@@ -144,11 +145,20 @@ bench: $(TEST_READY) ## run the standard benchmarks on three local nodes: OPTION
 bench-analysis: $(ANALYSIS_READY) ## compare reading a bucket into Dask with a scan: OPTIONS=
 	@$(BIN)/python -m bench.analysis $(OPTIONS)
 
+bench-backups: $(RUN_READY) ## measure backups, restores, exports and imports: OPTIONS=
+	@$(BIN)/python -m bench.backups $(OPTIONS)
+
 bench-compare: $(RUN_READY) ## compare this tree's speed with the baseline or a commit: THAN= OPTIONS=
 	@$(BIN)/python -m bench.commits $(if $(THAN),--than $(THAN)) $(OPTIONS)
 
+bench-partitions: $(RUN_READY) ## measure three nodes with different numbers of partitions: OPTIONS=
+	@$(BIN)/python -m bench.partitions $(OPTIONS)
+
 bench-peers: $(PEERS_READY) ## compare the store with etcd and Valkey (takes minutes): OPTIONS=
 	@$(BIN)/python -m bench.peers.compare $(OPTIONS)
+
+bench-regions: $(RUN_READY) ## measure two regions with a delayed link (takes 20 minutes): OPTIONS=
+	@$(BIN)/python -m bench.regions $(OPTIONS)
 
 SEED ?= 1
 FROM ?= 1

@@ -1,4 +1,4 @@
-"""`python -m bench.analysis`: compares reading a bucket into Dask with a scan into pandas.
+"""`make bench-analysis`: compares reading a bucket into Dask with a scan into pandas.
 
 Three nodes store the bucket. Two Dask workers and a scan read it alternately. The benchmark then
 measures other clients' gets and puts, alternately alone and while Dask reads the bucket repeatedly.
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import multiprocessing
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
 from statistics import median
@@ -17,14 +16,15 @@ from statistics import median
 import click
 import trio
 
-from bench.backups import RATE_PER_S, SAMPLE, run, until_idle
-from bench.scans import fill, in_turns
-from dyn_cli.bench.measuring import measure
+from bench.backups import RATE_PER_S, SAMPLE, p99_ms
+from bench.clusters import ClusterSetup, run_command, until_idle
+from bench.options import cluster_options, records_option, turns_option
+from bench.scans import fill
+from bench.turns import compare_durations
 from dyn_cli.bench.plans import LoadPlan
-from dyn_cli.bench.servers import servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dyn_cli.dev.temporary import until_signal
 from dynamo_py import sync
 from dynamo_py.client.connecting import connect
 
@@ -75,43 +75,40 @@ async def measure_others(cluster: DevCluster, commands: Connection, turns: int) 
     """Print the p99 latency of gets and puts with and without Dask, and the median ratio."""
     plan = LoadPlan(workload=WORKLOADS["a"], records=SAMPLE, sample=SAMPLE, rate_per_s=RATE_PER_S)
 
-    async def p99_ms(turn: int) -> float:
-        asked = replace(plan, turn=turn, seed=turn)
-        row = await measure(asked, cluster.addresses, servers_of(cluster))
-        return row.latency.percentiles_ms["99"]
-
     async def read_until(measured: trio.Event) -> None:
         while not measured.is_set():
             await read(commands, "dask")
 
     ratios = []
     for turn in range(1, turns + 1):
-        alone_ms, measured = await p99_ms(turn), trio.Event()
+        alone_ms = await p99_ms(cluster, plan, turn)
+        measured = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read_until, measured)
-            beside_ms = await p99_ms(turn)
+            beside_ms = await p99_ms(cluster, plan, turn)
             measured.set()
         click.echo(f"p99 {alone_ms:.1f} ms alone, {beside_ms:.1f} ms while Dask reads")
         ratios.append(beside_ms / alone_ms)
     click.echo(f"other clients' p99 latency is {median(ratios):.2f} times as high while Dask reads")
 
 
-async def study(records: int, turns: int) -> None:
+async def study(setup: ClusterSetup, records: int, turns: int) -> None:
     """Run the benchmark, and print its results."""
-    async with temporary_cluster() as cluster:
+    async with setup.started() as cluster:
         async with connect(*cluster.addresses, tls=False) as store:
             await fill(store.bucket("people", codec="json"), records)
-        await trio.to_thread.run_sync(run, ("bench", "load", f"--records={SAMPLE}"), cluster, ())
+        await run_command(cluster, "bench", "load", f"--records={SAMPLE}")
         context = multiprocessing.get_context("spawn")
         commands, other_end = context.Pipe()
         process = context.Process(target=analyst, args=(cluster.addresses, records, other_end))
         process.start()
         other_end.close()
         try:
-            by_dask, by_scan = partial(read, commands, "dask"), partial(read, commands, "scan")
+            by_dask = partial(read, commands, "dask")
+            by_scan = partial(read, commands, "scan")
             await by_dask()  # The workers import their modules.
             await until_idle(cluster)
-            await in_turns(f"{records} rows into Dask", by_dask, "by scan", by_scan, turns)
+            await compare_durations(f"{records} rows into Dask", by_dask, "by scan", by_scan, turns)
             await measure_others(cluster, commands, turns)
             commands.send("")
         finally:
@@ -121,11 +118,12 @@ async def study(records: int, turns: int) -> None:
 
 
 @click.command()
-@click.option("--records", default=200_000, show_default=True, help="Records in the bucket.")
-@click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help="Repetitions.")
-def main(records: int, turns: int) -> None:
+@records_option(200_000)
+@turns_option(5)
+@cluster_options
+def main(*, setup: ClusterSetup, records: int, turns: int) -> None:
     """Compare Dask with a scan, and measure its effect on other clients."""
-    trio.run(until_signal, lambda: study(records, turns))
+    trio.run(until_signal, partial(study, setup, records, turns))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`python -m bench.changes`: measures the change feed on three nodes, or on `--nodes`.
+"""`python -m bench.changes`: measures the change feed.
 
 delay      the time from a put's acknowledgement to a reader, at a steady rate
 cost       the throughput of puts and gets with a reader of everything, and without
@@ -9,21 +9,26 @@ churn      a reader that keeps restarting, while nodes join, leave and restart
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import count
 from random import Random
 from statistics import median, quantiles
+from typing import NamedTuple
 
 import click
 import trio
 
+from bench.clusters import ClusterSetup, nodes_cpu_s
 from bench.commits import BUCKET
+from bench.options import BY_PART, cluster_options, part_option, seconds_option, turns_option
 from bench.peers import loadgen
-from dyn_cli.bench.servers import cpu_s, servers_of, used
+from bench.turns import median_and_range, order_of_turn
+from dyn_cli.bench.servers import servers_of, used
 from dyn_cli.cluster.waiting import CONVERGED, TRANSFERS
 from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.temporary import temporary_cluster, until_signal, wait_until
+from dyn_cli.dev.temporary import until_signal, wait_until
 from dyn_cli.framework.failures import Failed
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.connecting import connect
@@ -31,13 +36,24 @@ from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.runtime.lifetimes import background, for_each
 from dynamo_py.runtime.loop.event_loop import run_alone
 
-RATE_PER_S, DELAY_S = 1000, 10
-TURNS, TURN_S = 5, 1.5
-READERS, READER_RATES_PER_S, READER_TURNS, READER_TURN_S = 100, (5, 100), 3, 1.6
-STALLED_READERS, STALLED_KEYS, STALL_S = 100, 2000, 20.0
-WRITES, CHURN_KEYS, WRITERS, RESUMES = 100_000, 20_000, 50, 20
+DELAY_RATE_PER_S = 1000
+PUTS_PER_WAKE_UP = 5
+READERS = 100
+READER_RATES_PER_S = (5, 100)
+STALLED_KEYS = 2000
+CHURN_WRITES = 100_000
+CHURN_KEYS = 20_000
+CHURN_WRITERS = 50
+CHURN_RESUMES = 20
 SETTLE_S = 300.0
 """Maximum time for membership changes, and for a reader to catch up."""
+
+
+class Timing(NamedTuple):
+    """The values of ``--seconds`` and ``--turns``. Each part has its own defaults for them."""
+
+    seconds: float | None
+    turns: int | None
 
 
 async def _until(holds: Callable[[], bool], otherwise: str) -> None:
@@ -47,9 +63,10 @@ async def _until(holds: Callable[[], bool], otherwise: str) -> None:
     await wait_until(check, otherwise, within_s=SETTLE_S)
 
 
-async def delay(cluster: DevCluster, store: Store) -> str:
+async def delay(cluster: DevCluster, store: Store, timing: Timing) -> str:
     """Put new keys at a steady rate, and time their arrival in the feed."""
-    bucket, total = store.bucket("delay"), RATE_PER_S * DELAY_S
+    bucket = store.bucket("delay")
+    total = round(DELAY_RATE_PER_S * (timing.seconds or 10))
     acknowledged: dict[str | bytes, float] = {}
     arrived: dict[str | bytes, float] = {}
     feed = bucket.changes("now")
@@ -61,21 +78,23 @@ async def delay(cluster: DevCluster, store: Store) -> str:
 
     async def read() -> None:
         while len(arrived) < total:
-            arrived.setdefault((await anext(feed)).key, trio.current_time())
+            change = await anext(feed)
+            arrived.setdefault(change.key, trio.current_time())
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read)
         started_s = trio.current_time()
         for number in range(total):
-            if number % 5 == 0:
-                await trio.sleep_until(started_s + number / RATE_PER_S)
+            if number % PUTS_PER_WAKE_UP == 0:
+                await trio.sleep_until(started_s + number / DELAY_RATE_PER_S)
             nursery.start_soon(put, f"k{number}")
         rate = total / (trio.current_time() - started_s)
-    cuts = quantiles((arrived[key] - at_s for key, at_s in acknowledged.items()), n=100)
-    return f"p50 {cuts[49]:.3f} s, p99 {cuts[98]:.3f} s at {rate:.0f} puts/s"
+    delays_s = [arrived[key] - at_s for key, at_s in acknowledged.items()]
+    percentiles = quantiles(delays_s, n=100)
+    return f"p50 {percentiles[49]:.3f} s, p99 {percentiles[98]:.3f} s at {rate:.0f} puts/s"
 
 
-async def cost(cluster: DevCluster, store: Store) -> str:
+async def cost(cluster: DevCluster, store: Store, timing: Timing) -> str:
     """Load the cluster from C with 64 requests in flight, in turns with and without a reader."""
     directory = cluster.directory.path
     generator = loadgen.built(directory)
@@ -99,11 +118,13 @@ async def cost(cluster: DevCluster, store: Store) -> str:
     lines = []
     for operation in ("put", "get"):
         ratios = []
-        for turn in range(TURNS):
-            order = (turn % 2, 1 - turn % 2)
-            rates = {n: await rate(operation, readers=n, seconds=TURN_S) for n in order}
+        for turn in range(1, (timing.turns or 5) + 1):
+            rates = {
+                readers: await rate(operation, readers=readers, seconds=timing.seconds or 1.5)
+                for readers in order_of_turn(turn, [0, 1])
+            }
             ratios.append(rates[1] / rates[0])
-        lines.append(f"{operation}s {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+        lines.append(f"{operation}s {median_and_range(ratios)}")
     return f"{', '.join(lines)} times the throughput without a reader"
 
 
@@ -112,12 +133,13 @@ Reader = Callable[[DevCluster, Store, Callable[[], None]], Awaitable[None]]
 
 
 async def _event_streams(cluster: DevCluster, store: Store, on_event: Callable[[], None]) -> None:
-    address, rest = cluster.node(1).http, b""
+    address = cluster.node(1).http
+    incomplete_line = b""
     request = f"GET /buckets/tabs/changes?cursor=now HTTP/1.1\r\nHost: {address}\r\n\r\n"
     async with await trio.open_tcp_stream(*split_address(address)) as stream:
         await stream.send_all(request.encode())
         async for data in stream:
-            *lines, rest = (rest + data).split(b"\n")
+            *lines, incomplete_line = (incomplete_line + data).split(b"\n")
             for line in lines:
                 if line.startswith((b"HTTP/1.1 200", b'data: {"key"')):
                     on_event()
@@ -136,62 +158,82 @@ async def _many_stores(cluster: DevCluster, store: Store, on_event: Callable[[],
         await _one_store(cluster, own, on_event)
 
 
+READER_KINDS: dict[str, Reader] = {
+    "event streams": _event_streams,
+    "one store": _one_store,
+    "many stores": _many_stores,
+}
+
+
+class _Countdown:
+    """Waits for a number of events from the readers."""
+
+    def __init__(self, events: int) -> None:
+        self.restart(events)
+
+    def restart(self, events: int) -> None:
+        self._missing = events
+        self._complete = trio.Event()
+
+    def on_event(self) -> None:
+        self._missing -= 1
+        if not self._missing:
+            self._complete.set()
+
+    async def wait(self) -> None:
+        if self._missing > 0:
+            await self._complete.wait()
+
+
 async def _cpu_per_write_s(
-    cluster: DevCluster, store: Store, reader: Reader, readers: int, rate_per_s: int
+    cluster: DevCluster, store: Store, reader: Reader, rate_per_s: int, seconds: float, readers: int
 ) -> float:
     """Write at a steady rate, and measure all nodes until each reader has received each write."""
-    bucket, pids = store.bucket("tabs"), [server.pid for server in servers_of(cluster)]
-    missing, complete = readers, trio.Event()
+    bucket = store.bucket("tabs")
+    events = _Countdown(readers)  # Each reader reports its start as an event.
 
-    def on_event() -> None:
-        nonlocal missing
-        missing -= 1
-        if not missing:
-            complete.set()
-
-    async def write(total: int) -> float:
-        nonlocal missing, complete
-        missing, complete = total * readers, trio.Event()
-        started_s, before_s = trio.current_time(), sum(map(cpu_s, pids))
+    async def write(nursery: trio.Nursery, total: int) -> float:
+        events.restart(total * readers)
+        started_s = trio.current_time()
+        cpu_before_s = nodes_cpu_s(cluster)
         for number in range(total):
             await trio.sleep_until(started_s + number / rate_per_s)
             nursery.start_soon(bucket.put, f"{started_s}-{number}", b"x" * 100)
         await trio.sleep_until(started_s + total / rate_per_s)
-        if readers:
-            await complete.wait()
-        return (sum(map(cpu_s, pids)) - before_s) / total
+        await events.wait()
+        return (nodes_cpu_s(cluster) - cpu_before_s) / total
 
     with trio.fail_after(SETTLE_S):
         async with background() as nursery:
             for _ in range(readers):
-                nursery.start_soon(reader, cluster, store, on_event)
-            if readers:
-                await complete.wait()
-            await write(rate_per_s // 2)  # Lets the readers catch up.
-            cost_s = await write(int(rate_per_s * READER_TURN_S))
+                nursery.start_soon(reader, cluster, store, events.on_event)
+            await events.wait()
+            await write(nursery, rate_per_s // 2)  # Lets the readers catch up.
+            cost_s = await write(nursery, max(1, int(rate_per_s * seconds)))
     return cost_s
 
 
-async def readers(cluster: DevCluster, store: Store) -> str:
+async def readers(cluster: DevCluster, store: Store, timing: Timing) -> str:
     """Compare many readers of a whole bucket with one reader, in turns."""
     await cluster.wait_for(CONVERGED, TRANSFERS, within_s=SETTLE_S)
     lines = [f"node CPU per write with {READERS} readers ÷ with one"]
-    for reader in (_event_streams, _one_store, _many_stores):
+    for kind, reader in READER_KINDS.items():
         for rate in READER_RATES_PER_S:
-            costs: dict[int, list[float]] = {0: [], 1: [], READERS: []}
-            for turn in range(READER_TURNS):
-                for n in sorted(costs, reverse=bool(turn % 2)):
-                    costs[n].append(await _cpu_per_write_s(cluster, store, reader, n, rate))
-            ratios = [many / one for _, one, many in zip(*costs.values(), strict=True)]
-            lines.append(
-                f" {reader.__name__.replace('_', ' ')}, {rate} puts/s: {median(ratios):.1f}"
-                f" ({min(ratios):.1f} to {max(ratios):.1f});"
-                + ",".join(f" {median(each) * 1000:.1f} ms with {n}" for n, each in costs.items())
+            measure = partial(_cpu_per_write_s, cluster, store, reader, rate, timing.seconds or 1.6)
+            costs_s: dict[int, list[float]] = {0: [], 1: [], READERS: []}  # By number of readers.
+            for turn in range(1, (timing.turns or 3) + 1):
+                for number in order_of_turn(turn, list(costs_s)):
+                    costs_s[number].append(await measure(number))
+            ratios = [many / one for many, one in zip(costs_s[READERS], costs_s[1], strict=True)]
+            medians = ", ".join(
+                f"{median(each_s) * 1000:.1f} ms with {number}"
+                for number, each_s in costs_s.items()
             )
+            lines.append(f"  {kind}, {rate} puts/s: {median_and_range(ratios, 1)}; {medians}")
     return "\n".join(lines)
 
 
-async def stalled(cluster: DevCluster, store: Store) -> str:
+async def stalled(cluster: DevCluster, store: Store, timing: Timing) -> str:
     """Open event streams of a bucket that is larger than their buffers, and never read them."""
     bucket = store.bucket("stalled")
     await bucket.overwrite_many({f"k{n}": b"x" * 10_000 for n in range(STALLED_KEYS)})
@@ -202,17 +244,19 @@ async def stalled(cluster: DevCluster, store: Store) -> str:
             raise Failed("the node has exited")
         return usage.rss_bytes
 
-    before, address = memory_bytes(), cluster.node(1).http
+    before = memory_bytes()
+    address = cluster.node(1).http
     request = f"GET /buckets/stalled/changes HTTP/1.1\r\nHost: {address}\r\n\r\n".encode()
     async with AsyncExitStack() as stack:
-        for _ in range(STALLED_READERS):
+        for _ in range(READERS):
             stream = await trio.open_tcp_stream(*split_address(address))
             await stack.enter_async_context(stream)
             await stream.send_all(request)
-            if not (head := await stream.receive_some(12)).endswith(b"200"):
+            head = await stream.receive_some(len(b"HTTP/1.1 200"))
+            if not head.endswith(b"200"):
                 raise Failed(f"a stream was rejected: {head!r}")
-        await trio.sleep(STALL_S)
-        return f"{(memory_bytes() - before) / 1e6:.0f} MB more with {STALLED_READERS} readers"
+        await trio.sleep(timing.seconds or 20)
+        return f"{(memory_bytes() - before) / 1e6:.0f} MB more with {READERS} readers"
 
 
 class _Follower:
@@ -222,18 +266,23 @@ class _Follower:
         self._bucket = bucket
         self.states: dict[str | bytes, int | None] = {}
         self._highest: dict[str | bytes, int] = {}
-        self.events = self.duplicates = self.older = self.resumes = 0
+        self.events = self.duplicates = self.resumes = 0
+        self.older = 0
+        """Number of events whose value was not newer than an earlier value of the key."""
 
     async def run(self, resumes_due: Callable[[], int]) -> None:
+        """Read the feed. Reopen it at its cursor until it has resumed ``resumes_due()`` times."""
         feed = self._bucket.changes()
         while True:
             change = await anext(feed)
-            key, value = change.key, max(change.values, default=None)
+            key = change.key
+            value = max(change.values, default=None)
             self.events += 1
             if key in self.states and self.states[key] == value:
                 self.duplicates += 1
             elif value is not None:
-                self.older += value <= self._highest.get(key, -1)
+                if value <= self._highest.get(key, -1):
+                    self.older += 1
                 self._highest[key] = value
             self.states[key] = value
             if self.resumes < resumes_due():
@@ -253,16 +302,21 @@ async def _change_members(cluster: DevCluster, store: Store) -> None:
     await cluster.wait_for(TRANSFERS, within_s=SETTLE_S)
 
 
-async def churn(cluster: DevCluster, store: Store) -> str:
-    """Write and delete until the membership changes are done, and at least `WRITES` times."""
-    bucket, numbers, done = store.bucket("churn", codec="json"), count(), 0
-    steady, resuming, is_changed = _Follower(bucket), _Follower(bucket), trio.Event()
+async def churn(cluster: DevCluster, store: Store, timing: Timing) -> str:
+    """Write and delete until the membership changes are done, and at least `CHURN_WRITES` times."""
+    bucket = store.bucket("churn", codec="json")
+    steady = _Follower(bucket)
+    resuming = _Follower(bucket)
+    is_changed = trio.Event()
+    numbers = count()
+    done = 0
 
     async def write(writer: int) -> None:
         nonlocal done
         random = Random(writer)
-        while done < WRITES or not is_changed.is_set():
-            key = f"k{random.randrange(writer, CHURN_KEYS, WRITERS)}"
+        while done < CHURN_WRITES or not is_changed.is_set():
+            # Each key has a single writer, so that its values only increase.
+            key = f"k{random.randrange(writer, CHURN_KEYS, CHURN_WRITERS)}"
             if random.random() < 0.1:
                 await bucket.delete(key, timeout=30)
             else:
@@ -275,9 +329,9 @@ async def churn(cluster: DevCluster, store: Store) -> str:
 
     async with background() as nursery:
         nursery.start_soon(steady.run, lambda: 0)
-        nursery.start_soon(resuming.run, lambda: done * (RESUMES + 1) // WRITES)
+        nursery.start_soon(resuming.run, lambda: done * (CHURN_RESUMES + 1) // CHURN_WRITES)
         nursery.start_soon(change_members)
-        await for_each(range(WRITERS), write, at_once=WRITERS)
+        await for_each(range(CHURN_WRITERS), write, at_once=CHURN_WRITERS)
         await cluster.wait_for(CONVERGED, TRANSFERS, within_s=SETTLE_S)
         last = {each.key: max(each.values) async for each in bucket.scan(values=True)}
         await _until(lambda: steady.has(last) and resuming.has(last), "a last state is missing")
@@ -293,24 +347,26 @@ async def churn(cluster: DevCluster, store: Store) -> str:
 PARTS = {part.__name__: part for part in (delay, cost, readers, stalled, churn)}
 
 
-async def measure_parts(parts: tuple[str, ...], nodes: int) -> None:
+async def measure_parts(setup: ClusterSetup, parts: Sequence[str], timing: Timing) -> None:
     """Run each part on a new cluster, and print its result."""
-    for name in parts or PARTS:
-        async with (
-            temporary_cluster(nodes=nodes, replicas=min(nodes, 3)) as cluster,
-            connect(*cluster.addresses) as store,
-        ):
-            click.echo(f"{name}: {await PARTS[name](cluster, store)}")
+    for name in parts:
+        async with setup.started() as cluster, connect(*cluster.addresses) as store:
+            click.echo(f"{name}: {await PARTS[name](cluster, store, timing)}")
 
 
 @click.command()
-@click.option(
-    "--part", "parts", type=click.Choice(list(PARTS)), multiple=True, help="Default: all."
-)
-@click.option("--nodes", type=click.IntRange(1), default=3, help="The part churn needs three.")
-def main(parts: tuple[str, ...], nodes: int) -> None:
-    """Measure the delay, the cost and the completeness of the change feed."""
-    run_alone(until_signal, lambda: measure_parts(parts, nodes))
+@part_option(PARTS)
+@seconds_option(None, shown_default=BY_PART)
+@turns_option(None, shown_default=BY_PART)
+@cluster_options
+def main(
+    *, setup: ClusterSetup, parts: tuple[str, ...], seconds: float | None, turns: int | None
+) -> None:
+    """Measure the delay, the cost and the completeness of the change feed.
+
+    The part `churn` needs at least three nodes, and ignores --seconds and --turns.
+    """
+    run_alone(until_signal, partial(measure_parts, setup, parts, Timing(seconds, turns)))
 
 
 if __name__ == "__main__":

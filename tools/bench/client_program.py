@@ -80,7 +80,9 @@ class Meter:
         """Record an operation that has just finished, and return the current time."""
         now_s = time.perf_counter()
         self._ended += 1
-        if now_s >= (self.end_s if self._cpu_s else self._start_s) and len(self._cpu_s) < 2:
+        is_first_after_warm_up = not self._cpu_s and now_s >= self._start_s
+        is_first_after_end = len(self._cpu_s) == 1 and now_s >= self.end_s
+        if is_first_after_warm_up or is_first_after_end:
             self._cpu_s.append(time.process_time())
         if failure is not None:
             self._failures.append(failure)
@@ -115,7 +117,8 @@ def in_threads(
     meter = Meter(**times)
 
     def loop(number: int) -> None:
-        ask, started_s = clients[number % len(clients)][operation], time.perf_counter()
+        ask = clients[number % len(clients)][operation]
+        started_s = time.perf_counter()
         for key in keys_of(number, concurrency):
             failure = None
             try:
@@ -142,7 +145,8 @@ async def in_tasks(
     meter = Meter(**times)
 
     async def loop(number: int) -> None:
-        ask, started_s = clients[number % len(clients)][operation], time.perf_counter()
+        ask = clients[number % len(clients)][operation]
+        started_s = time.perf_counter()
         for key in keys_of(number, concurrency):
             failure = None
             try:
@@ -291,8 +295,10 @@ def etcd_in_threads(addresses: Sequence[str]) -> Operations:
     version, put = client.transactions.version, client.transactions.put
 
     def swap(key: str) -> None:
-        name, seen = f"swapped/{key}", SEEN.get(key, 0)
-        if not client.transaction([version(name) == seen], [put(name, VALUE)], [])[0]:
+        name = f"swapped/{key}"
+        seen = SEEN.get(key, 0)
+        has_succeeded, _ = client.transaction([version(name) == seen], [put(name, VALUE)], [])
+        if not has_succeeded:
             raise ValueError("somebody else has written")
         SEEN[key] = seen + 1
 
@@ -313,14 +319,16 @@ def _etcd_transfers(client: Any) -> Operations:
             client.transaction([], [steps.put(name, b"0") for name in ACCOUNTS[at : at + 100]], [])
 
     def transfer(key: str) -> None:
-        names, is_done = sample(ACCOUNTS, 2), False
+        names = sample(ACCOUNTS, 2)
         reads = [steps.get(name) for name in names]
         _, found = client.transaction([], reads, [])
+        is_done = False
         while not is_done:
             checks, writes = [], []
             for name, amount, [(balance, read)] in zip(names, (-1, 1), found, strict=True):
                 checks.append(steps.mod(name) == read.mod_revision)
                 writes.append(steps.put(name, b"%d" % (int(balance) + amount)))
+            # If a check fails, etcd runs the reads instead of the writes, for the next attempt.
             is_done, found = client.transaction(checks, writes, reads)
 
     return {"open_accounts": open_accounts, "transfer": transfer}
@@ -343,7 +351,8 @@ def valkey_in_threads(addresses: Sequence[str]) -> Operations:
 
     def put(key: str) -> None:
         pipeline = client.pipeline(transaction=False)
-        check_replicas(pipeline.set(key, VALUE).wait(1, REPLICA_MS).execute()[1])
+        _, replicas = pipeline.set(key, VALUE).wait(1, REPLICA_MS).execute()
+        check_replicas(replicas)
 
     return {"put": put, "get": lambda key: check(client.get(key))}
 
@@ -355,7 +364,8 @@ async def valkey_in_asyncio(addresses: Sequence[str]) -> Operations:
 
     async def put(key: str) -> None:
         pipeline = client.pipeline(transaction=False)
-        check_replicas((await pipeline.set(key, VALUE).wait(1, REPLICA_MS).execute())[1])
+        _, replicas = await pipeline.set(key, VALUE).wait(1, REPLICA_MS).execute()
+        check_replicas(replicas)
 
     async def get(key: str) -> None:
         check(await client.get(key))
@@ -399,11 +409,12 @@ async def run_in_tasks(system: str, way: str, addresses: Sequence[str]) -> None:
             opening: Any = (dynamo_py if way == "trio" else aio).connect(*addresses)
             return store_in_tasks(await stack.enter_async_context(opening), way)
 
-        clients, waiting = [await connect()], iter(range(RECORDS))
+        clients = [await connect()]
+        unwritten = iter(KEYS)
 
         async def fill(_: int) -> None:
-            for record in waiting:
-                await clients[0]["put"](f"p{record:09}")
+            for key in unwritten:
+                await clients[0]["put"](key)
 
         await run_all(fill, range(FILL_CONCURRENCY))
         print(flush=True)

@@ -3,9 +3,8 @@
 The clients take turns running the same loads on a temporary cluster of three nodes. Each result is
 divided by the trio client's result from the same turn, and the medians of these ratios are printed.
 
-``--than ../old`` compares with another source tree instead, such as a release. Each tree runs its
-own cluster, the trees take turns, and each client is compared with the same client in the other
-tree.
+``--than COMMIT`` compares with a commit instead, such as a release. Each source tree runs its own
+cluster, the trees take turns, and each client is compared with the same client in the other tree.
 
 The figures of ``get_many`` are per key.
 """
@@ -15,6 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -23,27 +23,57 @@ import click
 import trio
 
 from bench.client_program import RECORDS
+from bench.clusters import ClusterSetup
+from bench.commits import OUTPUT_DIR, checked_out
+from bench.options import (
+    cluster_options,
+    output_dir_option,
+    part_option,
+    seconds_option,
+    than_option,
+    turns_option,
+)
+from bench.peers.page import ROOT
 from bench.programs import Program, running
+from bench.turns import order_of_turn
 from dyn_cli.bench.servers import cpu_s, servers_of
-from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dyn_cli.dev.temporary import until_signal
 from dyn_cli.framework.failures import Failed
 from dyn_cli.framework.output import print_table
 
+
+class ClientLoad(NamedTuple):
+    """An operation of `bench.client_program`, and how many requests and clients run it."""
+
+    operation: str
+    in_flight: int = 1
+    connections: int = 1
+
+
 LOADS = {
-    **{each: (each, 1, 1) for each in ("get", "put", "update", "overwrite", "add", "get_many")},
-    **{f"{each}, 16 in flight": (each, 16, 1) for each in ("get", "put")},
-    **{f"{each}, 64 in flight": (each, 64, 1) for each in ("get", "put")},
-    **{f"{each}, 64 connections": (each, 64, 64) for each in ("get", "put")},
-    "scan of a prefix": ("scan", 1, 1),
+    "get": ClientLoad("get"),
+    "put": ClientLoad("put"),
+    "update": ClientLoad("update"),
+    "overwrite": ClientLoad("overwrite"),
+    "add": ClientLoad("add"),
+    "get_many": ClientLoad("get_many"),
+    "get-16-in-flight": ClientLoad("get", 16),
+    "put-16-in-flight": ClientLoad("put", 16),
+    "get-64-in-flight": ClientLoad("get", 64),
+    "put-64-in-flight": ClientLoad("put", 64),
+    "get-64-connections": ClientLoad("get", 64, connections=64),
+    "put-64-connections": ClientLoad("put", 64, connections=64),
+    "scan": ClientLoad("scan"),
 }
-"""Maps each load's name to its operation, its concurrency and its number of clients."""
-WAYS = {
-    "trio": tuple(LOADS),
-    "threads": tuple(LOADS)[:8],
-    "asyncio": tuple(LOADS),
-    "http": ("get", "get, 64 connections"),
+THREADS_MAX = 16
+LOADS_OF_CLIENT = {
+    "trio": list(LOADS),
+    "threads": [
+        name for name, load in LOADS.items() if load.in_flight <= THREADS_MAX and name != "scan"
+    ],
+    "asyncio": list(LOADS),
+    "http": ["get", "get-64-connections"],
 }
-"""The loads that each client runs."""
 WARM_UP_S = 0.05
 
 
@@ -51,10 +81,28 @@ class Cost(NamedTuple):
     """The cost of one request, in microseconds."""
 
     cpu_us: float
+    """The sum of the next two fields."""
     client_us: float
     servers_us: float
-    """CPU time of the nodes. ``client_us`` is the client's CPU time, and ``cpu_us`` is the sum."""
     wall_us: float
+
+
+class ClientComparison(NamedTuple):
+    """The clients and loads to measure, and how long to measure them."""
+
+    clients: Sequence[str]
+    loads: Sequence[str]
+    turns: int
+    seconds: float
+
+    def rows(self) -> list[tuple[str, str]]:
+        """Return each client with each of the loads that it can run."""
+        return [
+            (client, load)
+            for client in self.clients
+            for load in LOADS_OF_CLIENT[client]
+            if load in self.loads
+        ]
 
 
 class Tree:
@@ -63,79 +111,103 @@ class Tree:
     def __init__(self, pids: Sequence[int]) -> None:
         self._pids = pids
         self.programs: dict[str, Program] = {}
-        self.found: defaultdict[tuple[str, str], list[Cost]] = defaultdict(list)
+        self.costs: defaultdict[tuple[str, str], list[Cost]] = defaultdict(list)
         """The cost in each turn, by client and load."""
 
-    async def measure(self, way: str, load: str, seconds: float) -> None:
-        """Run one load with the client ``way``, and record its cost per request."""
+    async def measure(self, client: str, load: str, seconds: float) -> None:
+        """Run one load with one client, and record its cost per request."""
         before_s = sum(map(cpu_s, self._pids))
-        done = await self.programs[way].run(*LOADS[load], warm_up_s=WARM_UP_S, seconds=seconds)
+        done = await self.programs[client].run(*LOADS[load], warm_up_s=WARM_UP_S, seconds=seconds)
         servers_s = sum(map(cpu_s, self._pids)) - before_s
         if done.failed:
-            raise click.ClickException(f"{way}, {load}: {done.failed} failed: {done.failure}")
+            raise Failed(f"{client}, {load}: {done.failed} failed: {done.failure}")
         if not done.operations:
-            raise click.ClickException(f"{way}, {load}: no request ended within a turn")
-        keys = RECORDS if load == "get_many" else 1
-        servers_us = servers_s / (done.ended * keys) * 1e6
-        client_us, wall_us = (
-            s / (done.operations * keys) * 1e6 for s in (done.cpu_s, done.seconds)
-        )
+            raise Failed(f"{client}, {load}: no request ended within a turn: raise --seconds")
+        keys_per_call = RECORDS if load == "get_many" else 1
+        # The servers' time includes the warm-up, and the client's time does not.
+        servers_us = servers_s / (done.ended * keys_per_call) * 1e6
+        client_us = done.cpu_s / (done.operations * keys_per_call) * 1e6
+        wall_us = done.seconds / (done.operations * keys_per_call) * 1e6
         cost = Cost(client_us + servers_us, client_us, servers_us, wall_us)
-        self.found[way, load].append(cost)
+        self.costs[client, load].append(cost)
 
 
-async def _started(stack: AsyncExitStack, source: Path | None, ways: Sequence[str]) -> Tree:
-    cluster = await stack.enter_async_context(temporary_cluster(source=source))
+async def _started(
+    stack: AsyncExitStack, setup: ClusterSetup, source: Path | None, clients: Sequence[str]
+) -> Tree:
+    cluster = await stack.enter_async_context(setup.started(source=source))
     tree = Tree([server.pid for server in servers_of(cluster)])
-    for way in ways:
-        addresses = [node.http for node in cluster.nodes] if way == "http" else cluster.addresses
-        program = await stack.enter_async_context(running("store", way, addresses, source))
-        tree.programs[way] = program
+    for client in clients:
+        addresses = [node.http for node in cluster.nodes] if client == "http" else cluster.addresses
+        program = running("store", client, addresses, source)
+        tree.programs[client] = await stack.enter_async_context(program)
     return tree
 
 
-async def _compare(
-    turns: int, than: Path | None, ways: Sequence[str], loads: Sequence[str], seconds: float
-) -> None:
+def _cells(costs: Sequence[Cost], baselines: Sequence[Cost]) -> list[str]:
+    """Format the median CPU times, and then the median ratio of each field of `Cost`."""
+    cells = [
+        f"{median(cost.client_us for cost in costs):.0f}",
+        f"{median(cost.servers_us for cost in costs):.0f}",
+    ]
+    for field in Cost._fields:
+        ratios = [
+            getattr(cost, field) / getattr(baseline, field)
+            for cost, baseline in zip(costs, baselines, strict=True)
+        ]
+        cells.append(f"{median(ratios):.3f}")
+    return cells
+
+
+async def _compare(setup: ClusterSetup, plan: ClientComparison, other_source: Path | None) -> None:
     async with AsyncExitStack() as stack:
-        sources = [None] if than is None else [None, than]
-        trees = [await _started(stack, source, ways) for source in sources]
-        for _ in range(turns):
-            trees.reverse()
-            for way in ways:
-                for load in (each for each in WAYS[way] if each in loads):
-                    for tree in trees:
-                        await tree.measure(way, load, seconds)
-        if turns % 2:
-            trees.reverse()
+        own = await _started(stack, setup, None, plan.clients)
+        other = await _started(stack, setup, other_source, plan.clients) if other_source else None
+        trees = [other, own] if other else [own]
+        for turn in range(1, plan.turns + 1):
+            for client, load in plan.rows():
+                for tree in order_of_turn(turn, trees):
+                    await tree.measure(client, load, plan.seconds)
     rows = []
-    for (way, load), costs in trees[0].found.items():
-        base = trees[0].found["trio", load] if than is None else trees[1].found[way, load]
-        pairs = list(zip(costs, base, strict=True))
-        ratios = [median(ours[i] / theirs[i] for ours, theirs in pairs) for i in range(4)]
-        used = [median(each[i] for each in costs) for i in (1, 2)]
-        rows.append((way, load, *(f"{us:.0f}" for us in used), *(f"{each:.3f}" for each in ratios)))
+    for client, load in plan.rows():
+        baselines = other.costs[client, load] if other else own.costs["trio", load]
+        rows.append((client, load, *_cells(own.costs[client, load], baselines)))
     columns = ("client µs", "servers µs", "times the CPU", "client's", "servers'", "wall time")
     print_table(("", "", *columns), rows)
 
 
 @click.command()
-@click.option("--turns", default=10, show_default=True, help="Measurements per client.")
+@part_option(LOADS)
 @click.option(
-    "--than",
-    type=click.Path(exists=True, resolve_path=True, path_type=Path),
-    help="Another source tree to compare with.",
+    "--client",
+    "clients",
+    type=click.Choice(list(LOADS_OF_CLIENT)),
+    multiple=True,
+    default=list(LOADS_OF_CLIENT),
+    help="Measure only this client. May be repeated.",
 )
-@click.option("--client", "ways", type=click.Choice(list(WAYS)), multiple=True, default=list(WAYS))
-@click.option("--load", "loads", type=click.Choice(list(LOADS)), multiple=True, default=list(LOADS))
-@click.option("--seconds", default=0.2, show_default=True, help="Duration of each load.")
+@seconds_option(0.2)
+@turns_option(10)
+@than_option("compare with the trio client")
+@output_dir_option(OUTPUT_DIR)
+@cluster_options
 def main(
-    turns: int, than: Path | None, ways: tuple[str, ...], loads: tuple[str, ...], seconds: float
+    *,
+    setup: ClusterSetup,
+    parts: tuple[str, ...],
+    clients: tuple[str, ...],
+    seconds: float,
+    turns: int,
+    than: str | None,
+    output_dir: Path,
 ) -> None:
-    """Compare the clients with the trio client, or with the same clients in another source tree."""
-    asked = ways if than else dict.fromkeys(("trio", *ways))
+    """Compare the clients with the trio client, or with the same clients of a commit."""
+    if not than and "trio" not in clients:
+        clients = ("trio", *clients)
+    plan = ClientComparison(clients, parts, turns, seconds)
     try:
-        trio.run(until_signal, lambda: _compare(turns, than, list(asked), loads, seconds))
+        other_source = checked_out(ROOT, than, output_dir) if than else None
+        trio.run(until_signal, partial(_compare, setup, plan, other_source))
     except Failed as error:
         raise click.ClickException(error.message) from None
 

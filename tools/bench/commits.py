@@ -21,8 +21,18 @@ from typing import NamedTuple
 import click
 import trio
 
+from bench.options import (
+    first_port_option,
+    output_dir_option,
+    part_option,
+    runs_option,
+    seconds_option,
+    than_option,
+    turns_option,
+)
 from bench.peers import loadgen
 from bench.peers.page import ROOT
+from bench.turns import median_and_range, order_of_turn
 from dyn_cli.bench.servers import servers_of, used
 from dyn_cli.dev.cluster import READY_S, DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal, wait_until
@@ -34,6 +44,7 @@ from dynamo_py.storage.row_cache import CACHE_BYTES_MAX
 
 BASELINE = Path("tools/bench/baseline.txt")
 """The file that contains the hash of the default commit."""
+OUTPUT_DIR = ROOT / "build/bench-compare"
 PACKAGES = ("dynamo_py", "gossip", "ring", "tools/dyn_cli")
 """The folders from which a node imports."""
 OPERATIONS = ("get", "put")
@@ -106,7 +117,7 @@ class CommitComparison(NamedTuple):
     turns: int
     seconds: float
     first_port: int | None
-    starts: int = 1
+    runs: int = 1
     """Number of times that both clusters are started anew. Each pair takes all turns."""
 
 
@@ -223,7 +234,8 @@ class Side:
 
     async def _generate(self, operation: str, **options: object) -> loadgen.LoadResult:
         """Run the generator. An option that is None removes this side's default."""
-        options = {name: it for name, it in (self._options | options).items() if it is not None}
+        merged = self._options | options
+        options = {name: value for name, value in merged.items() if value is not None}
         targets = self._cluster.addresses
         return await loadgen.run(self._generator, "store", operation, targets, **options)
 
@@ -251,30 +263,29 @@ async def compare(plan: CommitComparison, source: Path, generator: Path) -> None
         rows: dict[tuple[ComparedLoad, str], list[Turn]] = {
             load: [] for load in product(scenarios, plan.operations)
         }
-        for number in range(1, plan.starts + 1):
+        for number in range(1, plan.runs + 1):
             # The sides alternate in being the older cluster, and in having the first turn.
             is_tree_first = number % 2 == 1
-            sources = (ROOT, source) if is_tree_first else (source, ROOT)
-            async with start(sources[0]) as first, start(sources[1]) as second:
+            first_source, second_source = order_of_turn(number, [ROOT, source])
+            async with start(first_source) as first, start(second_source) as second:
+                tree, commit = (first, second) if is_tree_first else (second, first)
                 for (scenario, operation), turns in rows.items():
-                    for pair in await _take_turns(first, second, scenario, operation, plan):
-                        turns.append(Turn(*(pair if is_tree_first else reversed(pair))))
-                    if number == plan.starts:
+                    for results in await _take_turns([first, second], scenario, operation, plan):
+                        turns.append(Turn(results[tree], results[commit]))
+                    if number == plan.runs:
                         click.echo(row(f"{operation}s, {scenario.label}", turns))
 
 
 async def _take_turns(
-    first: Side, second: Side, scenario: ComparedLoad, operation: str, plan: CommitComparison
-) -> list[tuple[SideResult, SideResult]]:
-    """Return the results of ``first`` and of ``second`` in each turn."""
+    sides: Sequence[Side], scenario: ComparedLoad, operation: str, plan: CommitComparison
+) -> list[dict[Side, SideResult]]:
+    """Return the results of both sides in each turn."""
     turns = []
-    for number in range(1, plan.turns + 1):
-        # Alternate the order, so that a drift in the machine's speed favours neither side.
-        samples = {
-            side: await side.measure(scenario, operation, plan.seconds, seed=number)
-            for side in ((first, second) if number % 2 else (second, first))
-        }
-        turns.append((samples[first], samples[second]))
+    for turn in range(1, plan.turns + 1):
+        results = {}
+        for side in order_of_turn(turn, sides):
+            results[side] = await side.measure(scenario, operation, plan.seconds, seed=turn)
+        turns.append(results)
     return turns
 
 
@@ -291,11 +302,12 @@ def row(label: str, turns: Sequence[Turn]) -> str:
     """Format the median and range of the ratios, and then the medians of both sides."""
 
     def ratio(figure: Callable[[SideResult], float]) -> str:
-        ratios = [figure(turn.tree) / figure(turn.commit) for turn in turns]
-        return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        return median_and_range([figure(turn.tree) / figure(turn.commit) for turn in turns])
 
     def both(figure: Callable[[SideResult], float]) -> str:
-        return " / ".join(f"{median(map(figure, side)):,.0f}" for side in zip(*turns, strict=True))
+        of_tree = median(figure(turn.tree) for turn in turns)
+        of_commit = median(figure(turn.commit) for turn in turns)
+        return f"{of_tree:,.0f} / {of_commit:,.0f}"
 
     return _line(
         label,
@@ -334,7 +346,8 @@ def checked_out(root: Path, commit: str, directory: Path) -> Path:
         archive = subprocess.run([*git, "archive", source.name], capture_output=True, check=True)
         # An interruption must not leave an incomplete tree under the final name.
         with TemporaryDirectory(dir=directory) as temporary:
-            (files := Path(temporary, "files")).mkdir()
+            files = Path(temporary, "files")
+            files.mkdir()
             subprocess.run(["tar", "-x", "-C", str(files)], input=archive.stdout, check=True)
             files.rename(source)
     # Without this check, Python would silently import the missing packages from the working tree.
@@ -370,61 +383,36 @@ def prepared(
 
 
 @click.command()
-@click.option("--than", metavar="COMMIT", help="The other side.  [default: the baseline]")
-@click.option(
-    "--row",
-    "rows",
-    type=click.Choice(list(SCENARIOS)),
-    multiple=True,
-    help="Measure only these rows. Repeatable.",
-)
+@than_option("the baseline")
+@part_option(SCENARIOS)
 @click.option("--operation", type=click.Choice(OPERATIONS), help="Measure only this operation.")
-@click.option(
-    "--turns", type=click.IntRange(1), default=7, show_default=True, help="Turns per row."
-)
-@click.option(
-    "--starts",
-    type=click.IntRange(1),
-    default=1,
-    show_default=True,
-    help="Repeat all turns with this many new pairs of clusters.",
-)
-@click.option(
-    "--seconds",
-    type=click.FloatRange(0.1, 25),
-    default=1.0,
-    show_default=True,
-    help="Duration of each measurement.",
-)
-@click.option("--port", type=int, help="First port to try.")
-@click.option(
-    "--directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=ROOT / "build/bench-compare",
-    help="Directory for the generator and the commit's files.  [default: build/bench-compare]",
-)
+@seconds_option(1.0, minimum=0.1, maximum=25)
+@turns_option(7)
+@runs_option(1)
+@first_port_option
+@output_dir_option(OUTPUT_DIR)
 def main(
+    *,
     than: str | None,
-    rows: tuple[str, ...],
+    parts: tuple[str, ...],
     operation: str | None,
-    turns: int,
-    starts: int,
     seconds: float,
-    port: int | None,
-    directory: Path,
+    turns: int,
+    runs: int,
+    first_port: int | None,
+    output_dir: Path,
 ) -> None:
     """Compare the speed of the working tree's nodes with a commit's nodes."""
     try:
         commit = than or baseline(ROOT)
-        source = checked_out(ROOT, commit, directory)
-        wanted = [SCENARIOS[name] for name in SCENARIOS if name in rows or not rows]
-        generator, scenarios = prepared(wanted, directory)
-        plan = CommitComparison(
-            scenarios, (operation,) if operation else OPERATIONS, turns, seconds, port, starts
-        )
+        source = checked_out(ROOT, commit, output_dir)
+        wanted = [scenario for name, scenario in SCENARIOS.items() if name in parts]
+        generator, scenarios = prepared(wanted, output_dir)
+        operations = (operation,) if operation else OPERATIONS
+        plan = CommitComparison(scenarios, operations, turns, seconds, first_port, runs)
         for tree in (ROOT, source):
             compile_tree(tree)
-        all_turns = counted(turns * starts, "turn")
+        all_turns = counted(turns * runs, "turn")
         click.echo(f"working tree / {commit}: medians of {all_turns}\n{HEADING}")
         trio.run(until_signal, partial(compare, plan, source, generator))
     except Failed as error:

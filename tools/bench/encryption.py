@@ -8,53 +8,66 @@ of these ratios are printed.
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import replace
+from functools import partial
 
 import click
 
-from bench.ratios import ratios
+from bench.clusters import ClusterSetup
+from bench.options import (
+    cluster_options,
+    in_flight_option,
+    records_option,
+    seconds_option,
+    turns_option,
+    warm_up_option,
+)
+from bench.turns import cost_ratios, order_of_turn
 from dyn_cli.bench.measuring import measure
 from dyn_cli.bench.plans import LoadPlan
 from dyn_cli.bench.results import ResultRow
 from dyn_cli.bench.servers import servers_of
 from dyn_cli.bench.workloads import WORKLOADS
-from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dyn_cli.dev.temporary import until_signal
 from dynamo_py.runtime.loop.event_loop import run_alone
 
 
-async def compare(turns: int, in_flight: int, seconds: float, port: int | None) -> None:
-    """Run the benchmark, and print a line for each workload."""
-    found: defaultdict[str, list[tuple[ResultRow, ResultRow]]] = defaultdict(list)
-    async with (
-        temporary_cluster(first_port=port) as plain,
-        temporary_cluster(first_port=port, is_secure=True) as secure,
-    ):
+async def compare(setup: ClusterSetup, load: LoadPlan, turns: int) -> None:
+    """Measure ``load`` with puts and with gets, and print a line for each."""
+    pairs: defaultdict[str, list[tuple[ResultRow, ResultRow]]] = defaultdict(list)
+    async with setup.started() as plain, setup.started(is_secure=True) as secure:
         for turn in range(1, turns + 1):
             for name in ("put", "get"):
-                plan = LoadPlan(
-                    workload=WORKLOADS[name],
-                    records=2000,
-                    in_flight=in_flight,
-                    warm_up_s=0.4,
-                    seconds=seconds,
-                    seed=turn,
-                )
+                plan = replace(load, workload=WORKLOADS[name], seed=turn)
                 rows = {}
-                for cluster in (plain, secure) if turn % 2 else (secure, plain):
-                    servers, access = servers_of(cluster), cluster.access
-                    rows[cluster] = await measure(plan, cluster.addresses, servers, access=access)
-                found[name].append((rows[plain], rows[secure]))
-    for name, pairs in found.items():
-        click.echo(ratios(name, pairs))
+                for cluster in order_of_turn(turn, [plain, secure]):
+                    rows[cluster] = await measure(
+                        plan, cluster.addresses, servers_of(cluster), access=cluster.access
+                    )
+                pairs[name].append((rows[plain], rows[secure]))
+    for name, its_pairs in pairs.items():
+        click.echo(cost_ratios(name, its_pairs))
 
 
 @click.command()
-@click.option("--turns", default=8, show_default=True, help="Measurements per cluster.")
-@click.option("--in-flight", default=64, show_default=True, help="Number of concurrent requests.")
-@click.option("--seconds", default=1.2, show_default=True, help="Duration of each measurement.")
-@click.option("--port", type=int, help="First port to try.")
-def main(turns: int, in_flight: int, seconds: float, port: int | None) -> None:
+@records_option(2000)
+@in_flight_option(64)
+@seconds_option(1.2)
+@warm_up_option(0.4)
+@turns_option(8)
+@cluster_options
+def main(
+    *, setup: ClusterSetup, records: int, in_flight: int, seconds: float, warm_up: float, turns: int
+) -> None:
     """Compare a cluster that uses TLS with a cluster that does not."""
-    run_alone(until_signal, lambda: compare(turns, in_flight, seconds, port))
+    load = LoadPlan(
+        workload=WORKLOADS["put"],
+        records=records,
+        in_flight=in_flight,
+        warm_up_s=warm_up,
+        seconds=seconds,
+    )
+    run_alone(until_signal, partial(compare, setup, load, turns))
 
 
 if __name__ == "__main__":

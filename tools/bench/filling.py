@@ -33,6 +33,8 @@ HASHED_KEYS = 250_000
 
 _KEY = "k%09d"
 _OFFSETS = 1_000_003
+_STRIDE = 7919
+"""A prime, so that the values of neighbouring keys come from distant parts of `_NOISE`."""
 _NOISE = random.Random(0).randbytes(_OFFSETS + VALUE_BYTES)
 """The source of the values, which must not be compressible."""
 
@@ -44,7 +46,7 @@ def key_of(number: int) -> str:
 
 def value_of(number: int) -> bytes:
     """Return the value that `fill` gives a key. The load generator checks its start."""
-    start = number * 7919 % _OFFSETS
+    start = number * _STRIDE % _OFFSETS
     return (key_of(number).encode() + _NOISE[start : start + VALUE_BYTES])[:VALUE_BYTES]
 
 
@@ -62,14 +64,13 @@ def fill(
     In a sorted bucket, ``group`` is the prefix of all keys, including its slash.
     """
     pattern = f"{bucket}\0{group}{_KEY}".encode()
-    dot = Dot(2**62 + 1, 1, 1)
-    sibling = Sibling(dot, value_of(0), timestamp_at(1_750_000_000_000), b"filled directly.")
-    before, after = encode_record(Record(VersionVector((dot,)), (sibling,))).split(value_of(0))
+    before, after = _record_around_value()
     space = Space.RECORDS
     identity = read_identity(directory)
     assert identity is not None, "the node has been started once"
     tables, _ = open_tables(directory / STORE_NAMES[identity.engine], threading.Lock())
     with closing(tables), TemporaryDirectory(dir=directory.parent) as lists:
+        # Write the rows in the order of the tables, without holding all keys in memory.
         _list_by_partition(Path(lists), pattern, keys, partitions)
         for partition in range(partitions) if only is None else sorted(only):
             for numbers in _listed(Path(lists, str(partition))):
@@ -81,6 +82,17 @@ def fill(
                 )
             tables.checkpoint()
         tables.sync()
+
+
+def _record_around_value() -> tuple[bytes, bytes]:
+    """Return the bytes before and after the value in an encoded record.
+
+    They are the same for all records, so joining them to a value saves encoding each record.
+    """
+    dot = Dot(2**62 + 1, 1, 1)
+    sibling = Sibling(dot, value_of(0), timestamp_at(1_750_000_000_000), b"filled directly.")
+    before, after = encode_record(Record(VersionVector((dot,)), (sibling,))).split(value_of(0))
+    return before, after
 
 
 def _list_by_partition(lists: Path, pattern: bytes, keys: int, partitions: int) -> None:
@@ -97,6 +109,7 @@ def _list_by_partition(lists: Path, pattern: bytes, keys: int, partitions: int) 
 
 
 def _listed(path: Path) -> Iterator[array[int]]:
+    """Read a file of `_list_by_partition`, in batches that fit into one SQL statement."""
     with path.open("rb") as file:
         while content := file.read(array("I").itemsize * CHANGES_PER_STATEMENT_MAX):
             yield array("I", content)

@@ -24,6 +24,8 @@ import click
 import trio
 
 from bench.filling import BUCKET, fill, key_of, value_of
+from bench.options import dir_option, first_port_option, records_option, seed_option
+from dyn_cli.bench.servers import cpu_s, named_numbers
 from dyn_cli.dev.temporary import free_base_port, until_signal
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.connecting import connect
@@ -62,8 +64,12 @@ class LargeNode:
     """One node that can be started several times."""
 
     def __init__(self, directory: Path, engine: str, port: int, cached: float) -> None:
-        self.directory, self.engine, self._cached = directory, engine, cached
-        self.address, self._peer = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
+        self.directory = directory
+        self.engine = engine
+        self.address = f"127.0.0.1:{port}"
+        self._peer = f"127.0.0.1:{port + 1}"
+        self._cached = cached
+        """Share of the tables that the page cache may hold."""
         self.process: trio.Process
 
     def report(self, text: str) -> None:
@@ -97,37 +103,46 @@ class LargeNode:
         if done.returncode:
             raise click.ClickException(done.stdout.decode())
 
-    def _proc(self, name: str) -> str:
-        return Path(f"/proc/{self.process.pid}/{name}").read_text()
+    def _proc(self, name: str) -> dict[str, int]:
+        return named_numbers(Path(f"/proc/{self.process.pid}/{name}").read_text())
 
     def usage(self) -> NodeUsage:
         """Return the usage since the process started."""
-        ticks = sum(map(int, self._proc("stat").rpartition(")")[2].split()[11:13]))
-        io = dict(line.split(": ") for line in self._proc("io").splitlines())
-        counts = (int(io[name]) for name in ("wchar", "write_bytes", "read_bytes"))
-        return NodeUsage(time.monotonic(), ticks / os.sysconf("SC_CLK_TCK"), *counts)
+        io = self._proc("io")
+        return NodeUsage(
+            time_s=time.monotonic(),
+            cpu_s=cpu_s(self.process.pid),
+            passed_bytes=io["wchar"],
+            written_bytes=io["write_bytes"],
+            read_bytes=io["read_bytes"],
+        )
 
     def peak(self) -> str:
         """Describe the highest resident memory of the process."""
-        peak_kib = int(self._proc("status").partition("VmHWM:")[2].split()[0])
+        peak_kib = self._proc("status")["VmHWM"]
         return f"peak memory {peak_kib * 1024 / 1e6:.0f} MB"
 
     def evict(self) -> int:
         """Remove the tables from the page cache, and return their size in bytes."""
-        tables, size_bytes = self.directory / STORE_NAMES[self.engine], 0
-        for path in tables.iterdir() if tables.is_dir() else [tables]:
+        tables = self.directory / STORE_NAMES[self.engine]
+        paths = tables.iterdir() if tables.is_dir() else [tables]
+        size_bytes = 0
+        for path in paths:
             with suppress(FileNotFoundError), path.open("rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
                 size_bytes += os.fstat(file.fileno()).st_size
         return size_bytes
 
     async def _limit_page_cache(self) -> None:
-        evicted_at = size_bytes = 0.0
+        """Evict the tables whenever the node's disk traffic has reached the allowed share."""
+        traffic_at_eviction = size_bytes = 0.0
         with suppress(OSError):  # The node has been killed.
             while self._cached < 1:
-                moved_bytes = (usage := self.usage()).read_bytes + usage.written_bytes
-                if moved_bytes - evicted_at >= size_bytes * self._cached:
-                    evicted_at, size_bytes = moved_bytes, await trio.to_thread.run_sync(self.evict)
+                usage = self.usage()
+                traffic_bytes = usage.read_bytes + usage.written_bytes
+                if traffic_bytes - traffic_at_eviction >= size_bytes * self._cached:
+                    traffic_at_eviction = traffic_bytes
+                    size_bytes = await trio.to_thread.run_sync(self.evict)
                 await trio.sleep(0.1)
 
     async def until_idle(self) -> None:
@@ -135,7 +150,8 @@ class LargeNode:
         while True:
             before = self.usage()
             await trio.sleep(2)
-            if (used := self.usage().since(before)).cpu_s < IDLE_CORES * used.time_s:
+            used = self.usage().since(before)
+            if used.cpu_s < IDLE_CORES * used.time_s:
                 return
 
     async def measure(self, name: str, count: int, request: Callable[[], Awaitable[None]]) -> None:
@@ -151,10 +167,10 @@ class LargeNode:
 
 
 async def _repeat(request: Callable[[], Awaitable[None]], count: int) -> None:
-    turns = iter(range(count))
+    remaining = iter(range(count))  # Shared by all tasks.
 
     async def work() -> None:
-        for _ in turns:
+        for _ in remaining:
             await request()
 
     await in_parallel(work, IN_FLIGHT)
@@ -163,10 +179,12 @@ async def _repeat(request: Callable[[], Awaitable[None]], count: int) -> None:
 class UniformLoad:
     """Requests for uniformly chosen keys. Each get checks its value."""
 
-    def __init__(self, keys: int, puts: int) -> None:
+    def __init__(self, keys: int, puts: int, seed: int) -> None:
         self.bucket: Bucket[bytes]
-        self._keys, self._sampled = keys, VERIFIED_WRITES / puts
-        self._random = random.Random(1)
+        self._keys = keys
+        self._sampled = VERIFIED_WRITES / puts
+        """Probability that a write is remembered in `_earlier`."""
+        self._random = random.Random(seed)
         self._versions = bytearray(keys)
         """The number of acknowledged writes of each key, modulo 256."""
         self._unanswered: set[int] = set()
@@ -178,7 +196,10 @@ class UniformLoad:
 
     async def _verify(self, number: int) -> None:
         found = (await self.bucket.get(key_of(number), timeout=TIMEOUT_S)).one()
-        if found not in (self._value(number), self._value(number, number in self._unanswered)):
+        allowed = [self._value(number)]
+        if number in self._unanswered:  # That write may already have been applied.
+            allowed.append(self._value(number, ahead=1))
+        if found not in allowed:
             raise click.ClickException(f"{key_of(number)} has lost its last acknowledged value")
 
     async def get(self) -> None:
@@ -187,10 +208,11 @@ class UniformLoad:
 
     async def overwrite(self) -> None:
         """Overwrite one key that no other request is writing."""
-        while (number := self._random.randrange(self._keys)) in self._unanswered:
-            pass
+        number = self._random.randrange(self._keys)
+        while number in self._unanswered:
+            number = self._random.randrange(self._keys)
         self._unanswered.add(number)
-        await self.bucket.overwrite(key_of(number), self._value(number, 1), timeout=TIMEOUT_S)
+        await self.bucket.overwrite(key_of(number), self._value(number, ahead=1), timeout=TIMEOUT_S)
         self._unanswered.remove(number)
         self._versions[number] = (self._versions[number] + 1) % 256
         self._last.append(number)
@@ -205,19 +227,20 @@ class UniformLoad:
     async def verify_writes(self) -> int:
         """Read the last writes and a sample of the earlier ones. Return the number of keys."""
         numbers = {*self._last, *self._earlier}
-        await _repeat(lambda: self._verify(numbers.pop()), count := len(numbers))
+        count = len(numbers)
+        await _repeat(lambda: self._verify(numbers.pop()), count)
         return count
 
 
-async def study(node: LargeNode, keys: int, gets: int, puts: int) -> None:
+async def study(node: LargeNode, keys: int, gets: int, puts: int, seed: int) -> None:
     """Take one node through all steps, and print the results."""
     async with node.running():
-        pass
+        pass  # The first start creates the tables.
     started_s = time.monotonic()
     await trio.to_thread.run_sync(fill, node.directory, keys)
     took_s = time.monotonic() - started_s
     node.report(f"{keys:,} keys filled in {took_s:.0f} s, {node.evict() / 1e6:,.0f} MB")
-    load = UniformLoad(keys, puts)
+    load = UniformLoad(keys, puts, seed)
     async with node.running() as load.bucket:
         await node.until_idle()
         node.report(f"first start: {node.usage().cpu_s:.1f} s of CPU time, {node.peak()}")
@@ -246,7 +269,7 @@ async def study(node: LargeNode, keys: int, gets: int, puts: int) -> None:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--keys", type=click.IntRange(1000), default=1_000_000, help="Keys in the store.")
+@records_option(1_000_000, minimum=1000)
 @click.option(
     "--engine",
     "engines",
@@ -255,30 +278,31 @@ async def study(node: LargeNode, keys: int, gets: int, puts: int) -> None:
     default=list(STORE_NAMES),
     help="The storage engine. May be repeated.",
 )
-@click.option("--dir", "parent", type=Path, required=True, help="Directory for temporary data.")
 @click.option("--gets", type=click.IntRange(1), default=100_000, help="Number of gets.")
 @click.option("--puts", type=click.IntRange(3), default=3_000_000, help="Number of overwrites.")
 @click.option("--cached", default=0.1, help="Share of the tables that the page cache may hold.")
-@click.option("--first-port", type=int, help="The lower of the node's two ports.")
+@seed_option(1)
+@first_port_option
+@dir_option(required=True)
 def main(
     *,
-    keys: int,
+    records: int,
     engines: tuple[str, ...],
-    parent: Path,
+    data_parent: Path,
     gets: int,
     puts: int,
     cached: float,
+    seed: int,
     first_port: int | None,
 ) -> None:
     """Measure one large node with each engine."""
-    parent.mkdir(parents=True, exist_ok=True)
 
     async def study_each() -> None:
         for engine in engines:
-            with TemporaryDirectory(dir=parent) as directory:
+            with TemporaryDirectory(dir=data_parent) as directory:
                 port = first_port or free_base_port(1)
                 node = LargeNode(Path(directory, "node"), engine, port, cached)
-                await study(node, keys, gets, puts)
+                await study(node, records, gets, puts, seed)
 
     run_alone(until_signal, study_each)
 

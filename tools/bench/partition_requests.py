@@ -47,14 +47,16 @@ async def _without_thread(function: Callable[..., object], *arguments: object) -
 
 
 async def _back_up(store: Store) -> bool:
-    requests, scope = store.low_level.requests, Scope((SMALL,))
+    requests = store.low_level.requests
+    scope = Scope((SMALL,))
 
     async def read_settings() -> SavedSettings:
         return (await saved_settings(requests, scope))[0]
 
     run = BackupRun(requests, scope, "", lambda: "", WAIT_S, lambda _: None)
     with TemporaryDirectory() as folder, patch("trio.to_thread.run_sync", _without_thread):
-        return (await take_full(run, Folder(Path(folder)), read_settings)).keys[SMALL] == SMALL_KEYS
+        manifest = await take_full(run, Folder(Path(folder)), read_settings)
+    return manifest.keys[SMALL] == SMALL_KEYS
 
 
 async def _start_feed(store: Store) -> bool:
@@ -79,7 +81,8 @@ CALLS: dict[str, Callable[[Store], Awaitable[bool]]] = {
 
 def measure_calls(nodes: int, partitions: int, seed: int) -> dict[str, list[Interval]]:
     """Return the work of all nodes and the client for `REPEATS` repetitions of each call."""
-    clock, found = WorkClock(), dict[str, list[Interval]]()
+    found: dict[str, list[Interval]] = {}
+    clock = WorkClock()
     meter = TrafficMeter(clock)
 
     async def fill(sim: Simulation, bucket: str, keys: int) -> None:

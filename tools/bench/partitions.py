@@ -1,9 +1,10 @@
-"""`python -m bench.partitions`: the costs of three nodes, by the number of partitions.
+"""`make bench-partitions`: the costs of a small cluster, by its number of partitions.
 
-Each count gets its own cluster with the same keys. The clusters take turns at each activity, and
-the nodes' CPU time is added up. The first count is the reference for the ratios.
+    real        the nodes' CPU time for forming the cluster, requests, a restart and a join
+    simulated   the bytes, messages and CPU time of calls on a bucket of ten keys
 
-The calls on a bucket of ten keys run in the simulator, which also counts bytes and messages.
+Each number of partitions gets its own cluster with the same keys, and the clusters take turns at
+each activity. The first cluster is the baseline for the ratios.
 """
 
 from __future__ import annotations
@@ -15,18 +16,27 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import NamedTuple
 
 import click
 import trio
 
+from bench.clusters import ClusterSetup, nodes_cpu_s
 from bench.filling import BUCKET, key_of, value_of
 from bench.fleet.meters import Interval
-from bench.joins import used_s
+from bench.options import (
+    first_port_option,
+    nodes_option,
+    part_option,
+    partitions_option,
+    records_option,
+    seed_option,
+    turns_option,
+)
 from bench.partition_requests import CALLS, measure_calls
 from dyn_cli.bench.servers import named_numbers
 from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.temporary import free_base_port, temporary_cluster, until_signal
+from dyn_cli.dev.temporary import free_base_port, until_signal
 from dynamo_py import Store, connect
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.event_loop import run_alone
@@ -39,6 +49,8 @@ SETTLE_S = 5.0
 """Time after a start that still counts towards it, because the nodes build and compare trees."""
 REST_S = 10
 """Length of one turn at rest, which covers one round of anti-entropy."""
+RESTARTED = 3
+"""The number of the node that restarts."""
 WAIT_S = 1800.0
 SIMULATED_TURNS_MAX = 3
 COUNT_RATIO_MAX = 2.0
@@ -83,7 +95,7 @@ class _Contender:
         await self.store.bucket(BUCKET).count()
 
     async def start(self) -> None:
-        await self.cluster.start(3)
+        await self.cluster.start(RESTARTED)
         await trio.sleep(SETTLE_S)
 
     async def join(self) -> None:
@@ -91,9 +103,9 @@ class _Contender:
         await self.cluster.wait_for("converged", "transfers", within_s=WAIT_S, poll_s=3)
 
     async def cost_s(self, activity: _Activity) -> float:
-        before_s = used_s(self.cluster)
+        before_s = nodes_cpu_s(self.cluster)
         await activity(self)
-        return used_s(self.cluster) - before_s
+        return nodes_cpu_s(self.cluster) - before_s
 
     def memory_mb(self) -> float:
         status = Path("/proc", str(self.cluster.pid(2)), "status").read_text()
@@ -106,20 +118,22 @@ _Activity = Callable[[_Contender], Awaitable[None]]
 def _print_row(name: str, turns: Sequence[Sequence[float]]) -> float:
     """Print each cluster's median, and the median of its ratios to the first cluster.
 
-    Return the largest of these ratios.
+    Each turn has one figure per cluster. Return the largest of these ratios.
     """
-    values = map(median, zip(*turns, strict=True))
-    by_turn = ([each / turn[0] for each in turn] for turn in turns)
-    ratios: list[float] = list(map(median, zip(*by_turn, strict=True)))
-    cells = (f"{value:9.3f} {ratio:5.2f}x" for value, ratio in zip(values, ratios, strict=True))
+    cells, ratios = [], []
+    for cluster in range(len(turns[0])):
+        value = median(turn[cluster] for turn in turns)
+        ratio = median(turn[cluster] / turn[0] for turn in turns)
+        cells.append(f"{value:9.3f} {ratio:5.2f}x")
+        ratios.append(ratio)
     click.echo(f"{name:28}{''.join(cells)}")
     return max(ratios)
 
 
-def _compare_calls(nodes: int, partitions: Sequence[int], turns: int) -> bool:
+def _compare_calls(nodes: int, partitions: Sequence[int], seeds: range) -> bool:
     """Print the simulated rows, and return whether counting stays within its limit."""
     silence_logs()
-    runs = [[measure_calls(nodes, count, seed) for count in partitions] for seed in range(turns)]
+    runs = [[measure_calls(nodes, count, seed) for count in partitions] for seed in seeds]
     ratios = {}
     for name in CALLS:
         for unit, figure in UNITS.items():
@@ -130,69 +144,95 @@ def _compare_calls(nodes: int, partitions: Sequence[int], turns: int) -> bool:
     return worst <= COUNT_RATIO_MAX
 
 
-async def _compare(contenders: Sequence[_Contender], turns: int, idle_s: int, joins: bool) -> None:
+class RealPlan(NamedTuple):
+    """The options of the part `real`."""
+
+    records: int
+    turns: int
+    rest_seconds: int
+    joins: bool
+
+
+async def _cpu_at_rest_s(contenders: Sequence[_Contender]) -> list[float]:
+    """Return each cluster's CPU time during `REST_S`. All clusters rest at the same time."""
+    before_s = [nodes_cpu_s(each.cluster) for each in contenders]
+    await trio.sleep(REST_S)
+    after_s = [nodes_cpu_s(each.cluster) for each in contenders]
+    return [after - before for before, after in zip(before_s, after_s, strict=True)]
+
+
+async def _compare(contenders: Sequence[_Contender], plan: RealPlan) -> None:
     async def measure(name: str, activity: _Activity, times: int = 1) -> None:
         costs = [[await each.cost_s(activity) for each in contenders] for _ in range(times)]
         _print_row(f"{name}, CPU s", costs)
 
     await measure("bulk load", _Contender.load)
     await trio.sleep(SETTLE_S)
-    rests = []
-    for _ in range(max(1, idle_s // REST_S)):
-        before = [(each.cluster, used_s(each.cluster)) for each in contenders]
-        await trio.sleep(REST_S)
-        rests.append([used_s(each) - was_s for each, was_s in before])
+    rest_turns = max(1, plan.rest_seconds // REST_S)
+    rests = [await _cpu_at_rest_s(contenders) for _ in range(rest_turns)]
     _print_row(f"{REST_S} s at rest, CPU s", rests)
     _print_row("memory of a node, MB", [[each.memory_mb() for each in contenders]])
-    await measure(f"{TURN_REQUESTS} puts", _Contender.put, turns)
-    await measure(f"{TURN_REQUESTS} gets", _Contender.get, turns)
-    await measure("counting the keys", _Contender.count, min(turns, 3))
+    await measure(f"{TURN_REQUESTS} puts", _Contender.put, plan.turns)
+    await measure(f"{TURN_REQUESTS} gets", _Contender.get, plan.turns)
+    await measure("counting the keys", _Contender.count, min(plan.turns, 3))
     for each in contenders:
-        await each.cluster.stop(3)
+        await each.cluster.stop(RESTARTED)
     await measure("restart of a node", _Contender.start)
-    if joins:
-        await measure("join of a fourth", _Contender.join)
+    if plan.joins:
+        await measure("join of a node", _Contender.join)
 
 
-async def _measure(
-    partitions: tuple[int, ...], keys: int, port: int | None, source: Path | None, **options: Any
+async def _measure_real(
+    nodes: int, partitions: Sequence[int], first_port: int | None, plan: RealPlan
 ) -> None:
     async with AsyncExitStack() as stack:
         contenders, formed_s = [], []
         for count in partitions:
-            base = free_base_port(4, first=port)  # Leave room for the node that joins.
-            starting = temporary_cluster(partitions=count, first_port=base, source=source)
-            cluster = await stack.enter_async_context(starting)
+            # Leave room for the node that joins.
+            base_port = free_base_port(nodes + 1, first=first_port)
+            setup = ClusterSetup(nodes, count, base_port, data_parent=None)
+            cluster = await stack.enter_async_context(setup.started())
             await trio.sleep(SETTLE_S)
-            formed_s.append(used_s(cluster))
+            formed_s.append(nodes_cpu_s(cluster))
             store = await stack.enter_async_context(connect(*cluster.addresses))
-            contenders.append(_Contender(cluster, store, keys))
+            contenders.append(_Contender(cluster, store, plan.records))
         _print_row("forming, CPU s", [formed_s])
-        await _compare(contenders, **options)
+        await _compare(contenders, plan)
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--partitions", type=int, multiple=True, default=[256, 512, 1024, 4096])
-@click.option("--keys", type=click.IntRange(TURN_REQUESTS), default=20_000)
-@click.option("--turns", type=click.IntRange(1), default=9, help="Turns of puts and of gets.")
-@click.option("--idle", "idle_s", type=click.IntRange(1), default=60, help="Seconds at rest.")
-@click.option("--join/--no-join", "joins", default=True, help="Add a fourth node at the end.")
-@click.option("--port", type=int, help="First port to try.")
-@click.option(
-    "--source", type=Path, help="A checkout of another version for the real nodes to run."
-)
-@click.option("--only", type=click.Choice(["simulated", "real"]), help="Run only these clusters.")
-@click.option("--simulated-nodes", type=click.IntRange(1), default=3, help="Nodes per simulation.")
-def main(only: str | None, simulated_nodes: int, **options: Any) -> None:
-    """Measure how the number of partitions affects a cluster of three nodes."""
-    partitions, is_within_limit = options["partitions"], True
+@part_option(["simulated", "real"])
+@partitions_option((256, 512, 1024, 4096))
+@nodes_option(3, minimum=RESTARTED)
+@records_option(20_000, minimum=TURN_REQUESTS)
+@turns_option(9)
+@seed_option(0)
+@click.option("--rest-seconds", type=click.IntRange(1), default=60, help="Time without requests.")
+@click.option("--join/--no-join", "joins", default=True, help="Add a node at the end.")
+@first_port_option
+def main(
+    *,
+    parts: tuple[str, ...],
+    partitions: tuple[int, ...],
+    nodes: int,
+    records: int,
+    turns: int,
+    seed: int,
+    rest_seconds: int,
+    joins: bool,
+    first_port: int | None,
+) -> None:
+    """Measure how the number of partitions affects a small cluster."""
     click.echo(f"{'partitions':28}{''.join(f'{count:16,}' for count in partitions)}")
-    if only != "real":
-        turns = min(options["turns"], SIMULATED_TURNS_MAX)
-        is_within_limit = _compare_calls(simulated_nodes, partitions, turns)
-    if only != "simulated":
-        run_alone(until_signal, partial(_measure, **options))
-    raise SystemExit(not is_within_limit)
+    is_within_limit = True
+    if "simulated" in parts:
+        seeds = range(seed, seed + min(turns, SIMULATED_TURNS_MAX))
+        is_within_limit = _compare_calls(nodes, partitions, seeds)
+    if "real" in parts:
+        plan = RealPlan(records, turns, rest_seconds, joins)
+        run_alone(until_signal, partial(_measure_real, nodes, partitions, first_port, plan))
+    if not is_within_limit:
+        raise SystemExit(1)
 
 
 if __name__ == "__main__":

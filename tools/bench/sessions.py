@@ -3,23 +3,26 @@
     steady   writes new sessions at a fixed rate, and prints the size of the nodes every minute
     beside   lets a few keys expire beside many live ones, and times their way to the change feed
 
-Both parts run a dev cluster with default settings, except for ``--log-mib``.
+Each part runs on new nodes with default settings, except for ``--log-mib``.
 """
 
 from __future__ import annotations
 
+import math
 import secrets
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from statistics import mean
-from typing import Any
 
 import click
 import trio
 
+from bench.clusters import ClusterSetup
+from bench.options import cluster_options, part_option, rate_option, records_option, seconds_option
 from dyn_cli.bench.servers import metric, metrics_page, servers_of, used
 from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dyn_cli.dev.temporary import until_signal
 from dyn_cli.framework.failures import Failed
 from dynamo_py import Store, connect
 
@@ -28,12 +31,14 @@ TICK_S = 0.02
 """Interval at which the sessions that are due are written."""
 IN_FLIGHT_MAX = 256
 """Maximum number of sessions that are being written."""
-REPORT_S = 60.0
+REPORT_S_MAX = 60.0
 FILL_KEYS = 5000
-CODES, CODE_TTL_S, LIVE_TTL_S = 100, 10, 86_400
+CODES, CODE_TTL_S = 100, 10
+"""The number and the ttl of the keys that expire in the part `beside`."""
+LIVE_TTL_S = 86_400
 METRICS = ("records", "tombstones_pending", "tombstones_overdue_seconds", "change_log_bytes")
 HEADING = (
-    "minute  written/s  stored keys    pending  overdue s  disk MB  change log MB  memory MB"
+    "second  written/s  stored keys    pending  overdue s  disk MB  change log MB  memory MB"
     "  cores (all nodes)"
 )
 
@@ -64,13 +69,15 @@ class Writer:
     def __init__(self, store: Store, per_s: int, ttl_s: float, batch: int) -> None:
         self._batch = batch
         self._sessions = store.bucket("sessions")
-        self._per_s, self._ttl_s = per_s, ttl_s
+        self._per_s = per_s
+        self._ttl_s = ttl_s
         self._slots = trio.Semaphore(max(2, IN_FLIGHT_MAX // batch))
         self.written = 0
 
     async def run(self) -> None:
         """Write until cancelled. After a stall, catch up with the schedule."""
-        started_s, sent = trio.current_time(), 0
+        started_s = trio.current_time()
+        sent = 0
         async with trio.open_nursery() as nursery:
             while True:
                 while sent < (trio.current_time() - started_s) * self._per_s:
@@ -90,29 +97,39 @@ class Writer:
         self._slots.release()
 
 
-async def steady(cluster: DevCluster, writer: Writer, minutes: int) -> None:
+async def steady(
+    cluster: DevCluster, store: Store, *, rate: int, ttl_s: float, batch: int, seconds: float
+) -> None:
     """Print the mean size of a node every minute, while sessions are written and expire."""
+    writer = Writer(store, rate, ttl_s, batch)
+    reports = math.ceil(seconds / REPORT_S_MAX)
+    interval_s = seconds / reports
     click.echo(HEADING)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run)
-        started_s, written, cpu_s = trio.current_time(), 0, 0.0
-        for minute in range(1, minutes + 1):
-            await trio.sleep_until(started_s + minute * REPORT_S)
-            rate, written = (writer.written - written) / REPORT_S, writer.written
+        started_s = trio.current_time()
+        written_before = 0
+        cpu_before_s = 0.0
+        for report in range(1, reports + 1):
+            await trio.sleep_until(started_s + report * interval_s)
+            written_per_s = (writer.written - written_before) / interval_s
+            written_before = writer.written
             keys, pending, overdue_s, log_bytes = await _metrics(cluster, *METRICS)
-            nodes = [each for server in servers_of(cluster) if (each := used(server.pid))]
-            cpu_s, before_s = sum(each.cpu_s for each in nodes), cpu_s
-            disk_mb = _disk_bytes(cluster.directory.path) / len(nodes) / 1e6
+            usages = [usage for server in servers_of(cluster) if (usage := used(server.pid))]
+            cpu_s = sum(usage.cpu_s for usage in usages)
+            cores = (cpu_s - cpu_before_s) / interval_s
+            cpu_before_s = cpu_s
+            disk_mb = _disk_bytes(cluster.directory.path) / len(usages) / 1e6
+            memory_mb = mean(usage.anonymous_bytes for usage in usages) / 1e6
             click.echo(
-                f"{minute:6}{rate:11,.0f}{keys:13,.0f}{pending:11,.0f}{overdue_s:11.0f}"
-                f"{disk_mb:9.0f}{log_bytes / 1e6:15.1f}"
-                f"{mean(each.anonymous_bytes for each in nodes) / 1e6:11.0f}"
-                f"{(cpu_s - before_s) / REPORT_S:7.2f}"
+                f"{report * interval_s:6.0f}{written_per_s:11,.0f}{keys:13,.0f}{pending:11,.0f}"
+                f"{overdue_s:11.0f}{disk_mb:9.0f}{log_bytes / 1e6:15.1f}{memory_mb:11.0f}"
+                f"{cores:7.2f}"
             )
         nursery.cancel_scope.cancel()
 
 
-async def beside(store: Store, live_keys: int) -> None:
+async def beside(cluster: DevCluster, store: Store, *, live_keys: int) -> None:
     """Print how long the feed takes to report the expiry of `CODES` keys beside ``live_keys``."""
     for first in range(0, live_keys, FILL_KEYS):
         numbers = range(first, min(first + FILL_KEYS, live_keys))
@@ -133,46 +150,50 @@ async def beside(store: Store, live_keys: int) -> None:
     )
 
 
-async def _measure(
-    part: str,
-    nodes: int,
-    rate: int,
-    ttl: float,
-    batch: int,
-    minutes: int,
-    keys: int,
-    log_mib: int | None,
-    port: int | None,
-) -> None:
-    async with (
-        temporary_cluster(nodes=nodes, replicas=min(3, nodes), first_port=port) as cluster,
-        connect(*cluster.addresses) as store,
-    ):
+Part = Callable[[DevCluster, Store], Awaitable[None]]
+
+
+async def _measure(setup: ClusterSetup, log_mib: int | None, part: Part) -> None:
+    async with setup.started() as cluster, connect(*cluster.addresses) as store:
         if log_mib is not None:
             for node in (await store.admin.status()).nodes:
                 await store.admin.set_config(node.name, {"change_log_bytes": log_mib * 1024**2})
-        if part == "steady":
-            await steady(cluster, Writer(store, rate, ttl, batch), minutes)
-        else:
-            await beside(store, keys)
+        await part(cluster, store)
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--part", type=click.Choice(["steady", "beside"]), default="steady")
-@click.option("--nodes", type=click.IntRange(1), default=3)
-@click.option("--rate", type=click.IntRange(1), default=2000, help="New sessions per second.")
-@click.option("--ttl", type=click.FloatRange(0.001), default=60.0, help="Lifetime of a session.")
+@part_option(["steady", "beside"])
+@rate_option(2000)
+@seconds_option(1200)
+@records_option(1_000_000, minimum=0)
+@click.option("--ttl-seconds", type=click.FloatRange(0.001), default=60.0, help="A session's ttl.")
 @click.option("--batch", type=click.IntRange(1), default=100, help="Sessions per call. 1 uses put.")
-@click.option("--minutes", type=click.IntRange(1), default=20, help="Duration of steady.")
-@click.option("--keys", type=click.IntRange(0), default=1_000_000, help="Live keys of beside.")
 @click.option(
     "--log-mib", type=click.IntRange(1), help="Change log limit, to reach the steady state sooner."
 )
-@click.option("--port", type=int, help="First port to try.")
-def main(**options: Any) -> None:
-    """Measure the purging of expired keys on real nodes."""
+@cluster_options
+def main(
+    *,
+    setup: ClusterSetup,
+    parts: tuple[str, ...],
+    rate: int,
+    seconds: float,
+    records: int,
+    ttl_seconds: float,
+    batch: int,
+    log_mib: int | None,
+) -> None:
+    """Measure the purging of expired keys on real nodes.
+
+    In the part `steady`, --rate counts sessions. --records applies to the part `beside`.
+    """
+    functions: dict[str, Part] = {
+        "steady": partial(steady, rate=rate, ttl_s=ttl_seconds, batch=batch, seconds=seconds),
+        "beside": partial(beside, live_keys=records),
+    }
     try:
-        trio.run(until_signal, partial(_measure, **options))
+        for part in parts:
+            trio.run(until_signal, partial(_measure, setup, log_mib, functions[part]))
     except Failed as error:
         raise click.ClickException(error.message) from error
 

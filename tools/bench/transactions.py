@@ -1,4 +1,4 @@
-"""`python -m bench.transactions`: measures transfers between two accounts, on three nodes.
+"""`python -m bench.transactions`: measures transfers between two accounts.
 
 cpu          the nodes' CPU time for a transfer, relative to a strong put
 contention   32 clients that transfer between the same two accounts
@@ -20,12 +20,15 @@ import click
 import trio
 
 from bench.client_program import ACCOUNTS
+from bench.clusters import ClusterSetup
+from bench.options import cluster_options, part_option, seconds_option, turns_option
 from bench.peers import loadgen
 from bench.peers.servers import System, etcd, version_of
 from bench.programs import running
 from bench.strong import per_second
+from bench.turns import order_of_turn
 from dyn_cli.bench.servers import cpu_s, servers_of
-from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dyn_cli.dev.temporary import until_signal
 from dyn_cli.framework.failures import Failed
 from dynamo_py import Bucket, DynamoError, Store, Transaction, connect
 from dynamo_py.runtime.loop.event_loop import run_alone
@@ -42,8 +45,9 @@ async def transfer(store: Store, accounts: Bucket, names: Sequence[str]) -> None
 
     async def move(tx: Transaction) -> None:
         balances = await tx.read_many(accounts, names, 0)
-        for name, amount in zip(names, (-1, 1), strict=True):
-            tx.write(accounts, name, balances[name] + amount)
+        payer, payee = names
+        tx.write(accounts, payer, balances[payer] - 1)
+        tx.write(accounts, payee, balances[payee] + 1)
 
     await store.transaction(move)
 
@@ -52,7 +56,8 @@ async def node_cpu_us(
     system: System, call: Callable[[], Awaitable[object]], tasks: int, seconds: float
 ) -> float:
     """Return the CPU time of all nodes per call, including the removal of the commits' marks."""
-    calls, before_s = 0, sum(cpu_s(server.pid) for server in system.servers)
+    calls = 0
+    before_s = sum(cpu_s(server.pid) for server in system.servers)
 
     async def counted() -> None:
         nonlocal calls
@@ -95,7 +100,8 @@ async def measure_contention(system: System, seconds: float) -> None:
         ]
 
         async def call() -> None:
-            store, began_s = idle.pop(), trio.current_time()
+            store = idle.pop()
+            began_s = trio.current_time()
             try:
                 await transfer(store, store.bucket("strong/two"), ("a", "b"))
             except DynamoError as error:
@@ -103,10 +109,13 @@ async def measure_contention(system: System, seconds: float) -> None:
             took_s.append(trio.current_time() - began_s)
             idle.append(store)
 
-        rate = await per_second(call, CONTENDERS, seconds) * (1 - len(errors) / len(took_s))
+        attempts_per_s = await per_second(call, CONTENDERS, seconds)
+    successful_share = 1 - len(errors) / len(took_s)
+    first_error = f": {errors[0]!r}" if errors else ""
     click.echo(
-        f"{CONTENDERS} clients on two accounts: {rate:,.0f} transfers/s, slowest {max(took_s):.2f}"
-        f" s, {len(errors)} of {len(took_s)} failed{f': {errors[0]!r}' if errors else ''}"
+        f"{CONTENDERS} clients on two accounts: {attempts_per_s * successful_share:,.0f}"
+        f" transfers/s, slowest {max(took_s):.2f} s, {len(errors)} of {len(took_s)} failed"
+        f"{first_error}"
     )
 
 
@@ -117,12 +126,13 @@ async def compare_etcd(ours: System, turns: int, seconds: float, port: int | Non
         running(ours.name, "threads", ours.targets) as our_program,
         running(theirs.name, "threads", theirs.targets) as their_program,
     ):
-        programs, pairs = [our_program, their_program], []
+        programs = [our_program, their_program]
+        pairs = []
         for program in programs:
             _checked(await program.run("open_accounts", warm_up_s=0, seconds=0))
-        for turn in range(turns):
+        for turn in range(1, turns + 1):
             rates = {}
-            for program in reversed(programs) if turn % 2 else programs:
+            for program in order_of_turn(turn, programs):
                 load = program.run("transfer", CONCURRENCY, warm_up_s=WARM_UP_S, seconds=seconds)
                 rates[program] = _checked(await load).operations / seconds
             pairs.append([rates[program] for program in programs])
@@ -145,36 +155,30 @@ def _ratio(pairs: Sequence[Sequence[float]], unit: str) -> str:
     return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}; {sides})"
 
 
-async def measure(parts: Sequence[str], turns: int, seconds: float, port: int | None) -> None:
+async def measure(setup: ClusterSetup, parts: Sequence[str], turns: int, seconds: float) -> None:
     """Start a cluster, and measure ``parts``."""
-    async with temporary_cluster(first_port=port) as cluster:
+    async with setup.started() as cluster:
         system = System("store", tuple(cluster.addresses), servers_of(cluster))
         if "cpu" in parts:
             await compare_cpu(system, turns, seconds)
         if "contention" in parts:
+            # One long measurement, which takes as long as all turns of a comparison.
             await measure_contention(system, 2 * turns * seconds)
         if "etcd" in parts:
-            await compare_etcd(system, turns, seconds, port)
+            await compare_etcd(system, turns, seconds, setup.first_port)
 
 
 @click.command()
-@click.option(
-    "--part",
-    "parts",
-    type=click.Choice(PARTS),
-    multiple=True,
-    default=PARTS,
-    help="Measure only these parts. Repeatable.",
-)
-@click.option("--turns", default=5, show_default=True, help="Measurements per comparison.")
-@click.option("--seconds", default=1.5, show_default=True, help="Duration of each measurement.")
-@click.option("--port", type=int, help="First port to try.")
-def main(parts: tuple[str, ...], turns: int, seconds: float, port: int | None) -> None:
+@part_option(PARTS)
+@seconds_option(1.5)
+@turns_option(5)
+@cluster_options
+def main(*, setup: ClusterSetup, parts: tuple[str, ...], seconds: float, turns: int) -> None:
     """Measure the cost of transactions, and compare them with etcd's."""
     if "etcd" in parts and not find_spec("pyetcd"):
         raise click.ClickException("etcd's client is missing: make bench-peers installs it")
     try:
-        run_alone(until_signal, partial(measure, parts, turns, seconds, port))
+        run_alone(until_signal, partial(measure, setup, parts, turns, seconds))
     except Failed as error:
         raise click.ClickException(error.message) from error
 

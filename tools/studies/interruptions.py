@@ -128,7 +128,7 @@ def run_rounds(addresses: Sequence[str], keys: int, kills: int, seed: int) -> bo
 
 
 @click.command()
-@click.option("--keys", default=12_000, show_default=True)
+@click.option("--records", "keys", default=12_000, show_default=True)
 @click.option("--kills", default=20, show_default=True, help="Number of kills per command.")
 @click.option("--seed", default=1, show_default=True)
 def main(keys: int, kills: int, seed: int) -> None:

@@ -108,7 +108,7 @@ def test_a_tree_is_compiled_even_if_python_writes_no_bytecode(tmp_path, monkeypa
     assert list(tmp_path.glob("ring/__pycache__/a.*.pyc"))
 
 
-async def test_over_two_starts_neither_side_is_first_more_often(tmp_path, monkeypatch, capsys):
+async def test_over_two_runs_neither_side_is_first_more_often(tmp_path, monkeypatch, capsys):
     started, measured = [], []
 
     class Side:
@@ -125,7 +125,7 @@ async def test_over_two_starts_neither_side_is_first_more_often(tmp_path, monkey
         yield Side(started[-1])
 
     monkeypatch.setattr(commits, "running", running)
-    plan = CommitComparison([SCENARIOS["alone"]], ["get"], 3, 1, None, starts=2)
+    plan = CommitComparison([SCENARIOS["alone"]], ["get"], 3, 1, None, runs=2)
     await commits.compare(plan, tmp_path, tmp_path / "generator")
     assert "".join(started) == "TCCT"
     assert "".join(measured) == "TCCTTC" + "CTTCCT"

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from bench.fleet import rows, strong
-from bench.fleet.__main__ import measure, table
+from bench.fleet.__main__ import measure, tables
 from bench.fleet.meters import Interval, TrafficMeter, WorkClock, cost_above
 from dynamo_py.wire.frames import REPLY, encode_frame
 from dynamo_py.wire.messages import DECLARED
@@ -46,4 +46,4 @@ def test_every_row_is_measured(monkeypatch):
     measured = measure(4, 16, rows.ROWS, 1, print)
     assert all(measured[name].cost.bytes for name in rows.ROWS)
     assert measured["delete"].figures["bytes of all nodes, first use"]
-    assert "| `join`: failed requests | 0 |" in table({4: measured})
+    assert "| `join`: failed requests | 0 |" in tables({4: measured})

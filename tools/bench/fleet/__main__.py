@@ -8,12 +8,14 @@ from __future__ import annotations
 import math
 import resource
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import click
 
 from bench.fleet.meters import WorkClock
 from bench.fleet.rows import ROWS, Fleet, FleetRow
+from bench.options import nodes_option, part_option, partitions_option, seed_option
 from dyn_cli.framework.failures import Failed
 from dynamo_py.errors import DynamoError
 from dynamo_py.testing.logs import silence_logs
@@ -23,6 +25,7 @@ TOKENS_PER_NODE = 10
 FORGET_AFTER_S = 2.0
 """Much shorter than the default, because each virtual second of a large cluster is expensive."""
 KINDS_SHOWN = 4
+UNITS = ("bytes", "messages", "CPU ms")
 HEADING = (
     "                  whole cluster                                per node\n"
     "row              bytes      direct    messages      CPU ms       bytes    messages      CPU ms"
@@ -33,14 +36,18 @@ def measure(
     nodes: int, partitions: int, names: Collection[str], seed: int, show: Callable[[str], None]
 ) -> dict[str, FleetRow | None]:
     """Measure and show the named rows and `rest`. A row that has failed is None."""
-    clock, rows = WorkClock(), dict[str, FleetRow | None]()
+    clock = WorkClock()
+    rows: dict[str, FleetRow | None] = {}
 
     async def run(sim: Simulation) -> None:
         show(f"\n{nodes:,} nodes, {partitions:,} partitions {_used()}\n{HEADING}")
         fleet = Fleet(sim, clock)
-        for name in (name for name in ROWS if name == "rest" or name in names):
+        for name, measure_row in ROWS.items():
+            if name != "rest" and name not in names:
+                continue
             try:
-                rows[name] = row = await ROWS[name](fleet)
+                row = await measure_row(fleet)
+                rows[name] = row
                 show(_lines(name, row, nodes))
             except* (Failed, DynamoError) as errors:
                 rows[name] = None
@@ -59,83 +66,86 @@ def _used() -> str:
 
 
 def _number(value: float | None) -> str:
-    return "-" if value is None else f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+    if value is None:
+        return "-"
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def _per_node(row: FleetRow, nodes: int) -> list[str]:
+def _per_node(row: FleetRow, nodes: int) -> dict[str, str]:
+    """Format the cost of a row divided by ``nodes``, in each unit."""
     cost = row.cost
-    totals = (cost.bytes, cost.messages, cost.cpu_s and cost.cpu_s * 1000)
-    return [_number(total and total / nodes) for total in totals]
+    cpu_ms = None if cost.cpu_s is None else cost.cpu_s * 1000 / nodes
+    return {
+        "bytes": _number(cost.bytes / nodes),
+        "messages": _number(cost.messages / nodes),
+        "CPU ms": _number(cpu_ms),
+    }
 
 
 def _lines(name: str, row: FleetRow, nodes: int) -> str:
-    size, *others = _per_node(row, 1)
-    cells = (size, _number(row.cost.direct_bytes), *others, *_per_node(row, nodes))
-    kinds = sorted(row.cost.by_kind.items(), key=lambda item: -item[1])[:KINDS_SHOWN]
+    """Format a row's costs below `HEADING`, its largest kinds of messages, and its figures."""
+    total = _per_node(row, nodes=1)
+    cells = [total["bytes"], _number(row.cost.direct_bytes), total["messages"], total["CPU ms"]]
+    cells += _per_node(row, nodes).values()
+    largest_kinds = Counter(row.cost.by_kind).most_common(KINDS_SHOWN)
     lines = [
         f"{name:10}" + "".join(f"{cell:>12}" for cell in cells),
-        ", ".join(f"{kind} {_number(size)}" for kind, size in kinds if size) + f" {_used()}",
+        ", ".join(f"{kind} {_number(size)}" for kind, size in largest_kinds if size),
         *(f"{label}: {_number(value)}" for label, value in row.figures.items()),
+        _used(),
     ]
     return "\n    ".join(lines)
 
 
-def table(results: Mapping[int, Mapping[str, FleetRow | None]]) -> str:
-    """Return the results of all sizes as the Markdown table of the sizing page."""
-    lines: dict[str, dict[int, str]] = {}
+def tables(results: Mapping[int, Mapping[str, FleetRow | None]]) -> str:
+    """Return one Markdown table for each unit, and one for the rows' further figures."""
+    # By table, then by line, then by number of nodes.
+    cells: dict[str, dict[str, dict[int, str]]] = {
+        title: defaultdict(dict) for title in (*(f"{unit} per node" for unit in UNITS), "figure")
+    }
     for nodes, rows in results.items():
         for name, row in rows.items():
-            cell = "; ".join(_per_node(row, nodes)) if row else "failed"
-            lines.setdefault(f"`{name}`", {})[nodes] = cell
-            for label, value in row.figures.items() if row else ():
-                lines.setdefault(f"`{name}`: {label}", {})[nodes] = _number(value)
-    cells = [
-        ["per node: bytes; messages; CPU ms", *(f"{nodes:,} nodes" for nodes in results)],
-        ["---", *["--:"] * len(results)],
-        *([label, *(line.get(nodes, "") for nodes in results)] for label, line in lines.items()),
-    ]
-    return "\n".join(f"| {' | '.join(line)} |" for line in cells)
+            costs = _per_node(row, nodes) if row else dict.fromkeys(UNITS, "failed")
+            for unit, cell in costs.items():
+                cells[f"{unit} per node"][f"`{name}`"][nodes] = cell
+            figures = row.figures if row else {}
+            for label, value in figures.items():
+                cells["figure"][f"`{name}`: {label}"][nodes] = _number(value)
+    return "\n\n".join(_table(title, list(results), lines) for title, lines in cells.items())
+
+
+def _table(title: str, sizes: Sequence[int], lines: Mapping[str, Mapping[int, str]]) -> str:
+    rows = [[title, *(f"{nodes:,} nodes" for nodes in sizes)], ["---", *["--:"] * len(sizes)]]
+    for label, by_size in lines.items():
+        rows.append([label, *(by_size.get(nodes, "") for nodes in sizes)])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
 @click.command(epilog="\b\n" + "\n".join(f"{name:9}{row.__doc__}" for name, row in ROWS.items()))
-@click.option(
-    "--nodes",
-    "sizes",
-    type=click.IntRange(min=4),
-    multiple=True,
-    default=(10, 30, 100, 300, 1000),
-    show_default=True,
-    help="Size of a cluster. May be repeated.",
-)
-@click.option(
-    "--row",
-    "names",
-    type=click.Choice(list(ROWS)),
-    multiple=True,
-    help="Measure only this row, and `rest`. May be repeated.",
-)
-@click.option(
-    "--partitions",
-    type=click.IntRange(min=1),
-    help=f"By default, the power of two that is nearest to {TOKENS_PER_NODE} per node.",
-)
-@click.option("--seed", default=1, help="Seed that determines every event.")
+@part_option(ROWS)
+@nodes_option((10, 30, 100, 300, 1000), minimum=4)
+@partitions_option(None, shown_default=f"the power of two nearest to {TOKENS_PER_NODE} per node")
+@seed_option(1)
 def main(
-    *, sizes: tuple[int, ...], names: tuple[str, ...], partitions: int | None, seed: int
+    *, parts: tuple[str, ...], nodes: tuple[int, ...], partitions: int | None, seed: int
 ) -> None:
-    """Measure the bytes, messages and CPU time of each operation in simulated clusters."""
-    if partitions is not None and partitions < max(sizes):
+    """Measure the bytes, messages and CPU time of each operation in simulated clusters.
+
+    The part `rest` is always measured, because the other parts subtract it.
+    """
+    if partitions is not None and partitions < max(nodes):
         raise click.BadParameter("must be at least the number of nodes", param_hint="--partitions")
     silence_logs()
     results = {}
-    for nodes in sizes:
-        count = partitions or 2 ** round(math.log2(TOKENS_PER_NODE * nodes))
+    for size in nodes:
+        its_partitions = partitions or 2 ** round(math.log2(TOKENS_PER_NODE * size))
         try:
-            results[nodes] = measure(nodes, count, names or ROWS, seed, click.echo)
+            results[size] = measure(size, its_partitions, parts, seed, click.echo)
         except DynamoError as error:
             raise click.ClickException(error.message) from error
-    click.echo("\n" + table(results))
-    raise SystemExit(any(None in rows.values() for rows in results.values()))
+    click.echo("\n" + tables(results))
+    if any(None in rows.values() for rows in results.values()):
+        raise SystemExit(1)
 
 
 if __name__ == "__main__":

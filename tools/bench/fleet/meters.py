@@ -28,6 +28,7 @@ class WorkClock:
 
     def __init__(self) -> None:
         self._collecting_s = 0.0
+        self._collection_started_s = 0.0
 
     def __call__(self) -> float:
         """Return the time in seconds."""
@@ -46,7 +47,10 @@ class WorkClock:
             gc.set_threshold(*thresholds)
 
     def _on_collection(self, phase: str, _: Mapping[str, int]) -> None:
-        self._collecting_s += time.process_time() * (1 if phase == "stop" else -1)
+        if phase == "start":
+            self._collection_started_s = time.process_time()
+        else:
+            self._collecting_s += time.process_time() - self._collection_started_s
 
 
 @dataclass
@@ -78,13 +82,15 @@ def cost_above(rest: Interval, work: Interval, operations: float) -> OperationCo
     def excess(counts: Counter[str], at_rest: Counter[str]) -> dict[str, float]:
         return {k: max(0, count - at_rest[k] * scale) / operations for k, count in counts.items()}
 
-    by_kind, cpu_s = excess(work.bytes, rest.bytes), work.cpu_s - rest.cpu_s * scale
+    by_kind = excess(work.bytes, rest.bytes)
+    rest_cpu_s = rest.cpu_s * scale
+    cpu_s = work.cpu_s - rest_cpu_s
     return OperationCost(
-        sum(by_kind.values()),
-        sum(count for kind, count in by_kind.items() if kind not in rest.bytes),
-        sum(excess(work.messages, rest.messages).values()),
-        cpu_s / operations if cpu_s > NOISE_SHARE * rest.cpu_s * scale else None,
-        by_kind,
+        bytes=sum(by_kind.values()),
+        direct_bytes=sum(count for kind, count in by_kind.items() if kind not in rest.bytes),
+        messages=sum(excess(work.messages, rest.messages).values()),
+        cpu_s=cpu_s / operations if cpu_s > NOISE_SHARE * rest_cpu_s else None,
+        by_kind=by_kind,
     )
 
 
@@ -100,10 +106,12 @@ class TrafficMeter:
 
     def on_send(self, source: str, target: str, data: bytes) -> None:
         """Count the frames that a segment completes."""
-        data, start = self._incomplete.pop((source, target), b"") + data, 0
+        data = self._incomplete.pop((source, target), b"") + data
+        start = 0
         while start + HEAD.size <= len(data):
             length, number, flags, request_id, _, _ = HEAD.unpack_from(data, start)
-            size, kind = LENGTH_BYTES + length, self._kinds[number]
+            size = LENGTH_BYTES + length
+            kind = self._kinds[number]
             if start + size > len(data):
                 break
             if flags & REPLY:
@@ -120,10 +128,11 @@ class TrafficMeter:
     def measuring(self) -> Iterator[Interval]:
         """Provide an interval that is complete when the block ends."""
         self._interval = interval = Interval()
-        cpu_s, virtual_s = self._clock(), trio.current_time()
+        cpu_before_s = self._clock()
+        started_s = trio.current_time()
         yield interval
-        interval.cpu_s += self._clock() - cpu_s
-        interval.virtual_s = trio.current_time() - virtual_s
+        interval.cpu_s += self._clock() - cpu_before_s
+        interval.virtual_s = trio.current_time() - started_s
         self._interval = Interval()
 
     @contextmanager
@@ -138,7 +147,8 @@ class StallMeter(trio.abc.Instrument):
     """Times each step of one host's tasks. A step blocks the event loop until it ends."""
 
     def __init__(self, host: str, clock: WorkClock) -> None:
-        self._host, self._clock = host, clock
+        self._host = host
+        self._clock = clock
         self._started_s: float | None = None
         self.total_s = self.longest_s = 0.0
 

@@ -31,7 +31,10 @@ from dynamo_py.wire.keys import routing_key
 VALUE = bytes(100)
 BUCKET = "plain"
 KEYS_PER_NODE = 10
-REQUESTS, DELETES, COUNTED, FOUND = 200, 20, 10, 20
+REQUESTS = 200
+DELETES = 20
+COUNTED = 10
+FOUND = 20
 JOIN_REQUESTS_PER_S = 100
 SAMPLED_PARTITIONS_MAX = 1024
 TIMEOUT_S = 120.0
@@ -56,7 +59,8 @@ class Fleet:
     """A running cluster. Measure `rest` first, because the other rows subtract it."""
 
     def __init__(self, sim: Simulation, clock: WorkClock) -> None:
-        self._sim, self._clock = sim, clock
+        self._sim = sim
+        self._clock = clock
         self._meter = TrafficMeter(clock)
         sim.network.on_send = self._meter.on_send
         self._random = sim.streams.named("fleet")
@@ -69,7 +73,8 @@ class Fleet:
         await self._fill(self._keys)
         with self._meter.measuring() as work:
             await trio.sleep(STAGGER_S)
-        cost, self._rest = cost_above(self._rest, work, STAGGER_S), work
+        cost = cost_above(self._rest, work, STAGGER_S)  # `_rest` is still empty.
+        self._rest = work
         return FleetRow(cost, await self._sockets())
 
     async def put(self) -> FleetRow:
@@ -85,7 +90,8 @@ class Fleet:
 
     async def get(self) -> FleetRow:
         """A get of 100 bytes."""
-        keys = iter(2 * self._random.choices(self._keys, k=REQUESTS))
+        # Both passes of `_repeated` read the same keys.
+        keys = cycle(self._random.choices(self._keys, k=REQUESTS))
         return await self._repeated(lambda: self._bucket.get(next(keys)), REQUESTS)
 
     async def busy(self) -> FleetRow:
@@ -154,17 +160,21 @@ class Fleet:
 
     async def feed(self) -> FleetRow:
         """Writing one change, and reading it from the feed."""
-        bucket, keys = self._sim.store.bucket("watched"), iter(self._keys)
+        bucket = self._sim.store.bucket("watched")
+        keys = iter(self._keys)
         feed = bucket.changes("now", follow=False, timeout=TIMEOUT_S)
         await feed.start()
 
-        async def sweep() -> None:
+        async def write_and_read() -> None:
             nonlocal feed
-            await bucket.put(key := next(keys), VALUE, w="all")
+            key = next(keys)
+            await bucket.put(key, VALUE, w="all")
             feed = bucket.changes(feed.cursor, follow=False, timeout=TIMEOUT_S)
-            _expect(1, len({change.key async for change in feed} & {key}))
+            changed = {change.key async for change in feed}
+            if key not in changed:
+                raise Failed(f"the feed has not reported {key}")
 
-        return await self._repeated(sweep)
+        return await self._repeated(write_and_read)
 
     async def status(self) -> FleetRow:
         """The cluster's status."""
@@ -174,7 +184,8 @@ class Fleet:
         """Restarting one node."""
         await self._calm()
         host = self._sim.hosts[-1]
-        stalls, boots = StallMeter(host.name, self._clock), host.boots
+        stalls = StallMeter(host.name, self._clock)
+        boots = host.boots
         trio.lowlevel.add_instrument(stalls)
         with self._meter.measuring() as work:
             host.restart_gracefully()
@@ -190,8 +201,12 @@ class Fleet:
     async def join(self) -> FleetRow:
         """A join, including a load of 100 requests per second."""
         await self._calm()
-        sim, observer = self._sim, self._sim.nodes[1]
-        placements, outcomes, done = [observer.view.placement], list[bool](), trio.Event()
+        sim = self._sim
+        observer = sim.nodes[1]
+        outcomes: list[bool] = []
+        done = trio.Event()
+        # Record every placement, because a replica that is moved only temporarily counts too.
+        placements = [observer.view.placement]
         observer.membership.on_placement.subscribe(
             lambda _: placements.append(observer.view.placement)
         )
@@ -228,13 +243,16 @@ class Fleet:
         lost = await self._lose_nodes()
         with self._meter.measuring() as work:
             await self._bucket.delete_many(keys, timeout=TIMEOUT_S)
-            left, purged_s = len(keys), self._sim.now
-            while left and self._sim.now < purged_s + STALLED_S:
+            remaining = len(keys)
+            last_purge_s = self._sim.now
+            while remaining and self._sim.now < last_purge_s + STALLED_S:
                 await trio.sleep(1)
                 with self._meter.unmeasured():
-                    if (stored := self._stored(keys)) < left:
-                        left, purged_s = stored, self._sim.now
-        figures = {"nodes": lost, "partitions purging, %": 100 * (1 - left / len(keys))}
+                    stored = self._stored(keys)
+                if stored < remaining:
+                    remaining = stored
+                    last_purge_s = self._sim.now
+        figures = {"nodes": lost, "partitions purging, %": 100 * (1 - remaining / len(keys))}
         return FleetRow(cost_above(self._rest, work, len(keys)), figures)
 
     # --- shared steps ---------------------------------------------------------------------------
@@ -310,7 +328,7 @@ class Fleet:
                 tokens = {token for token, owner in enumerate(target) if owner == joiner.view.me}
                 moving = [key for key in self._keys if self._partition(key) in tokens]
             nursery.start_soon(request, self._random.choice(moving or self._keys))
-            await trio.sleep(2 / JOIN_REQUESTS_PER_S)
+            await trio.sleep(2 / JOIN_REQUESTS_PER_S)  # Each call makes two requests.
 
     def _partition(self, key: str) -> int:
         return partition_of(position_of(routing_key(BUCKET, key)), self._partitions)
@@ -322,9 +340,12 @@ class Fleet:
     def _key_per_partition(self) -> list[str]:
         """Return a key for each of evenly spaced partitions."""
         step = max(1, self._partitions // SAMPLED_PARTITIONS_MAX)
-        found, keys = dict[int, str](), (f"sample-{number}" for number in count())
+        found: dict[int, str] = {}
+        keys = (f"sample-{number}" for number in count())
         while len(found) < self._partitions // step:
-            if (partition := self._partition(key := next(keys))) % step == 0:
+            key = next(keys)
+            partition = self._partition(key)
+            if partition % step == 0:
                 found[partition] = key
         return list(found.values())
 
@@ -332,14 +353,17 @@ class Fleet:
         """Return the number of keys of which a running primary has a value or a tombstone."""
         nodes = {node.view.me: node for node in self._sim.nodes.values()}
         view = next(iter(nodes.values())).view
-        return sum(
-            any(
-                nodes[primary].replica.read(partition, routing_key(BUCKET, key))[0]
-                for primary in view.preference_list(partition).primaries
-                if primary in nodes
-            )
-            for key, partition in zip(keys, map(self._partition, keys), strict=True)
-        )
+
+        def is_stored(key: str) -> bool:
+            partition = self._partition(key)
+            for primary in view.preference_list(partition).primaries:
+                if primary in nodes:
+                    encoded, _ = nodes[primary].replica.read(partition, routing_key(BUCKET, key))
+                    if encoded:
+                        return True
+            return False
+
+        return sum(map(is_stored, keys))
 
     def _sockets_of(self, machine: str) -> int:
         boot = self._sim.network.machine(machine).boot
@@ -363,11 +387,20 @@ def _expect(expected: int, found: int) -> None:
 
 
 ROWS: dict[str, Callable[[Fleet], Awaitable[FleetRow]]] = {
-    row.__name__: row
-    for row in (
-        *(Fleet.rest, Fleet.get, Fleet.delete, Fleet.put, Fleet.busy, Fleet.count, Fleet.find),
-        *(Fleet.feed, Fleet.status, Fleet.bucket, Fleet.restart, Fleet.join),
-        *(Fleet.strong, Fleet.down, Fleet.outage),
-    )
+    "rest": Fleet.rest,
+    "get": Fleet.get,
+    "delete": Fleet.delete,
+    "put": Fleet.put,
+    "busy": Fleet.busy,
+    "count": Fleet.count,
+    "find": Fleet.find,
+    "feed": Fleet.feed,
+    "status": Fleet.status,
+    "bucket": Fleet.bucket,
+    "restart": Fleet.restart,
+    "join": Fleet.join,
+    "strong": Fleet.strong,
+    "down": Fleet.down,
+    "outage": Fleet.outage,
 }
 """The rows in the order of measuring. The last ones leave the cluster changed."""

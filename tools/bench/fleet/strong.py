@@ -31,7 +31,9 @@ class StrongWork:
     """Runs each operation under a new ballot, and then again under the same ballot."""
 
     def __init__(self, sim: Simulation, name: str, value: bytes) -> None:
-        self._sim, self._name, self._value = sim, f"strong/{name}", value
+        self._sim = sim
+        self._name = f"strong/{name}"
+        self._value = value
         self._bucket = sim.store.bucket(self._name)
         self._view = next(iter(sim.nodes.values())).view
         self._pairs = self._pairs_of_keys()
@@ -39,23 +41,26 @@ class StrongWork:
 
     async def run(self, work: Interval, at_rest: Collection[str]) -> dict[str, float]:
         """Return the traffic of each operation. ``work`` is the interval being measured."""
-        figures, left_out = dict[str, float](), BACKGROUND.union(at_rest)
+        figures: dict[str, float] = {}
+        left_out = BACKGROUND.union(at_rest)
 
         def per_call(counts: Counter[str]) -> float:
             return sum(counts[kind] for kind in counts.keys() - left_out) / len(self._pairs)
 
         for call in (self.get, self.put, self.lock, self.transaction):
-            for use, label in enumerate((f"first {call.__name__}", f"later {call.__name__}")):
-                if not use:
-                    for node in self._sim.nodes.values():
-                        node.coordinators.strong.terms.end_all()
-                size, messages = work.bytes.copy(), work.messages.copy()
+            # Without a term, the first call in each partition has to obtain a new ballot.
+            for node in self._sim.nodes.values():
+                node.coordinators.strong.terms.end_all()
+            for use, which in enumerate(("first", "later")):
+                label = f"{which} {call.__name__}"
+                bytes_before = work.bytes.copy()
+                messages_before = work.messages.copy()
                 for sample in range(len(self._pairs)):
                     await call(sample, use)
                     self.calls += 1
                 await trio.sleep(TRAILING_S)
-                figures[f"{label}, bytes"] = per_call(work.bytes - size)
-                figures[f"{label}, messages"] = per_call(work.messages - messages)
+                figures[f"{label}, bytes"] = per_call(work.bytes - bytes_before)
+                figures[f"{label}, messages"] = per_call(work.messages - messages_before)
         return figures
 
     async def get(self, sample: int, use: int) -> None:
@@ -83,10 +88,14 @@ class StrongWork:
 
     def _pairs_of_keys(self) -> list[tuple[str, str]]:
         """Return two keys for each of several partitions."""
-        first, pairs = dict[int, str](), dict[int, tuple[str, str]]()
+        first_keys: dict[int, str] = {}
+        pairs: dict[int, tuple[str, str]] = {}
         keys = map(str, count())
         while len(pairs) < min(SAMPLES, self._view.ring.partitions):
-            partition = self._view.partition_of(routing_key(self._name, key := next(keys)))
-            if first.setdefault(partition, key) != key:
-                pairs[partition] = first[partition], key
+            key = next(keys)
+            partition = self._view.partition_of(routing_key(self._name, key))
+            if partition in first_keys:
+                pairs[partition] = (first_keys[partition], key)
+            else:
+                first_keys[partition] = key
         return list(pairs.values())

@@ -19,6 +19,17 @@ from typing import Any, NamedTuple
 import click
 import trio
 
+from bench.options import (
+    first_port_option,
+    output_dir_option,
+    part_option,
+    records_option,
+    runs_option,
+    seconds_option,
+    turns_option,
+    value_bytes_option,
+    warm_up_option,
+)
 from bench.peers import loadgen
 from bench.peers.loadgen import LoadResult
 from bench.peers.open_loop import measure_latencies
@@ -102,13 +113,16 @@ class Subject:
             # Valkey has no consensus for compare-and-set, and WAIT blocks later commands on the
             # same connection.
             return None
-        started_s, busy_s, before_s = trio.current_time(), _busy_s(), self._servers_cpu_s()
+        started_s = trio.current_time()
+        machine_before_s = _busy_s()
+        servers_before_s = self._servers_cpu_s()
         answer = await self._answer(load, turn)
-        used_s = self._servers_cpu_s() - before_s
+        servers_s = self._servers_cpu_s() - servers_before_s
         if not answer.operations:
             raise Failed(f"{self.system.name}: all requests have failed: {answer.failure}")
+        # The client reports its CPU time without the warm-up, so extrapolate it.
         client_s = answer.cpu_s / answer.operations * answer.ended
-        others_s = max(0.0, _busy_s() - busy_s - used_s - client_s)
+        others_s = max(0.0, _busy_s() - machine_before_s - servers_s - client_s)
         return Measurement(
             system=self.system.name,
             load=load,
@@ -117,7 +131,7 @@ class Subject:
             p50_ms=answer.percentiles_ms["50"],
             p99_ms=answer.percentiles_ms["99"],
             client_cpu_us=answer.cpu_s / answer.operations * 1e6,
-            servers_cpu_us=used_s / answer.ended * 1e6,
+            servers_cpu_us=servers_s / answer.ended * 1e6,
             others_cores=others_s / (trio.current_time() - started_s),
             failed=answer.failed,
             failure=answer.failure,
@@ -194,8 +208,9 @@ async def _measure_turns(
 def _busy_s() -> float:
     """Return the total busy time of all cores since the machine booted."""
     fields = Path("/proc/stat").read_text().splitlines()[0].split()[1:]
-    user, nice, system, _idle, _waiting, *rest = map(int, fields)
-    return (user + nice + system + sum(rest[:3])) / os.sysconf("SC_CLK_TCK")
+    user, nice, system, _idle, _waiting, interrupts, soft_interrupts, stolen = map(int, fields[:8])
+    busy_ticks = user + nice + system + interrupts + soft_interrupts + stolen
+    return busy_ticks / os.sysconf("SC_CLK_TCK")
 
 
 def _line(found: Measurement) -> str:
@@ -208,22 +223,13 @@ def _line(found: Measurement) -> str:
 
 
 @click.command()
-@click.option(
-    "--part",
-    "parts",
-    type=click.Choice(PARTS),
-    multiple=True,
-    default=PARTS,
-    help="Measure only these parts. Repeatable.",
-)
-@click.option("--runs", type=click.IntRange(1), default=3, show_default=True)
-@click.option(
-    "--turns", type=click.IntRange(1), default=5, show_default=True, help="Turns per run."
-)
-@click.option(
-    "--seconds", type=float, default=0.5, show_default=True, help="Duration of each load."
-)
-@click.option("--warm-up", type=float, default=0.2, show_default=True)
+@part_option(PARTS)
+@records_option(10_000, minimum=128)
+@value_bytes_option(100, maximum=700)
+@seconds_option(0.5)
+@warm_up_option(0.2)
+@turns_option(5)
+@runs_option(3)
 @click.option(
     "--open-seconds",
     type=click.FloatRange(1, 100),
@@ -231,21 +237,19 @@ def _line(found: Measurement) -> str:
     show_default=True,
     help="Duration of the open loop of puts. The gets take a third of it.",
 )
-@click.option("--records", type=click.IntRange(128), default=10_000, show_default=True)
-@click.option("--value-bytes", type=click.IntRange(1, 700), default=100, show_default=True)
 @click.option(
-    "--system", "names", type=click.Choice(list(SYSTEMS)), multiple=True, default=tuple(SYSTEMS)
+    "--system",
+    "names",
+    type=click.Choice(list(SYSTEMS)),
+    multiple=True,
+    default=tuple(SYSTEMS),
+    help="Measure only this system. May be repeated.",
 )
-@click.option(
-    "--directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=Path("build/bench-peers"),
-    show_default=True,
-    help="Directory for the results.",
-)
-@click.option("--port", type=int, help="First port to try.")
+@first_port_option
+@output_dir_option(Path("build/bench-peers"))
 @click.option("--publish", is_flag=True, help="Write the results into README.md and the docs.")
 def main(
+    *,
     parts: tuple[str, ...],
     runs: int,
     turns: int,
@@ -255,8 +259,8 @@ def main(
     records: int,
     value_bytes: int,
     names: tuple[str, ...],
-    directory: Path,
-    port: int | None,
+    output_dir: Path,
+    first_port: int | None,
     publish: bool,
 ) -> None:
     """Benchmark the store against etcd and Valkey, and print the results."""
@@ -266,13 +270,13 @@ def main(
         if publish or set(parts) == {OPEN_LOOP}:
             raise click.UsageError("--publish and the open loop need the systems store and etcd")
         parts = tuple(part for part in parts if part != OPEN_LOOP)
-    plan = PeerComparison(names, parts, turns, times, open_seconds, options, port)
+    plan = PeerComparison(names, parts, turns, times, open_seconds, options, first_port)
     found = []
     try:
-        generator = loadgen.built(directory)
+        generator = loadgen.built(output_dir)
         for number in range(1, runs + 1):
             found.append(trio.run(until_signal, partial(measure_run, plan, generator)))
-            write(found[-1], directory / f"run-{number}.json")
+            write(found[-1], output_dir / f"run-{number}.json")
             if (cores := others_cores(found[-1])) > OTHERS_CORES_MAX:
                 note = f"run {number}: other programs used {cores:.1f} cores: take it again"
                 click.echo(note, err=True)

@@ -51,13 +51,15 @@ async def measure_latencies(
                 await generate("put", fill=1)
                 if name == "store":
                     puts = PRELOADED_LOG_BYTES // (options["value_bytes"] + PUT_OVERHEAD_BYTES)
-                    left = max(1, puts - options["records"])
-                    await generate("put", operations=left, seconds=PRELOAD_S_MAX)
+                    # Writing the records has already filled a part of the log.
+                    remaining_puts = max(1, puts - options["records"])
+                    await generate("put", operations=remaining_puts, seconds=PRELOAD_S_MAX)
                 for operation, share in DURATION_SHARES.items():
                     if name == "etcd":
                         closed = await generate(operation, seconds=CAPACITY_S)
                         rates[operation] = closed.operations / closed.seconds / 2
-                    rate, before = rates[operation], await _checkpoints(system)
+                    rate = rates[operation]
+                    before = await _checkpoints(system)
                     result = await generate(operation, rate=rate, seconds=seconds * share)
                     checkpoints = await _checkpoints(system) - before
                     found.append(_latencies(name, operation, rate, result, checkpoints))

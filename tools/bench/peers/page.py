@@ -41,7 +41,6 @@ FIGURES: dict[str, Figure] = {
 the CPU time that is shown in that client's table: the servers' for C, and the client's for
 Python."""
 CPU_OF = {"C": "server", "Python": "client"}
-PERCENTILES = ("50", "99", "99.9")
 NAMES = {"store": "dynamo-py", "etcd": "etcd", "valkey": "Valkey"}
 
 
@@ -57,17 +56,29 @@ def table(runs: Sequence[Run], client: str) -> str:
     for load in loads(runs):
         if load.client != client:
             continue
-        rates = [figure(runs, load, system, FIGURES["per_second"]) for system in SYSTEMS]
-        cells = [_label(load), number(rates[0], 0), number(rates[1], 0)]
-        cells.append(f"**{number(_ratio(runs, load, 'per_second'), 2)}**")
-        for name, digits in (("p99", 1), (client, 0)):
-            cells += [
-                number(figure(runs, load, each, FIGURES[name]), digits) for each in SYSTEMS[:2]
-            ]
-        lines.append(f"| {' | '.join([*cells, number(rates[2], 0)])} |")
+        lines.append(f"| {' | '.join(_cells(runs, load))} |")
     turns = max(each.turn for run in runs for each in run.measurements)
     extent = f"{counted(len(runs), 'run')} of {counted(turns, 'turn')}"
     return "\n".join([*lines, "", f"{extent}{_with_versions(runs, SYSTEMS)}."])
+
+
+def _cells(runs: Sequence[Run], load: Load) -> list[str]:
+    """Return one row of `table`."""
+
+    def cell(system: str, name: str, digits: int) -> str:
+        return number(figure(runs, load, system, FIGURES[name]), digits)
+
+    return [
+        _label(load),
+        cell("store", "per_second", 0),
+        cell("etcd", "per_second", 0),
+        f"**{number(_ratio(runs, load, 'per_second'), 2)}**",
+        cell("store", "p99", 1),
+        cell("etcd", "p99", 1),
+        cell("store", load.client, 0),
+        cell("etcd", load.client, 0),
+        cell("valkey", "per_second", 0),
+    ]
 
 
 def open_loop_table(runs: Sequence[Run]) -> str:
@@ -79,19 +90,30 @@ def open_loop_table(runs: Sequence[Run]) -> str:
     ]
     loops = [each for run in runs for each in run.open_loops]
     for operation in dict.fromkeys(each.operation for each in loops):
-        for system in SYSTEMS[:2]:
+        for system in ("store", "etcd"):
             own = [each for each in loops if (each.operation, each.system) == (operation, system)]
-            by_run = [[each.percentiles_ms[name] for each in own] for name in PERCENTILES]
-            p50, p99, p999 = (number(median(figures), 1) for figures in by_run)
-            cells = [f"{operation}s", NAMES[system]]
-            cells.append(number(median(each.per_second for each in own), 0))
-            cells.append(number(median(each.requests for each in own), 0))
-            cells += [p50, p99, f"**{p999}**"]
-            cells.append(f"{number(min(by_run[-1]), 1)} to {number(max(by_run[-1]), 1)}")
+            cells = [f"{operation}s", NAMES[system], *_open_loop_cells(own)]
             lines.append(f"| {' | '.join(cells)} |")
     checkpoints = counted(sum(each.checkpoints for each in loops), "checkpoint")
     extent = f"{counted(len(runs), 'run')}{_with_versions(runs, ['etcd'])}"
     return "\n".join([*lines, "", f"{extent}. A node completed {checkpoints} during these loads."])
+
+
+def _open_loop_cells(loops: Sequence[OpenLoopResult]) -> list[str]:
+    """Return the figures of one row of `open_loop_table`. ``loops`` has one result per run."""
+
+    def median_ms(percentile: str) -> str:
+        return number(median(each.percentiles_ms[percentile] for each in loops), 1)
+
+    slowest_ms = [each.percentiles_ms["99.9"] for each in loops]
+    return [
+        number(median(each.per_second for each in loops), 0),
+        number(median(each.requests for each in loops), 0),
+        median_ms("50"),
+        median_ms("99"),
+        f"**{median_ms('99.9')}**",
+        f"{number(min(slowest_ms), 1)} to {number(max(slowest_ms), 1)}",
+    ]
 
 
 def _with_versions(runs: Sequence[Run], systems: Sequence[str]) -> str:

@@ -114,8 +114,8 @@ async def etcd(generator: Path, first_port: int | None) -> AsyncIterator[System]
         for server, address in zip(servers, clients, strict=True):
             await _wait_listening(server, address, directory)
         await _wait_writable(generator, "etcd", clients)
-        leads = [await _is_leader(client) for client in clients]
-        targets = sorted(clients, key=lambda client: not leads[clients.index(client)])
+        leaders = [client for client in clients if await _is_leader(client)]
+        targets = leaders + [client for client in clients if client not in leaders]
         yield System("etcd", tuple(targets), tuple(map(_server, servers)))
 
 
@@ -134,7 +134,8 @@ async def valkey(generator: Path, first_port: int | None) -> AsyncIterator[Syste
             command += ["--dir", str(directory / name), "--appendonly", "yes"]
             command += ["--appendfsync", "always", "--repl-diskless-sync-delay", "0"]
             command += ["--client-output-buffer-limit", "replica", "0", "0", "0"]
-            command += ["--replicaof", "127.0.0.1", str(base_port)] if k else []
+            if k > 0:
+                command += ["--replicaof", "127.0.0.1", str(base_port)]
             server = await stack.enter_async_context(_running(name, command, directory))
             await _wait_listening(server, address, directory)
             servers.append(server)
@@ -153,7 +154,8 @@ port to try."""
 
 
 def _server(named: tuple[str, ProcessEntry]) -> Server:
-    return Server(named[0], named[1].pid)
+    name, process = named
+    return Server(name, process.pid)
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""`python -m bench.regions`: two regions of three nodes, 40 ms apart, with values of 1,000 bytes.
+"""`make bench-regions`: two regions of three nodes, 40 ms apart, with values of 1,000 bytes.
 
 latency    ordinary requests, in turns with a single region, with the link up and cut
 remote     a strong put away from the home, and the time until the other region has a put
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -22,7 +23,9 @@ from tempfile import TemporaryDirectory
 import click
 import trio
 
-from bench.regions.cluster import first_region
+from bench.options import first_port_option, part_option, records_option
+from bench.regions.cluster import TwoRegions, first_region
+from bench.turns import order_of_turn
 from dyn_cli.dev.temporary import until_signal
 from dyn_cli.framework.failures import Failed
 from dynamo_py.client.bucket import Store
@@ -32,23 +35,22 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import run_alone
 
 VALUE = Random(1).randbytes(1000)
-TURNS, TURN_S, KEYS = 21, 0.4, 500
+KEYS = 500
+TURNS, TURN_S = 21, 0.4
 MEMORY_DISK = "/dev/shm" if Path("/dev/shm").is_dir() else None
 REST_S = 21.0
-SLOW_BYTES_PER_S, SLOW_TURNS, SLOW_TURN_S, RATE_PER_S = 100_000, 5, 5.0, 1000
+SLOW_BYTES_PER_S = 100_000
+SLOW_TURNS, SLOW_TURN_S = 5, 5.0
+SLOW_RATE_PER_S = 1000
 CATCH_UP_RATE_PER_S = 200
 _numbers = count()
 Samples = Sequence[float]
+Start = Callable[..., AbstractAsyncContextManager[TwoRegions]]
+"""`first_region`, with the ports that the command line has chosen."""
 
 
 def _p99(samples: Samples) -> float:
     return quantiles(samples, n=100, method="inclusive")[98]
-
-
-def _ratios(pairs: Sequence[Sequence[Samples]]) -> str:
-    """Format the medians, over all turns, of the second sample's quantiles ÷ the first's."""
-    p50, p99 = (median(of(two) / of(one) for one, two in pairs) for of in (median, _p99))
-    return f"p50 {p50:.2f}, p99 {p99:.2f}"
 
 
 async def _timed(work: Callable[[], Awaitable[object]]) -> float:
@@ -104,42 +106,45 @@ async def _steady_puts(store: Store, rate_per_s: int, seconds: float) -> Samples
 
 
 async def _in_turns(
-    stores: Sequence[Store], measure: Callable[[Store], Awaitable[Samples]], turns: int
+    single: Store, with_remote: Store, measure: Callable[[Store], Awaitable[Samples]], turns: int
 ) -> str:
-    pairs = []
-    for turn in range(turns):
-        found = {at: await measure(stores[at]) for at in (turn % 2, 1 - turn % 2)}
-        pairs.append((found[0], found[1]))
-    return _ratios(pairs)
+    """Format the median ratios of the latency with a remote region to the latency without one."""
+    p50_ratios, p99_ratios = [], []
+    for turn in range(1, turns + 1):
+        samples = {}
+        for store in order_of_turn(turn, [single, with_remote]):
+            samples[store] = await measure(store)
+        p50_ratios.append(median(samples[with_remote]) / median(samples[single]))
+        p99_ratios.append(_p99(samples[with_remote]) / _p99(samples[single]))
+    return f"p50 {median(p50_ratios):.2f}, p99 {median(p99_ratios):.2f}"
 
 
-async def latency() -> None:
+async def latency(start: Start) -> None:
     """Compare lone requests in a cluster of two regions with those in a single region.
 
     ``us`` keeps its data in memory, because its syncs would delay ``eu`` on a shared disk.
     """
     with TemporaryDirectory(prefix="dynamo-", dir=MEMORY_DISK) as directory:
-        await _compare_latency(Path(directory))
+        await _compare_latency(start, Path(directory))
 
 
-async def _compare_latency(us_data: Path) -> None:
-    async with first_region() as single, first_region() as cluster:
+async def _compare_latency(start: Start, us_data: Path) -> None:
+    async with start() as single, start() as cluster:
         cluster.data["us"] = us_data
         await cluster.add_us()
         cluster.deprioritize_us()
-        stores = (single.eu, cluster.eu)
-        for store in stores:
+        for store in (single.eu, cluster.eu):
             await _load(store, range(KEYS))
         for link in ("up", "cut"):
             cluster.link.is_cut.value = link == "cut"
             for work in (_put, _get, _update, _scan):
-                ratios = await _in_turns(stores, partial(_one_by_one, work), TURNS)
+                ratios = await _in_turns(single.eu, cluster.eu, partial(_one_by_one, work), TURNS)
                 click.echo(f"{work.__name__[1:]} ÷ one region, link {link}: {ratios}")
 
 
-async def remote() -> None:
+async def remote(start: Start) -> None:
     """Time strong puts in ``us``, and the arrival there of ordinary puts under load."""
-    async with first_region() as cluster:
+    async with start() as cluster:
         await cluster.add_us()
         async with connect(*cluster.addresses("us")) as us, background() as nursery:
             overwrite = partial(us.bucket("strong/b").overwrite, "k", VALUE)
@@ -161,9 +166,9 @@ async def remote() -> None:
             )
 
 
-async def traffic() -> None:
+async def traffic(start: Start) -> None:
     """Count the bytes on the long link. The bytes per request exclude the traffic at rest."""
-    async with first_region() as cluster:
+    async with start() as cluster:
         await cluster.add_us()
         await _load(cluster.eu, range(KEYS))
         await trio.sleep(REST_S / 2)
@@ -173,20 +178,22 @@ async def traffic() -> None:
         rest_per_s = total.value / REST_S
         click.echo(f"at rest: {rest_per_s:.0f} bytes/s")
         for work in (_get, _put):
-            total.value, requests, started_s = 0, 0, trio.current_time()
+            total.value = 0
+            requests = 0
+            started_s = trio.current_time()
             while (elapsed_s := trio.current_time() - started_s) < REST_S / 2:
                 requests += len(await _one_by_one(work, cluster.eu))
             each = (total.value - rest_per_s * elapsed_s) / requests
             click.echo(f"per {work.__name__[1:]}: {each:.0f} bytes")
 
 
-async def slow() -> None:
+async def slow(start: Start) -> None:
     """Write ten times faster than the link can carry, in turns with a single region."""
-    async with first_region() as single, first_region() as cluster:
+    async with start() as single, start() as cluster:
         await cluster.add_us()
         cluster.link.bytes_per_s.value = SLOW_BYTES_PER_S
-        load = partial(_steady_puts, rate_per_s=RATE_PER_S, seconds=SLOW_TURN_S)
-        ratios = await _in_turns((single.eu, cluster.eu), load, SLOW_TURNS)
+        load = partial(_steady_puts, rate_per_s=SLOW_RATE_PER_S, seconds=SLOW_TURN_S)
+        ratios = await _in_turns(single.eu, cluster.eu, load, SLOW_TURNS)
         more_mb = (max(cluster.memory_bytes()) - max(single.memory_bytes())) / 1e6
         click.echo(f"puts with a slow link ÷ one region: {ratios}; {more_mb:.0f} MB more per node")
         async with connect(*cluster.addresses("us")) as us:
@@ -196,35 +203,48 @@ async def slow() -> None:
         click.echo(f"afterwards, {arrived / REST_S:.0f} records a second arrive")
 
 
-async def catch_up(records: int) -> None:
+async def catch_up(start: Start, records: int) -> None:
     """Fill a region, change a tenth of the keys during a cut, and heal the cut under load."""
-    async with first_region() as cluster:
+    async with start() as cluster:
         await _load(cluster.eu, range(records))
-        link, took_s = cluster.link, await _timed(cluster.add_us)
-        click.echo(
-            f"fill: {took_s:.0f} s, {link.total_bytes.value / records / len(VALUE):.2f} copies"
-        )
-        link.is_cut.value, changed = True, range(0, records, 10)
+        link = cluster.link
+        took_s = await _timed(cluster.add_us)
+        sent_per_record = link.total_bytes.value / records / len(VALUE)
+        click.echo(f"fill: {took_s:.0f} s, {sent_per_record:.2f} times the stored bytes")
+
+        link.is_cut.value = True
+        changed = range(0, records, 10)
         await _load(cluster.eu, changed)
-        while not (await cluster.eu.admin.regions())[1].down[2:]:  # noqa: ASYNC110
+        while not await _is_us_down(cluster):  # noqa: ASYNC110
             await trio.sleep(1)
         async with background() as nursery:
             nursery.start_soon(_steady_puts, cluster.eu, CATCH_UP_RATE_PER_S, 3600)
-            link.is_cut.value = link.total_bytes.value = 0
+            link.total_bytes.value = 0
+            link.is_cut.value = False
             took_s = await _timed(cluster.wait_caught_up)
+        # The new puts also cross the link, and are not part of the backlog.
         values = link.total_bytes.value / len(VALUE) - took_s * CATCH_UP_RATE_PER_S
         click.echo(f"catch-up: {took_s:.0f} s, {values / len(changed):.2f} times the changed bytes")
 
 
+async def _is_us_down(cluster: TwoRegions) -> bool:
+    """Return whether ``eu`` has marked all nodes of ``us`` as down."""
+    _, us = await cluster.eu.admin.regions()
+    return len(us.down) == len(cluster.nodes_in("us"))
+
+
 async def _write_and_check(store: Store, name: str, seen: Counter[str]) -> None:
     """Write increasing numbers, and count the reads that miss an acknowledged write."""
-    bucket, acknowledged = store.bucket(name, codec="json"), defaultdict[str, int](int)
+    bucket = store.bucket(name, codec="json")
+    acknowledged: defaultdict[str, int] = defaultdict(int)
     for number in count(1):
         key = f"k{number % KEYS}"
         try:
             found = await bucket.get(key)
-            is_stale = max(found.values, default=0) < acknowledged[key]
-            seen["stale" if is_stale else "degraded" if found.degraded else "fresh"] += 1
+            if max(found.values, default=0) < acknowledged[key]:
+                seen["stale"] += 1
+            else:
+                seen["degraded" if found.degraded else "fresh"] += 1
             await bucket.put(key, number, context=found.context)
             acknowledged[key] = number
         except DynamoError:
@@ -232,17 +252,17 @@ async def _write_and_check(store: Store, name: str, seen: Counter[str]) -> None:
             await trio.sleep(0.1)
 
 
-async def replicas() -> None:
+async def replicas(start: Start) -> None:
     """Change N on five nodes. A node is killed for 3 s during the changes between 3 and 5."""
-    async with first_region("--replicas", "1", nodes=5) as cluster, background() as nursery:
+    async with start("--replicas", "1", nodes=5) as cluster, background() as nursery:
         await _load(cluster.eu, range(10_000))
         seen = {name: Counter[str]() for name in ("plain", "strong/b")}
         for name, counts in seen.items():
             nursery.start_soon(_write_and_check, cluster.eu, name, counts)
-        for victim, target in enumerate((3, 5, 3)):
+        for target, victim in ((3, None), (5, 1), (3, 2)):
             started_s = trio.current_time()
             await cluster.eu.admin.set_replicas(target)
-            if victim:
+            if victim is not None:
                 await trio.sleep(2)
                 cluster.kill(victim)
                 await trio.sleep(3)
@@ -250,24 +270,32 @@ async def replicas() -> None:
             await cluster.wait_settled()
             reads = {name: dict(counts) for name, counts in seen.items()}
             click.echo(f"N = {target} after {trio.current_time() - started_s:.0f} s: {reads}")
-        if (
-            any(c["stale"] for c in seen.values())
-            or await cluster.eu.bucket("loaded").count() < 10_000
-        ):
-            raise Failed("a read was stale, or a key is missing")
-
-
-PARTS = ("latency", "remote", "traffic", "slow", "catch-up", "replicas")
+        if any(counts["stale"] for counts in seen.values()):
+            raise Failed("a read was stale")
+        if await cluster.eu.bucket("loaded").count() < 10_000:
+            raise Failed("a key is missing")
 
 
 @click.command()
-@click.option("--part", "parts", type=click.Choice(PARTS), multiple=True, help="Default: all.")
-@click.option("--records", default=1_000_000, help="Number of keys for catch-up.")
-def main(parts: tuple[str, ...], records: int) -> None:
-    """Measure the latency, the traffic and the recovery of two regions."""
-    functions = (latency, remote, traffic, slow, partial(catch_up, records), replicas)
-    for name in parts or PARTS:
-        run_alone(until_signal, functions[PARTS.index(name)])
+@part_option(["latency", "remote", "traffic", "slow", "catch-up", "replicas"])
+@records_option(1_000_000)
+@first_port_option
+def main(*, parts: tuple[str, ...], records: int, first_port: int | None) -> None:
+    """Measure the latency, the traffic and the recovery of two regions.
+
+    --records applies to the part `catch-up`.
+    """
+    functions: dict[str, Callable[[Start], Awaitable[None]]] = {
+        "latency": latency,
+        "remote": remote,
+        "traffic": traffic,
+        "slow": slow,
+        "catch-up": partial(catch_up, records=records),
+        "replicas": replicas,
+    }
+    start = partial(first_region, first_port=first_port)
+    for part in parts:
+        run_alone(until_signal, partial(functions[part], start))
 
 
 if __name__ == "__main__":

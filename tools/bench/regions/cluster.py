@@ -32,10 +32,13 @@ class TwoRegions:
 
     eu: Store
 
-    def __init__(self, directory: Path, eu_nodes: int, options: tuple[str, ...]) -> None:
-        self._directory, self._options = directory, options
+    def __init__(
+        self, directory: Path, eu_nodes: int, options: tuple[str, ...], first_port: int | None
+    ) -> None:
+        self._directory = directory
+        self._options = options
         self._regions = ["eu"] * eu_nodes + ["us"] * 3
-        self._base = free_base_port(len(self._regions))
+        self._base = free_base_port(len(self._regions), first=first_port)
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self.link = LongLink()
         self.data = dict.fromkeys(self._regions, directory)
@@ -60,13 +63,14 @@ class TwoRegions:
         region = self._regions[node]
         remote = self.nodes_in("us" if region == "eu" else "eu")
         redirects = {self._address(each, PEER): self._address(each, RELAY) for each in remote}
-        command = [
-            *(sys.executable, "-m", "bench.regions.node", json.dumps(redirects), "node", "run"),
-            *("--name", f"n{node}", "--region", region, "--data", f"{self.data[region]}/{node}"),
-            *("--listen", self._address(node, CLIENT), "--peer-listen", self._address(node, PEER)),
-            *self._options,
-            *(("--seed", self._address(0, PEER)) if node else ()),
-        ]
+        command = [sys.executable, "-m", "bench.regions.node", json.dumps(redirects), "node", "run"]
+        command += ["--name", f"n{node}", "--region", region]
+        command += ["--data", f"{self.data[region]}/{node}"]
+        command += ["--listen", self._address(node, CLIENT)]
+        command += ["--peer-listen", self._address(node, PEER)]
+        command += self._options
+        if node > 0:
+            command += ["--seed", self._address(0, PEER)]
         with (self._directory / f"{node}.log").open("ab") as log:
             self._processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
 
@@ -75,7 +79,8 @@ class TwoRegions:
         for node in self.nodes_in("us"):
             pid = self._processes[node].pid
             # On Linux, each thread has its own priority.
-            for each in [int(task.name) for task in Path(f"/proc/{pid}/task").glob("*")] or [pid]:
+            threads = [int(task.name) for task in Path(f"/proc/{pid}/task").glob("*")]
+            for each in threads or [pid]:
                 with suppress(ProcessLookupError):
                     os.setpriority(os.PRIO_PROCESS, each, 19)
 
@@ -113,9 +118,8 @@ class TwoRegions:
             self.start(node)
 
         async def are_waiting() -> bool:
-            return sum(len(each.nodes) for each in await self.eu.admin.regions()) == len(
-                self._regions
-            )
+            regions = await self.eu.admin.regions()
+            return sum(len(region.nodes) for region in regions) == len(self._regions)
 
         await wait_until(are_waiting, "the nodes of us are not waiting", within_s=60)
         await self.eu.admin.add_region("us")
@@ -145,9 +149,11 @@ class TwoRegions:
 
 
 @asynccontextmanager
-async def first_region(*options: str, nodes: int = 3) -> AsyncIterator[TwoRegions]:
+async def first_region(
+    *options: str, nodes: int = 3, first_port: int | None = None
+) -> AsyncIterator[TwoRegions]:
     """Run ``eu`` in a temporary directory, with these options of `dyn-cli node run`."""
     with TemporaryDirectory(prefix="dynamo-") as directory:
-        cluster = TwoRegions(Path(directory), nodes, options)
+        cluster = TwoRegions(Path(directory), nodes, options, first_port)
         async with cluster.running():
             yield cluster

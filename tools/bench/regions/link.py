@@ -63,12 +63,15 @@ class LongLink:
         await asyncio.gather(self._pump(reader, far_writer), self._pump(far_reader, writer))
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        loop, limit = asyncio.get_running_loop(), self.bytes_per_s
+        """Forward one direction of a connection, and deliver each chunk `DELAY_S` later."""
+        loop = asyncio.get_running_loop()
+        limit = self.bytes_per_s
         with suppress(OSError):
             while data := await reader.read(LIMITED_CHUNK_BYTES if limit.value else CHUNK_BYTES):
                 while self.is_cut.value:  # noqa: ASYNC110 - another process sets it
                     await asyncio.sleep(CUT_POLL_S)
                 if rate := limit.value:
+                    # Queue behind the chunks that all connections are already sending.
                     self._free_at_s = max(self._free_at_s, loop.time()) + len(data) / rate
                     await asyncio.sleep(self._free_at_s - loop.time())
                 self.total_bytes.value += len(data)

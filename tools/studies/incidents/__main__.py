@@ -54,7 +54,8 @@ PORTS = PORT_STEP * NODES_MAX
     help="Concurrent operations of both users together, with --healthy.",
 )
 @click.option(
-    "--port",
+    "--first-port",
+    "port",
     type=click.IntRange(1024, 65536 - PORTS),
     help=f"First of the nodes' {PORTS} ports. By default, free ports are chosen.",
 )
