@@ -605,7 +605,7 @@ def _page_of(injector: FaultInjector, host: Host) -> list[Address]:
 
 def _paged_victim(injector: FaultInjector) -> Host:
     """Return a host whose pages may be damaged. Two damaged nodes would need an operator."""
-    hosts = (each for each in injector.victims[:1] if each.has_pages and each.level == LEVEL)
+    hosts = (each for each in injector.victims[:1] if each.is_paged)
     return injector.running(each for each in hosts if each.node and each.node.is_ready)
 
 

@@ -90,7 +90,7 @@ def test_a_value_lives_as_long_as_its_ttl_though_each_clock_was_ahead_once(older
         bucket = sim.store.bucket("b")
         for host in sim.hosts[:older]:
             host.crash()
-            host.is_older = True
+            host.level = 0
             host.start()
         await sim.wait_converged()
         for host in sim.hosts:

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
+import msgspec
 import pytest
 
-from dynamo_py.wire.client.values import Get, Quorum
-from dynamo_py.wire.codec import encode_body
-from dynamo_py.wire.levels import LEVEL, RELEASES, release_of
+from dynamo_py.config import LARGE_VALUE_BYTES
+from dynamo_py.runtime.large_values import Segments
+from dynamo_py.wire.client.values import Get, Put, Quorum
+from dynamo_py.wire.codec import decode_body, encode_body, encode_request
+from dynamo_py.wire.levels import LEVEL, RELEASES, fields_at, has_same_form_at, release_of
 from dynamo_py.wire.messages import Traced
 
 
@@ -23,3 +29,23 @@ def test_an_older_side_gets_a_request_without_its_trace():
     get = Get(b"b\0k", Quorum(), 7)
     traced = Traced("00-1-2-01", *encode_body(get))
     assert encode_body(traced, 0) == encode_body(get, 0)
+
+
+def test_a_message_skips_the_conversion_only_if_that_changes_nothing():
+    vectors = json.loads((Path(__file__).parents[1] / "vectors" / "wire.json").read_text())
+    skipped = 0
+    for vector in vectors["messages"].values():
+        body = bytes.fromhex(vector["bytes"])
+        message = decode_body(vector["number"], body)
+        for level in range(LEVEL):
+            if has_same_form_at(type(message), level):
+                assert msgspec.msgpack.encode(fields_at(message, level)) == body
+                skipped += 1
+    assert skipped
+
+
+@pytest.mark.parametrize(("release", "is_copied"), [("0.4", True), ("0.5", False), ("0.6", False)])
+def test_a_large_value_is_not_copied_for_a_release_that_knows_all_fields(release, is_copied):
+    put = Put(b"b\0k", bytes(LARGE_VALUE_BYTES), b"", bytes(16), 0, Quorum(), 0)
+    _, body = encode_request(put, RELEASES.index(release))
+    assert isinstance(body, Segments) is not is_copied

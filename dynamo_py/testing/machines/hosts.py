@@ -41,7 +41,7 @@ from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.machines.reads import SimulatedReads
 from dynamo_py.testing.machines.trace_hash import TraceHash
 from dynamo_py.testing.machines.virtual_time import Scheduler
-from dynamo_py.wire.levels import LEVEL
+from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_FORMER_LOGS, LEVEL_WITH_SCRUBS
 
 T = TypeVar("T")
 
@@ -126,7 +126,7 @@ class Host:
         self.boots = 0
         """The number of processes that have been started."""
         self.older_boots = 0
-        """The number of these processes that ran an earlier release."""
+        """The number of these processes that ran a release before 0.5, which may lose logs."""
         self.booted_s = 0.0
         """The virtual time at which the latest process started or, with regions, joined."""
         self.is_retired = False
@@ -338,7 +338,7 @@ class Host:
         if self._process.cancel_called:
             return  # The process crashed before its first step.
         self.boots += 1
-        self.older_boots += self.level < LEVEL
+        self.older_boots += self.level < LEVEL_WITH_FORMER_LOGS
         self.booted_s = trio.current_time()
         generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
         transport = self._world.network.transport(self.machine, self.processor)
@@ -389,14 +389,18 @@ class Host:
         finally:
             files.close()
 
+    @property
+    def is_paged(self) -> bool:
+        """Whether faults can damage the store's pages. Only a release with scrubs repairs them."""
+        return self.has_pages and self.level >= LEVEL_WITH_SCRUBS
+
     def _open_storage(
         self, environment: Environment, files: DiskFiles
     ) -> AbstractContextManager[NodeStorage]:
         if self.real_directory is not None:
             config = msgspec.structs.replace(self.config, data_dir=str(self.real_directory))
             return open_storage(config, environment)
-        is_paged = self.has_pages and self.level == LEVEL
-        engine = partial(PagedEngine if is_paged else engine_at(self.level), files)
+        engine = partial(PagedEngine if self.is_paged else engine_at(self.level), files)
         return open_storage(self.config, environment, files=files, open_engine=engine)
 
     def _record_exit(self, error: DynamoError) -> None:
