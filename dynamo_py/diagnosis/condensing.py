@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Hashable, Iterable, Sized
-from typing import TypeVar
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Sequence, Sized
+from typing import NamedTuple, TypeVar
 
 from dynamo_py.diagnosis.findings import Finding
-from dynamo_py.diagnosis.words import NAMED_MAX, counted, listed
+from dynamo_py.diagnosis.words import NAMED_MAX, counted, disks_of, listed, nodes_named
+from dynamo_py.wire.client.cluster import Reason
+from dynamo_py.wire.reasons.kinds import Kind
+from dynamo_py.wire.reasons.sentences import member_down, wait_line
 
 LISTED_MAX = 16
 """Maximum number of nodes for which reports list every node, and probes test every link."""
@@ -16,10 +19,16 @@ _WORD = re.compile(r"[^\s,:;`()]+")
 _FIGURE = re.compile(r"\b\d[\d,.]*( (ms|s|min|h|d|B|[KMGT]iB)\b)?")
 _ENDING = re.compile(r"(ies|y|s)\b")
 """Matches the endings in which a singular differs from its plural."""
-_TOKEN_WAIT = re.compile(r"(\S+) cannot give (\d+) tokens? away: (\S+ is down|.*)")
-_PLURALS = {"node": "nodes", "disk of": "disks of"}
 
 T = TypeVar("T")
+
+
+class _NodeCulprit(NamedTuple):
+    """A culprit that is one node, or a part of one node."""
+
+    name: str
+    describe: Callable[[Sequence[str]], str]
+    """Names the same kind of culprit for any list of nodes."""
 
 
 def is_large(nodes: Sized) -> bool:
@@ -35,48 +44,56 @@ def condensed_lines(lines: Iterable[str], names: Container[str]) -> list[str]:
     ]
 
 
-def summed_token_waits(lines: Iterable[str]) -> list[str]:
-    """Replace the status's lines about tokens that cannot move by one line for each reason."""
+def summed_token_waits(waits: Iterable[Reason]) -> list[str]:
+    """Return the lines of the status, with only one line for each obstacle that blocks tokens."""
     others: list[str] = []
     tokens: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    for line in lines:
-        if wait := _TOKEN_WAIT.match(line):
-            tokens[wait[3]][wait[1]] += int(wait[2])
+    for wait in waits:
+        if wait.kind == Kind.TOKENS_BLOCKED:
+            # One member that is down can block tokens in several ways, which count as one.
+            down = wait.awaited.names
+            obstacle = member_down(down[0]) if down else wait.detail
+            tokens[obstacle][wait.node] += wait.amount
         else:
-            others.append(line)
+            others.append(wait_line(wait))
     return others + [
-        f"{listed(list(by_node))} cannot give {counted(by_node.total(), 'token')} away: {reason}"
-        for reason, by_node in tokens.items()
+        f"{listed(list(by_node))} cannot give {counted(by_node.total(), 'token')} away: {obstacle}"
+        for obstacle, by_node in tokens.items()
     ]
 
 
-def condensed_findings(findings: Iterable[Finding], names: Container[str]) -> list[Finding]:
+def condensed_findings(findings: Iterable[Finding], names: Collection[str]) -> list[Finding]:
     """Merge the findings that many of the nodes in ``names`` have in common. The order stays."""
+    node_culprits = {
+        describe([name]): _NodeCulprit(name, describe)
+        for describe in (nodes_named, disks_of)
+        for name in names
+    }
 
     def likeness(each: Finding) -> Hashable:
-        noun, _, name = each.culprit.rpartition(" ")
-        if noun not in _PLURALS or name not in names:
-            return each
+        if (culprit := node_culprits.get(each.culprit)) is None:
+            return each  # It is like no other finding.
         texts = _pattern(each.evidence, names), _pattern(each.remedy, names)
-        return each.code, each.severity, noun, texts
+        return each.code, each.severity, culprit.describe, texts
 
-    return [_merged(*group) for group in _groups(dict.fromkeys(findings), likeness)]
+    def merged(group: list[Finding]) -> Finding:
+        first = group[0]
+        if len(group) == 1:
+            return first
+        nodes = tuple(node_culprits[each.culprit].name for each in group)
+        return first._replace(
+            culprit=node_culprits[first.culprit].describe(nodes),
+            evidence=f"on {nodes[0]}, for example: {first.evidence}",
+            remedy=f"{first.remedy}; do the same for {listed(nodes[1:])}",
+            nodes=nodes,
+        )
 
-
-def _merged(first: Finding, *others: Finding) -> Finding:
-    if not others:
-        return first
-    noun, _, name = first.culprit.rpartition(" ")
-    names = [each.culprit.rpartition(" ")[2] for each in others]
-    return first._replace(
-        culprit=f"{_PLURALS[noun]} {listed([name, *names])}",
-        evidence=f"on {name}, for example: {first.evidence}",
-        remedy=f"{first.remedy}; do the same for {listed(names)}",
-        nodes=(name, *names),
-    )
+    distinct = dict.fromkeys(findings)
+    return [merged(group) for group in _groups(distinct, likeness)]
 
 
 def _pattern(text: str, names: Container[str]) -> str:
+    """Remove the node names, figures and plural endings, so that similar texts become equal."""
     unnamed = _WORD.sub(lambda word: "" if word[0] in names else word[0], text)
     return _ENDING.sub("", _FIGURE.sub("", unnamed))
 

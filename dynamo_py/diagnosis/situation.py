@@ -13,6 +13,7 @@ from dynamo_py.wire.client.cluster import (
     HintFigures,
     LostMajority,
     NodeStatus,
+    Reason,
     Status,
     Sync,
     Transfers,
@@ -20,6 +21,7 @@ from dynamo_py.wire.client.cluster import (
 from dynamo_py.wire.client.members import Loss
 from dynamo_py.wire.client.regions import Region
 from dynamo_py.wire.client.vitals import NodeVitals
+from dynamo_py.wire.reasons import released
 
 NO_LOSS = Loss([], 1, 0, 0, 0)
 NO_HINTS = HintFigures([], 0, [], [])
@@ -62,6 +64,16 @@ class Situation:
     def nodes(self) -> list[NodeStatus]:
         """The cluster's members."""
         return self.status.nodes
+
+    @cached_property
+    def waits(self) -> list[Reason]:
+        """The reasons why the cluster has not settled yet."""
+        return released.waits_of(self.status)
+
+    @cached_property
+    def warnings(self) -> list[Reason]:
+        """The warnings about the whole cluster, and those of each member."""
+        return released.warnings_of(self.status)
 
     @cached_property
     def status_of(self) -> dict[str, NodeStatus]:

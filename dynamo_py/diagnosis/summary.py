@@ -19,6 +19,7 @@ from dynamo_py.diagnosis.rules.members import BRIEF_OUTAGE_MS, outage_ms
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import counted, listed, share, size, span
 from dynamo_py.wire.client.cluster import NodeStatus, TransferFigures
+from dynamo_py.wire.client.vitals import Concern
 
 
 class Tone(IntEnum):
@@ -46,7 +47,7 @@ class Summary:
     """All findings, including those that need no action."""
 
 
-def starting(name: str, reason: str, exposure: str = "") -> Summary:
+def starting(name: str, reason: str, exposure: Concern | None = None) -> Summary:
     """Return the summary for a node that has no information about its cluster yet."""
     findings = [security.exposure([name], exposure)] if exposure else []
     todo = [each.remedy for each in findings]

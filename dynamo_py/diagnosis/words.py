@@ -8,8 +8,6 @@ from collections.abc import Sequence
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 NAMED_MAX = 3
 """Maximum number of names that a message lists. Further names are only counted."""
-BLOCKS_ALL_PURGING = "may have records of any partition, so all purging waits: start or remove it"
-"""The end of a line in the status, after the name of a member that is down."""
 
 
 def size(size_bytes: float) -> str:
@@ -60,9 +58,14 @@ def share(part: int, whole: int) -> str:
     return f"{min(99, max(1, round(100 * part / whole)))} %"
 
 
-def named(noun: str, names: Sequence[str]) -> str:
-    """Format names with their noun, such as ``node n1`` or ``nodes n1 and n2``."""
-    return f"{noun}{'s' if names[1:] else ''} {listed(names)}"
+def nodes_named(names: Sequence[str]) -> str:
+    """Name nodes as the culprit of a finding, such as ``node n1`` or ``nodes n1 and n2``."""
+    return f"{'nodes' if names[1:] else 'node'} {listed(names)}"
+
+
+def disks_of(names: Sequence[str]) -> str:
+    """Name the disks of nodes as the culprit of a finding, such as ``disk of n1``."""
+    return f"{'disks' if names[1:] else 'disk'} of {listed(names)}"
 
 
 def without_majority(partitions: int, total: int, out_of_sync: Sequence[str]) -> str:

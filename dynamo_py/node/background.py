@@ -62,7 +62,8 @@ from dynamo_py.storage.engine import Space
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.upkeep.index_builder import IndexBuilder
 from dynamo_py.upkeep.log_trimming import LogTrimmer
-from dynamo_py.wire.client.cluster import Transfers
+from dynamo_py.wire.client.cluster import Reason, Transfers
+from dynamo_py.wire.reasons import sentences
 
 
 class Background:
@@ -229,7 +230,7 @@ class Background:
             return list(map(view.name_of, down.intersection(nodes))) if down else []
 
         def down_for_transfers() -> list[str]:
-            names = {why.partition(" is down")[0] for why in self.sender.blocked().values()}
+            names = {name for each in self.sender.blocked().values() for name in each.down}
             return [name for name in down_among(self._view().nodes) if name in names]
 
         def down_for_cleanup() -> list[str]:
@@ -354,10 +355,13 @@ class Background:
             [],
         )
 
-    def blocked_transfers(self) -> list[tuple[int, str]]:
-        """Return (number of tokens, reason) for each reason that is blocking transfers."""
+    def blocked_transfers(self) -> list[Reason]:
+        """Return each reason that is blocking transfers. The one with the most tokens is last."""
         waits = Counter(self.sender.blocked().values())
-        return sorted((count, why) for why, count in waits.items())
+        return [
+            sentences.tokens_blocked(tokens, obstacle.text, obstacle.down)
+            for tokens, obstacle in sorted((tokens, each) for each, tokens in waits.items())
+        ]
 
     def commit_failed(self) -> None:
         """Handle a failed commit, which may have lost records of replicas already confirmed."""

@@ -84,6 +84,18 @@ class NodeReports:
             if (names := sorted(map(view.name_of, nodes & down)))
         ]
 
+    def _all_warnings(self, damage: str) -> list[str]:
+        store, connections = self._copies.store, self._connections
+        security = connections.security.warnings(connections.ports.addresses)
+        storage = filter(None, [store.disk.why_broken, store.why_hung, damage])
+        return [
+            *self.notes(),
+            *self._background.neighbourhoods.warnings(),
+            *self._blocked_work(),
+            *security,
+            *storage,
+        ]
+
     def _out_of_sync(self) -> list[int]:
         replicas, damage = self._in_sync_replicas, self._background.scrubber.damage
         if replicas.is_suspended:
@@ -94,9 +106,11 @@ class NodeReports:
 
     def stats(self) -> NodeFacts:
         """Return the stats that this node contributes to the cluster's status."""
-        view, store, connections = self._membership.view, self._copies.store, self._connections
+        view, store = self._membership.view, self._copies.store
         stored, is_spare = store.stats(), self._background.target_ring.is_spare
         damage = self._background.scrubber.damage.summary()
+        giving = self._background.blocked_transfers()
+        warnings = self._all_warnings(damage)
         return NodeFacts(
             self._name,
             view.table.version,
@@ -109,15 +123,9 @@ class NodeReports:
             self._in_sync_replicas.non_voting(),
             self._background.tombstone_collector.blocked(),
             self._in_sync_replicas.is_suspended,
-            self._background.blocked_transfers(),
+            [(each.amount, each.detail) for each in giving],
             store.disk.is_full,
-            [
-                *self.notes(),
-                *self._background.neighbourhoods.warnings(),
-                *self._blocked_work(),
-                *connections.security.warnings(connections.ports.addresses),
-                *filter(None, [store.disk.why_broken, store.why_hung, damage]),
-            ],
+            warnings,
             self._is_draining(),
             is_spare,
             self._background.step_preparation.stored_counts,
@@ -125,6 +133,7 @@ class NodeReports:
             is_damaged=bool(damage),
             jobs=self._background.jobs.sample(),
             out_of_sync=encode_bitmap(bitmap_of(self._out_of_sync())),
+            giving_reasons=giving,
         )
 
     def metrics(self) -> dict[str, float]:

@@ -56,6 +56,7 @@ from dynamo_py.wire.levels import LEVEL_WITH_MANY_PARTITIONS
 from dynamo_py.wire.peer.membership import AskProgress, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaPut, ReplicaPuts
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, CopyProgress
+from dynamo_py.wire.reasons import sentences
 
 COPYING_TOKENS_MAX = 4
 """Maximum number of tokens whose partitions are copied concurrently."""
@@ -110,6 +111,22 @@ class _Copied(NamedTuple):
     """The (partition, receiver) pairs that were copied for this token."""
 
 
+class Obstacle(NamedTuple):
+    """The reason why a token could not be transferred."""
+
+    text: str
+    down: tuple[str, ...] = ()
+    """The names of the members that are down and cause the obstacle."""
+
+
+class _BlockedError(NodeUnavailable):
+    """Carries an `Obstacle` to the code that records it."""
+
+    def __init__(self, obstacle: Obstacle) -> None:
+        super().__init__(obstacle.text)
+        self.down = obstacle.down
+
+
 class TransferSender:
     """The background loop that transfers this node's tokens to the members that should own them."""
 
@@ -144,8 +161,8 @@ class TransferSender:
         self._transfer_lock = trio.Lock()
         self._turns = OwnerTurns(membership, self._peers)
         self._copied: dict[int, _Copied] = {}
-        self._blocked: dict[int, str] = {}
-        self._unavailable: dict[bytes, str] = {}
+        self._blocked: dict[int, Obstacle] = {}
+        self._unavailable: dict[bytes, Obstacle] = {}
         """The receivers that were down or have not answered in this round, with the reasons."""
         self.tokens_left = 0
         """Number of tokens that this node still has to give away."""
@@ -161,7 +178,7 @@ class TransferSender:
         """Whether this node has no tokens to give away in the cluster's current state."""
         return not self.tokens_left and self._checked_state == self._state_digests()
 
-    def blocked(self) -> dict[int, str]:
+    def blocked(self) -> dict[int, Obstacle]:
         """Return, for each token that the last round could not transfer, the reason."""
         return dict(self._blocked)
 
@@ -256,9 +273,10 @@ class TransferSender:
         return [token for token in self._state.placement.ring.tokens_of(me) if target[token] != me]
 
     def _record_blocked(self, token: int, error: DynamoError) -> None:
-        if self._blocked.get(token) != error.message:
+        obstacle = Obstacle(error.message, error.down if isinstance(error, _BlockedError) else ())
+        if self._blocked.get(token) != obstacle:
             log.debug("token not transferred yet", token=token, reason=error.message)
-        self._blocked[token] = error.message
+        self._blocked[token] = obstacle
 
     # --- copying --------------------------------------------------------------------------------
 
@@ -308,7 +326,7 @@ class TransferSender:
             raise NodeUnavailable("another member has taken the token over")
         if new_owner in self._unavailable and not view.is_primary(token, new_owner):
             # The attempt would fail too, and takes time in proportion to the size of the ring.
-            raise NodeUnavailable(self._unavailable[new_owner])
+            raise _BlockedError(self._unavailable[new_owner])
         changes = state.placement.changes_of_move(token, new_owner)
         _check_keeps_majorities(view, state.placement, changes)
         copies = _new_primaries(changes)
@@ -347,8 +365,9 @@ class TransferSender:
             if view.is_primary(partition, receiver):
                 return  # The transfer of another token has already moved this partition there.
             if not view.is_up(receiver):
-                self._unavailable[receiver] = f"{view.name_of(receiver)} is down"
-                raise NodeUnavailable(self._unavailable[receiver])
+                name = view.name_of(receiver)
+                self._unavailable[receiver] = Obstacle(sentences.member_down(name), (name,))
+                raise _BlockedError(self._unavailable[receiver])
             await self._tree_builder.wait_built(partition)
             keys, size = self._tree_builder.trees.size(partition)
             placement_digest = view.placement.digest(partition)
@@ -356,7 +375,7 @@ class TransferSender:
             try:
                 reply = await send(self._peers, view, receiver, request, wait_s=ANSWER_S).wait()
             except NodeUnavailable as error:
-                self._unavailable[receiver] = error.message
+                self._unavailable[receiver] = Obstacle(error.message)
                 raise
             if isinstance(progress := checked_reply(reply, CopyProgress), DynamoError):
                 raise progress
@@ -474,7 +493,7 @@ class TransferSender:
             now = after.preference_list(partition).primaries
             down = [node for node in now if not view.is_up(node)]
             if down and set(was) - set(now) and not is_replacement(was, now, view.me):
-                raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
+                raise _primary_is_down(view.name_of(down[0]))
             for node in now if len(now) < len(was) else ():
                 remaining.setdefault(node, set()).add(partition)
         for node, its in remaining.items():
@@ -544,7 +563,12 @@ def _check_keeps_majorities(
         if not (down and change.gainers and change.losers) or is_replacement(was, now, view.me):
             continue
         if set(down).intersection(now) or len(was) - len(change.losers) < majority(len(was)):
-            raise NodeUnavailable(f"{view.name_of(down[0])} is down: start it, or remove it")
+            raise _primary_is_down(view.name_of(down[0]))
+
+
+def _primary_is_down(name: str) -> NodeUnavailable:
+    text = f"{sentences.member_down(name)}: start it, or remove it"
+    return _BlockedError(Obstacle(text, (name,)))
 
 
 def _confirm_request(view: ClusterView, partition: int, after: Placement) -> ConfirmCopy:

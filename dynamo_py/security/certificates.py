@@ -23,6 +23,7 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.net.tls.security_files import CERTIFICATE, REVOCATION_LIST, is_present, read_objects
 from dynamo_py.runtime.environment import Certificate
 from dynamo_py.security.node_names import names_of
+from dynamo_py.wire.client.vitals import Concern
 
 CACHED_SIGNERS_MAX = 64
 """Maximum number of CA certificates that are cached, to avoid parsing them for every connection."""
@@ -48,7 +49,7 @@ class Validity(NamedTuple):
         """Return the number of days until the certificate expires; negative if it has expired."""
         return (self.expires_s - now_s) / 86_400
 
-    def warning(self, now_s: float) -> str:
+    def concern(self, now_s: float) -> Concern:
         """Return a warning that the certificate expires soon or has expired, with the remedy."""
         day, left = datetime.fromtimestamp(self.expires_s, UTC).date(), self.days_left(now_s)
         days = f"{int(left)} days" if left >= 2 else "a day" if left >= 1 else "less than a day"
@@ -58,7 +59,7 @@ class Validity(NamedTuple):
         option = " --authority" if self.is_authority else ""
         if not self.file:
             option = f" --user {shlex.quote(self.subject)}"
-        return f"{whose} {when}: renew it (dyn-cli security renew DIR{option})"
+        return Concern(f"{whose} {when}", f"renew it (dyn-cli security renew DIR{option})")
 
 
 class RevocationLists(NamedTuple):

@@ -46,7 +46,9 @@ from dynamo_py.runtime.environment import (
     Offload,
 )
 from dynamo_py.security.exposure import exposure, remedy
+from dynamo_py.wire.client.vitals import Concern
 from dynamo_py.wire.handshake import PEER
+from dynamo_py.wire.reasons.sentences import concern_line
 
 if TYPE_CHECKING:
     from dynamo_py.security.certificates import Validity
@@ -247,8 +249,8 @@ class NodeSecurity:
         changed or certificates are about to expire, because open connections may then have to be
         closed (see `check` and `check_link`).
         """
-        if warning := self.exposure(addresses.values()):
-            log.warning("anybody may connect", reason=warning)
+        if exposed := self.exposure(addresses.values()):
+            log.warning("anybody may connect", reason=concern_line(exposed))
         for warning in self._node_name_warnings():
             log.warning("certificates of others make nodes", reason=warning)
         while self._directory is not None:
@@ -294,8 +296,10 @@ class NodeSecurity:
     def warnings(self, addresses: Mapping[str, str]) -> list[str]:
         """Return a warning for each security problem. ``addresses`` are the bound addresses."""
         now_s = self._wall_ms() / 1000
-        expiring = [validity.warning(now_s) for validity in self.expiring()]
-        return [*filter(None, [self.exposure(addresses.values())]), *expiring, *self.problems()]
+        concerns = [validity.concern(now_s) for validity in self.expiring()]
+        if exposed := self.exposure(addresses.values()):
+            concerns.insert(0, exposed)
+        return [*map(concern_line, concerns), *self.problems()]
 
     def expiring(self) -> list[Validity]:
         """Return the certificates of this node and of its recent clients that expire soon."""
@@ -316,11 +320,11 @@ class NodeSecurity:
             found.append(f"new certificates cannot be used: {self._why_broken}")
         return found
 
-    def exposure(self, addresses: Iterable[str]) -> str:
-        """Return a warning with advice if anyone can use this node at ``addresses``, or ""."""
+    def exposure(self, addresses: Iterable[str]) -> Concern | None:
+        """Return a warning with advice if anyone can use this node at ``addresses``."""
         if not (found := exposure(self._config, addresses)):
-            return ""
-        return f"{found}: {remedy(self._config, self._hosts())}"
+            return None
+        return Concern(found, remedy(self._config, self._hosts()))
 
     def _node_name_warnings(self) -> list[str]:
         if self.mode != "required" or self.keys.node_names:
@@ -359,7 +363,7 @@ class NodeSecurity:
             if passed and self._warned.get(validity) != passed[-1]:
                 self._warned[validity] = passed[-1]
                 write = log.warning if passed[-1] else log.error
-                write("certificate expires", reason=validity.warning(now_s))
+                write("certificate expires", reason=concern_line(validity.concern(now_s)))
 
 
 def refuse_plain(connection: Connection) -> None:

@@ -7,7 +7,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from dynamo_py.cluster.changes.staging import STAGED_ADVICE
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.summary import Summary, Tone, starting, summarize
 from dynamo_py.wire.client.cluster import (
@@ -22,7 +21,7 @@ from dynamo_py.wire.client.cluster import (
 )
 from dynamo_py.wire.client.members import Loss
 from dynamo_py.wire.client.regions import Region
-from dynamo_py.wire.client.vitals import DiskVitals, NodeVitals
+from dynamo_py.wire.client.vitals import Concern, DiskVitals, NodeVitals
 
 MIB = 1024 * 1024
 
@@ -179,7 +178,8 @@ def test_the_state_names_all_nodes_that_need_something():
 
 
 def test_a_planned_change_is_to_be_committed_or_discarded():
-    found = summary_of(*five(), waiting=[f"n3 is staged to leave{STAGED_ADVICE}"])
+    staged = "n3 is staged to leave: `dyn-cli cluster plan`, then `commit`"
+    found = summary_of(*five(), waiting=[staged])
     assert found.todo == ["commit or discard the planned membership change: `dyn-cli cluster plan`"]
 
 
@@ -204,7 +204,7 @@ def test_an_open_cluster_asks_operators_to_restrict_access():
     exposure = "whoever reaches this node can read and write everything: make certificates"
     found = summary_of(*five(), exposure=exposure)
     assert found.tone is Tone.WARNING
-    assert found.todo == starting("n1", "", exposure).todo
+    assert found.todo == starting("n1", "", Concern(*exposure.split(": "))).todo
     assert found.todo == [f"restrict access to this cluster, because {exposure}"]
 
 

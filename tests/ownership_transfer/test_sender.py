@@ -17,6 +17,7 @@ from dynamo_py.ownership_transfer.sender import (
     COPYING_TOKENS_MAX,
     KEEP_ALIVE_S,
     RETRY_S,
+    Obstacle,
 )
 from dynamo_py.ownership_transfer.turns import SILENT_ARBITER_S
 from dynamo_py.wire.peer.membership import TableEntry
@@ -179,7 +180,7 @@ async def test_a_receivers_problem_is_why_the_token_is_blocked(owner):
     owner.receivers.failing[CopyPartition] = CopyProgress(False, "no room")
     await owner.run_round()
     assert owner.owner_of(TOKEN) == 0
-    assert owner.sender.blocked() == {TOKEN: "n3: no room"}
+    assert owner.sender.blocked() == {TOKEN: Obstacle("n3: no room")}
     assert owner.sender.tokens_left == 1
     del owner.receivers.failing[CopyPartition]
     await owner.run_round()
@@ -190,7 +191,7 @@ async def test_a_receiver_that_is_down_is_not_asked(owner, node_id):
     owner.membership.see(node_id(RECEIVER))
     await owner.run_round()
     assert owner.receivers.asked == []
-    assert owner.sender.blocked() == {TOKEN: "n3 is down"}
+    assert owner.sender.blocked() == {TOKEN: Obstacle("n3 is down", down=("n3",))}
 
 
 async def test_an_owner_confirms_nothing_without_its_turn_while_a_member_is_down(
@@ -200,7 +201,8 @@ async def test_an_owner_confirms_nothing_without_its_turn_while_a_member_is_down
     owner.receivers.failing[AskTransferTurn] = TransferTurn(is_granted=False, entries=[])
     await owner.run_round()
     assert owner.receivers.of(ConfirmCopy) == []
-    assert owner.sender.blocked() == {TOKEN: "a member is down, so tokens move in turns"}
+    in_turns = Obstacle("a member is down, so tokens move in turns")
+    assert owner.sender.blocked() == {TOKEN: in_turns}
     del owner.receivers.failing[AskTransferTurn]
     await owner.run_round()
     assert owner.owner_of(TOKEN) == RECEIVER
@@ -273,7 +275,7 @@ async def test_nothing_is_copied_for_a_token_that_was_taken_over(owner, node_id)
     owner.state.merge_entries([TableEntry(TOKEN, 1, 0, node_id(2))])
     await owner.sender._copy_token(TOKEN, node_id(RECEIVER))
     assert owner.receivers.of(CopyPartition) == []
-    assert "taken the token over" in owner.sender.blocked()[TOKEN]
+    assert "taken the token over" in owner.sender.blocked()[TOKEN].text
 
 
 # --- batches ------------------------------------------------------------------------------------
@@ -307,7 +309,7 @@ async def test_an_unavailable_receiver_is_not_asked_for_every_token(large_owner,
     large_owner.receivers.failing[CopyPartition] = GONE
     await large_owner.run_round()
     assert len(large_owner.receivers.of(CopyPartition)) <= 2 * COPYING_TOKENS_MAX
-    assert large_owner.sender.blocked() == dict.fromkeys(range(0, 16, 2), GONE.message)
+    assert large_owner.sender.blocked() == dict.fromkeys(range(0, 16, 2), Obstacle(GONE.message))
     large_owner.receivers.failing.clear()
     await large_owner.run_round()
     assert large_owner.changes == [8]
@@ -426,7 +428,7 @@ async def test_a_write_that_a_receiver_does_not_store_is_acknowledged_and_stops_
     owner.receivers.answer_held(2)
     await trio.testing.wait_all_tasks_blocked()
     assert owner.owner_of(TOKEN) == 0
-    assert owner.sender.blocked() == {TOKEN: "a receiver has not stored a mirrored write"}
+    assert owner.sender.blocked() == {TOKEN: Obstacle("a receiver has not stored a mirrored write")}
     owner.receivers.held = set()
     await owner.run_round()
     assert owner.owner_of(TOKEN) == RECEIVER, "the copies were confirmed again"
@@ -469,7 +471,7 @@ async def test_a_placement_that_changes_while_copies_are_confirmed_stops_the_tra
     owner.receivers.answer_held(2)
     await trio.testing.wait_all_tasks_blocked()
     assert owner.owner_of(TOKEN) == 0
-    assert owner.sender.blocked() == {TOKEN: "the ring is changing"}
+    assert owner.sender.blocked() == {TOKEN: Obstacle("the ring is changing")}
 
 
 async def test_an_owner_that_loses_a_record_while_copies_are_confirmed_stops_the_transfer(
@@ -481,7 +483,7 @@ async def test_an_owner_that_loses_a_record_while_copies_are_confirmed_stops_the
     owner.receivers.answer_held(2)
     await trio.testing.wait_all_tasks_blocked()
     assert owner.owner_of(TOKEN) == 0
-    assert owner.sender.blocked() == {TOKEN: "its own copy is not complete yet"}
+    assert owner.sender.blocked() == {TOKEN: Obstacle("its own copy is not complete yet")}
 
 
 async def test_a_node_that_needs_a_copy_by_a_change_meanwhile_gets_one_first(owner, node_id):
@@ -496,7 +498,7 @@ async def test_a_node_that_needs_a_copy_by_a_change_meanwhile_gets_one_first(own
     await trio.testing.wait_all_tasks_blocked()
     assert owner.owner_of(TOKEN) == 0
     assert owner.receivers.of(ConfirmCopy) == []
-    assert "a new primary has no copy yet" in owner.sender.blocked()[TOKEN]
+    assert "a new primary has no copy yet" in owner.sender.blocked()[TOKEN].text
     await owner.run_round()
     assert owner.owner_of(TOKEN) == RECEIVER
     assert copies_asked(owner, ConfirmCopy) == needed
@@ -520,7 +522,7 @@ async def test_a_token_stays_where_its_new_entry_cannot_be_stored(owner):
     owner.receivers.answer_held(2)
     await trio.testing.wait_all_tasks_blocked()
     assert owner.owner_of(TOKEN) == 0
-    assert owner.sender.blocked() == {TOKEN: "no room"}
+    assert owner.sender.blocked() == {TOKEN: Obstacle("no room")}
     assert owner.sender.tokens_left == 1
 
 

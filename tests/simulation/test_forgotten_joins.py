@@ -8,12 +8,12 @@ from __future__ import annotations
 import pytest
 import trio
 
-from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.purging.neighbourhoods.admissions import WITHDRAW_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.peer.replicas import ReplicaPut
+from dynamo_py.wire.reasons.sentences import all_purging_blocked
 
 pytestmark = pytest.mark.slow
 
@@ -103,7 +103,7 @@ def test_an_old_member_that_becomes_known_after_the_switch_blocks_the_purge(lose
         await sim.nodes[SURVIVORS[0]].membership.state.decide(members=[entry])
         await sim.store.bucket("b").delete("k")
         await until(lambda: is_blocked_by_joiner(sim) or is_purged(sim))
-        assert f"n{JOINER} {BLOCKS_ALL_PURGING}" in (await sim.store.admin.status()).waiting_for
+        assert all_purging_blocked(f"n{JOINER}") in (await sim.store.admin.status()).wait_reasons
         assert not await deliver_hint(sim)
         await until(lambda: is_purged(sim))
 

@@ -10,7 +10,6 @@ import trio
 from dyn_cli.cluster.repair import _check
 from dynamo_py.cluster.joining.joining import admit
 from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
 from dynamo_py.errors import CursorExpired, QuorumNotMet, WrongState
 from dynamo_py.gossip import GossipConfig
 from dynamo_py.testing import Simulation
@@ -18,6 +17,7 @@ from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.peer.change_log import GetLogStarts
 from dynamo_py.wire.peer.membership import Join
+from dynamo_py.wire.reasons.sentences import all_purging_blocked, wait_line
 
 
 async def until(condition):
@@ -92,7 +92,7 @@ def test_the_status_names_a_member_that_holds_up_the_switch_or_a_leave():
         await sim.nodes[int(primaries[0][1:])].membership.state.decide(has_neighbourhoods=True)
         await trio.sleep(1)
         holder = (await sim.store.bucket("b").put("k", b"v", w=3)).hinted[0].holder
-        waits = {f"{dead} {BLOCKS_ALL_PURGING}", f"{holder} keeps 1 hint for others"}
+        waits = {wait_line(all_purging_blocked(dead)), f"{holder} keeps 1 hint for others"}
         assert waits <= set((await admin.status()).waiting_for)
         await admin.leave(holder, force=True)
         await trio.sleep(1)

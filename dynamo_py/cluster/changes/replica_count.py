@@ -19,8 +19,10 @@ from dynamo_py.cluster.changes.staging import holders
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.config import REPLICAS_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from dynamo_py.wire.peer.membership import NodeFacts
+from dynamo_py.wire.reasons import sentences
 from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
 
 
@@ -130,14 +132,12 @@ def obstacles(
 
 def replica_count_waits(
     view: ClusterView, stats: Mapping[bytes, NodeFacts | None]
-) -> Iterator[str]:
-    """Yield the lines of the cluster status about unfinished changes of N."""
+) -> Iterator[Reason]:
+    """Yield the reasons for the cluster status about unfinished changes of N."""
     for region in view.regions.present:
         reports = filter(None, map(stats.get, view.nodes_in(region.id)))
         if is_changing(region) or any(found.replica_work for found in reports):
-            where = f" in region {region.name}" if view.remote else ""
+            name = region.name if view.remote else ""
+            current, target = region.current.replicas, region.target.replicas
             for why in list(obstacles(view, region, stats)) or ["the next step is due"]:
-                yield (
-                    f"the number of replicas{where} is changing to {region.target.replicas}"
-                    f" (now {region.current.replicas}): {why}"
-                )
+                yield sentences.replicas_changing(name, current, target, why)

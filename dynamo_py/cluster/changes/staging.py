@@ -30,10 +30,11 @@ from dynamo_py.cluster.maps.members import (
     zone_of,
 )
 from dynamo_py.errors import WrongState
+from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.peer.membership import MemberEntry
+from dynamo_py.wire.reasons import sentences
 
 _PRESENT_STATE = {MEMBER: "is a member", LEAVING: "is leaving", REMOVED: "is removed"}
-STAGED_ADVICE = ": `dyn-cli cluster plan`, then `commit`"
 """The end of the line about a staged change in the cluster status."""
 _STAGED_STATE = {MEMBER: "join", LEAVING: "leave", REMOVED: "be removed"}
 
@@ -186,14 +187,14 @@ def staged_changes(members: MemberMap) -> list[str]:
     ]
 
 
-def staged_waits(members: MemberMap) -> list[str]:
-    """Return a line for the cluster status about each staged change and how to commit it."""
+def staged_waits(members: MemberMap) -> list[Reason]:
+    """Return a reason for the cluster status about each staged change."""
     waits = []
     for entry in sorted(members.present, key=lambda entry: entry.name):
         if entry.staged:
             is_replaced = entry.staged == REMOVED and entry.successor
             to = "be replaced" if is_replaced else _STAGED_STATE.get(entry.staged, entry.staged)
-            waits.append(f"{entry.name} is staged to {to}{STAGED_ADVICE}")
+            waits.append(sentences.staged(entry.name, to))
     return waits
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import command, counted, share, size, span
+from dynamo_py.diagnosis.words import command, counted, disks_of, share, size, span
 from dynamo_py.storage.disk_health import HUNG_S
 from dynamo_py.wire.client.vitals import DiskVitals, NodeVitals
 
@@ -37,7 +37,7 @@ def findings(found: Situation) -> Iterator[Finding]:
             *_speed(vitals),
             *_space(vitals, found),
         ):
-            yield Finding(code, severity, f"disk of {node.name}", evidence, remedy, (node.name,))
+            yield Finding(code, severity, disks_of([node.name]), evidence, remedy, (node.name,))
 
 
 _Symptoms = Iterator[tuple[Code, Severity, str, str]]

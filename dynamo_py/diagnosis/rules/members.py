@@ -9,7 +9,15 @@ from dynamo_py.config import PARTITIONS_MAX
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import command, counted, listed, named, share, span, without_majority
+from dynamo_py.diagnosis.words import (
+    command,
+    counted,
+    listed,
+    nodes_named,
+    share,
+    span,
+    without_majority,
+)
 from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, unreserved_files
 from dynamo_py.wire.client.cluster import LostMajority, NodeStatus
 from dynamo_py.wire.client.regions import Region
@@ -53,7 +61,8 @@ def findings(found: Situation) -> Iterator[Finding]:
             ids = listed([node.id for node in found.nodes if node.name == name])
             evidence = f"the members {ids} have the same name"
             remedy = f"run `dyn-cli cluster leave ID` for one of the nodes named {name}"
-            yield Finding(Code.DUPLICATE_NAME, Severity.WARNING, f"node {name}", evidence, remedy)
+            culprit = nodes_named([name])
+            yield Finding(Code.DUPLICATE_NAME, Severity.WARNING, culprit, evidence, remedy)
     # Each replica needs a node with a token, so more nodes do not help a very small ring.
     replicas = min(found.status.replicas, found.status.partitions)
     if (missing := replicas - found.copies) > 0:
@@ -106,7 +115,7 @@ def _described(lost: LostMajority, found: Situation) -> str:
 def _catching_up(lost: LostMajority, found: Situation) -> Finding:
     """This is only a note, because other findings report a bootstrap that is stuck."""
     remedy = f"wait for {listed(lost.out_of_sync)}; `dyn-cli cluster status` shows the progress"
-    culprit = named("node", lost.out_of_sync)
+    culprit = nodes_named(lost.out_of_sync)
     return Finding(Code.NO_MAJORITY, Severity.NOTE, culprit, _described(lost, found), remedy)
 
 
@@ -128,7 +137,7 @@ def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
         # Removing several nodes can lose data, so each first gets time to restart.
         remedy += removal_advice(lasting, found)
     severity = critical_if(not has_majority or bool(loss.gone or loss.newest or lost))
-    return Finding(Code.NODE_DOWN, severity, named("node", names), evidence, remedy, names)
+    return Finding(Code.NODE_DOWN, severity, nodes_named(names), evidence, remedy, names)
 
 
 def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
@@ -181,14 +190,14 @@ def _down_elsewhere(down: Sequence[NodeStatus], region: Region, found: Situation
         remedy += ", because strong buckets and locks need that region"
     elif lost and not lacks_majority:
         remedy += removal_advice(down, found)
-    culprit = f"region {region.name}" if is_silent else named("node", names)
+    culprit = f"region {region.name}" if is_silent else nodes_named(names)
     # A region that is entirely silent may just be cut off, and still serve its own clients.
     severity = critical_if(bool(lost) or (lacks_majority and (region.is_home or not is_silent)))
     return Finding(Code.NODE_DOWN, severity, culprit, evidence, remedy, names)
 
 
 def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
-    name, culprit = node.name, f"node {node.name}"
+    name, culprit = node.name, nodes_named([node.name])
     if node.ahead_ms:
         skew = f"{span(abs(node.ahead_ms) / 1000)} {'ahead' if node.ahead_ms > 0 else 'behind'}"
         evidence = f"its clock is {skew}, compared with most other clocks"
@@ -229,7 +238,7 @@ def _file_limit(vitals: NodeVitals, members: int) -> Iterator[Finding]:
         return
     remedy = f"restart {name} with a higher `ulimit -n` (LimitNOFILE= of a systemd service)"
     severity = critical_if(is_exhausted)
-    yield Finding(Code.FILE_LIMIT, severity, f"node {name}", evidence, remedy, (name,))
+    yield Finding(Code.FILE_LIMIT, severity, nodes_named([name]), evidence, remedy, (name,))
 
 
 def _not_examined(found: Situation) -> Iterator[Finding]:
@@ -239,9 +248,9 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
     if older:
         evidence = "releases before 0.5 do not measure their disks, links and clients"
         remedy = f"upgrade {listed(older)}"
-        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, named("node", older), evidence, remedy)
+        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, nodes_named(older), evidence, remedy)
     if silent:
-        culprit, evidence = named("node", silent), "no measurements have arrived in time"
+        culprit, evidence = nodes_named(silent), "no measurements have arrived in time"
         remedy = f"run `dyn-cli doctor` again, and check the load and the log of {listed(silent)}"
         severity = warning_if(not (found.vitals or older))
         yield Finding(Code.NOT_EXAMINED, severity, culprit, evidence, remedy, silent)
@@ -254,10 +263,9 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
 def _own_warnings(found: Situation) -> Iterator[Finding]:
     """Pass on the warnings of nodes without vitals. Such a text can even mean a failed disk."""
     nodes: defaultdict[str, list[str]] = defaultdict(list)
-    for warning in found.status.warnings:
-        name, _, text = warning.partition(": ")
-        if name in found.status_of and name not in found.vitals_of:
-            nodes[text].append(name)
+    for warning in found.warnings:
+        if warning.node in found.status_of and warning.node not in found.vitals_of:
+            nodes[warning.text].append(warning.node)
     for text, names in nodes.items():
         remedy = f"read the log of {listed(names)}, and resolve the warning: {text}"
-        yield Finding(Code.NODE_WARNING, Severity.WARNING, named("node", names), text, remedy)
+        yield Finding(Code.NODE_WARNING, Severity.WARNING, nodes_named(names), text, remedy)

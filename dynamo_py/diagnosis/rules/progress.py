@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator
 
-from dynamo_py.cluster.changes.staging import STAGED_ADVICE
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.rules.members import removal_advice
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING, counted, listed, named, span
+from dynamo_py.diagnosis.words import counted, listed, nodes_named, span
 from dynamo_py.ring import tokens_min
+from dynamo_py.wire.reasons import sentences
+from dynamo_py.wire.reasons.kinds import Kind
 
 BLOCKED_MS = 60_000
 """A change is stuck if it has met an obstacle, and has made no progress for this long."""
@@ -19,9 +19,6 @@ STALLED_MS = 3_600_000
 PURGE_OVERDUE_S_MAX = 600
 DIFFERING_MS_MAX = 3_600_000
 """Maximum time for which two replicas may differ, as in the alert `DynamoReplicasDiffer`."""
-_UNSETTLED = re.compile(r": cannot settle the removal of (.+) without (.+?)( and others)?, so ")
-_NOT_ADMITTED = re.compile(r"(\S+): cannot store \d+ of its partitions yet")
-"""These two match the warnings of `dynamo_py.purging.neighbourhoods.service`."""
 
 
 def findings(found: Situation) -> Iterator[Finding]:
@@ -31,24 +28,29 @@ def findings(found: Situation) -> Iterator[Finding]:
     yield from _purge_backlog(found)
     yield from _differing_replicas(found)
     yield from _backups(found)
-    if staged := [line for line in found.status.waiting_for if line.endswith(STAGED_ADVICE)]:
-        evidence = listed([line.removesuffix(STAGED_ADVICE) for line in staged])
-        remedy = "commit or discard the planned membership change: `dyn-cli cluster plan`"
-        yield Finding(Code.CHANGE_STAGED, Severity.NOTE, "cluster", evidence, remedy)
+    yield from _staged_changes(found)
 
 
 def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
     """Describe the work that cannot finish during an outage of ``nodes``."""
     work = [change] if (change := _change(found)[0]) else []
-    if blocking := [n for n in nodes if f"{n} {BLOCKS_ALL_PURGING}" in found.status.waiting_for]:
+    everywhere = {each.node for each in found.waits if each.kind == Kind.ALL_PURGING_BLOCKED}
+    if blocking := [name for name in nodes if name in everywhere]:
         work.append(f"all purging ({listed(blocking)} may have records of any partition)")
-    elif any(line.startswith("tombstones of ") for line in found.status.waiting_for):
+    elif any(each.kind == Kind.TOMBSTONES_BLOCKED for each in found.waits):
         work.append("the purging of deleted keys")
-    if entering := [each[1] for each in map(_NOT_ADMITTED.match, found.status.warnings) if each]:
+    if entering := [each.node for each in found.warnings if each.kind == Kind.NOT_ADMITTED]:
         work.append(f"the admission of {listed(entering)} to new partitions")
     if hints := sum(kept.hints for kept in found.hints.kept if kept.target in nodes):
         work.append(f"the delivery of {counted(hints, 'hinted write')}")
     return work
+
+
+def _staged_changes(found: Situation) -> Iterator[Finding]:
+    if staged := [each for each in found.waits if each.kind == Kind.STAGED]:
+        evidence = listed([f"{each.node} is staged to {each.detail}" for each in staged])
+        remedy = "commit or discard the planned membership change: `dyn-cli cluster plan`"
+        yield Finding(Code.CHANGE_STAGED, Severity.NOTE, "cluster", evidence, remedy)
 
 
 def _change(found: Situation) -> tuple[str, list[str]]:
@@ -83,22 +85,24 @@ def _stuck_change(found: Situation) -> Iterator[Finding]:
         yield Finding(
             Code.STUCK_CHANGE,
             Severity.WARNING,
-            named("node", names or [worst.node]),
+            nodes_named(names or [worst.node]),
             f"{change} has made no progress on {worst.node} for {stalled}{reasons}",
             f"run `dyn-cli cluster transfers` and `dyn-cli cluster status` to unblock {change}",
         )
 
 
 def _unsettled_removals(found: Situation) -> Iterator[Finding]:
-    for warning in filter(None, map(_UNSETTLED.search, found.status.warnings)):
-        removed, awaited, has_others = warning.groups()
+    for warning in found.warnings:
+        if warning.kind != Kind.REMOVAL_UNSETTLED:
+            continue
+        removed, awaited = sentences.named(warning.removed), warning.awaited
         # A member that is awaited although it runs is behind a broken link, which has a finding.
-        if down := [n for n in found.down if has_others or n.name in awaited.split(", ")]:
+        if down := [n for n in found.down if awaited.has_more or n.name in awaited.names]:
             names = [node.name for node in down]
             yield Finding(
                 Code.UNSETTLED_REMOVAL,
                 Severity.WARNING,
-                named("node", names),
+                nodes_named(names),
                 f"purging waits in the partitions of {removed} until every member has confirmed"
                 f" the removal, and {listed(names)} {'are' if names[1:] else 'is'} down",
                 f"start {', '.join(names)}{removal_advice(down, found)}",
@@ -118,7 +122,7 @@ def _purge_backlog(found: Situation) -> Iterator[Finding]:
         yield Finding(
             Code.PURGE_BACKLOG,
             warning_if(not (_change(found)[0] or is_filling)),
-            named("node", names),
+            nodes_named(names),
             f"{worst.node} holds {counted(worst.purge_pending, 'deleted or expired key')}, and the"
             f" oldest should have been purged {span(worst.purge_overdue_s)} ago",
             "run `dyn-cli cluster status` to see what purging waits for, or add nodes if it names"
@@ -132,7 +136,7 @@ def _differing_replicas(found: Situation) -> Iterator[Finding]:
         yield Finding(
             Code.REPLICAS_DIFFER,
             Severity.WARNING,
-            named("node", sorted((worst.node, worst.peer))),
+            nodes_named(sorted((worst.node, worst.peer))),
             f"their replicas of partition {worst.partition} last matched"
             f" {span(worst.age_ms / 1000)} ago: {worst.problem}",
             "run `dyn-cli repair`, because some replicas keep differing",

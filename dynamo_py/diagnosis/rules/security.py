@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import listed, named
-from dynamo_py.wire.client.vitals import ExpiringCertificate
+from dynamo_py.diagnosis.words import listed, nodes_named
+from dynamo_py.wire.client.vitals import Concern, ExpiringCertificate
+from dynamo_py.wire.reasons import released
 
 URGENT_S = 7 * 86_400
 """A node's certificate is critical this long before it expires, as in the shipped alerts."""
@@ -17,22 +18,26 @@ URGENT_S = 7 * 86_400
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about security."""
     yield from _certificates(found)
-    if exposed := [each for each in found.vitals_of.values() if each.exposure]:
-        yield exposure([each.node for each in exposed], exposed[0].exposure)
+    exposed = {
+        name: concern
+        for name, vitals in found.vitals_of.items()
+        if (concern := released.exposure_of(vitals))
+    }
+    if exposed:
+        yield exposure(list(exposed), next(iter(exposed.values())))
     problems: defaultdict[str, list[str]] = defaultdict(list)
     for name, vitals in found.vitals_of.items():
         for problem in vitals.security:
             problems[problem].append(name)
     for problem, names in problems.items():
         remedy = f"correct the files in security.directory on {listed(names)}"
-        yield Finding(Code.INSECURE, Severity.WARNING, named("node", names), problem, remedy)
+        yield Finding(Code.INSECURE, Severity.WARNING, nodes_named(names), problem, remedy)
 
 
-def exposure(names: list[str], warning: str) -> Finding:
+def exposure(names: list[str], concern: Concern) -> Finding:
     """Return the finding for nodes that anyone can use, given the warning of one of them."""
-    evidence = warning.partition(": ")[0]
-    remedy = f"restrict access to this cluster, because {warning}"
-    return Finding(Code.INSECURE, Severity.WARNING, named("node", names), evidence, remedy)
+    remedy = f"restrict access to this cluster, because {concern.problem}: {concern.advice}"
+    return Finding(Code.INSECURE, Severity.WARNING, nodes_named(names), concern.problem, remedy)
 
 
 def _certificates(found: Situation) -> Iterator[Finding]:
@@ -42,12 +47,12 @@ def _certificates(found: Situation) -> Iterator[Finding]:
             alike[each.subject, bool(each.file)][name] = each
     for (subject, is_of_node), by_node in alike.items():
         first = min(by_node.values(), key=lambda each: each.left_s)
-        culprit = named("node", list(by_node)) if is_of_node else f"user {subject}"
-        evidence, _, advice = first.warning.rpartition(": ")
+        culprit = nodes_named(list(by_node)) if is_of_node else f"user {subject}"
+        concern = released.expiry_of(first)
         yield Finding(
             Code.CERTIFICATE_EXPIRING,
             critical_if(is_of_node and first.left_s < URGENT_S),
             culprit,
-            evidence,
-            f"replace the expiring certificate of {culprit}: {advice}",
+            concern.problem,
+            f"replace the expiring certificate of {culprit}: {concern.advice}",
         )

@@ -10,7 +10,8 @@ from functools import cache
 from dynamo_py.config import SETTINGS, variable_of
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import command, listed, named
+from dynamo_py.diagnosis.words import command, listed, nodes_named
+from dynamo_py.wire.reasons.sentences import warning_line
 
 _GUARANTEES = (
     *("durability", "forget_after_s", "change_log_s", "exchange_interval_s"),
@@ -57,19 +58,19 @@ def _difference(name: str, by_node: Mapping[str, str]) -> Finding:
     values = listed([f"{by_node[node]} on {node}" for node in odd])
     evidence = f"{name} is {values}, but {usual} elsewhere"
     severity = warning_if(name in _GUARANTEES)
-    return Finding(Code.SETTINGS_DIFFER, severity, named("node", odd), evidence, remedy)
+    return Finding(Code.SETTINGS_DIFFER, severity, nodes_named(odd), evidence, remedy)
 
 
 def _other_warnings(found: Situation) -> Iterator[Finding]:
     """Yield the status's warnings about the whole cluster, and the nodes' notes."""
     nodes: defaultdict[str, list[str]] = defaultdict(list)
-    for warning in found.status.warnings:
-        if warning.partition(": ")[0] not in found.status_of:
-            nodes[warning] = []
+    for warning in found.warnings:
+        if warning.node not in found.status_of:
+            nodes[warning_line(warning)] = []
     for name, vitals in found.vitals_of.items():
         for text in vitals.notes:
             nodes[text].append(name)
     for text, names in nodes.items():
-        culprit = named("node", names) if names else "cluster"
+        culprit = nodes_named(names) if names else "cluster"
         remedy = f"review the settings with {command('config', 'get', *names[:1])}"
         yield Finding(Code.CONFIGURATION, Severity.NOTE, culprit, text, remedy)

@@ -16,7 +16,6 @@ from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.resource import route
-from dynamo_py.repair.anti_entropy.scheduler import NOT_COMPARED
 from dynamo_py.wire.client.activity import GetActivity
 from dynamo_py.wire.client.cluster import (
     GetRing,
@@ -31,6 +30,8 @@ from dynamo_py.wire.client.cluster import (
 )
 from dynamo_py.wire.client.vitals import GetVitals
 from dynamo_py.wire.messages import DECLARED, Message, Request
+from dynamo_py.wire.reasons.kinds import PairProblem
+from dynamo_py.wire.reasons.released import problem_kind_of
 
 STATUS_AGE_S = 1.0
 REST_AGE_S = 8.0
@@ -175,7 +176,7 @@ def _sync(found: Sync) -> dict[str, Any]:
     """Count the replica pairs that are equal, and list why the others may differ."""
     problems = []
     open_pairs = [pair for pair in found.pairs if pair.problem]
-    compared = [pair for pair in open_pairs if pair.problem != NOT_COMPARED]
+    compared = [pair for pair in open_pairs if problem_kind_of(pair) != PairProblem.NOT_COMPARED]
     for (node, peer, problem), pairs in _grouped(compared, _pair_problem).items():
         known_ms = [pair.age_ms for pair in pairs if pair.age_ms >= 0]
         differences = sum(pair.differences for pair in pairs)
@@ -206,5 +207,5 @@ def _pair_problem(pair: PairSync) -> tuple[str, str, str]:
 
     The reason is empty if the report only gives the number of differing keys.
     """
-    is_count = pair.problem.startswith(f"{pair.differences} ")
+    is_count = problem_kind_of(pair) == PairProblem.KEYS_DIFFERED
     return pair.node, pair.peer, "" if is_count else pair.problem

@@ -13,6 +13,7 @@ from dynamo_py.runtime.environment import Environment
 from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.server.clients.client_requests import ClientRequests
 from dynamo_py.wire.client.cluster import Status
+from dynamo_py.wire.client.vitals import Concern
 from dynamo_py.wire.messages import Message
 
 
@@ -38,8 +39,8 @@ class NodeApi(Protocol):
         ...
 
     @property
-    def exposure(self) -> str:
-        """A warning with advice if the node is open to anyone, and otherwise an empty string."""
+    def exposure(self) -> Concern | None:
+        """A warning with advice if the node is open to anyone, and otherwise None."""
         ...
 
     @property

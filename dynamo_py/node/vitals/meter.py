@@ -30,6 +30,7 @@ from dynamo_py.wire.client.vitals import (
     Vitals,
 )
 from dynamo_py.wire.messages import Done
+from dynamo_py.wire.reasons.sentences import concern_line
 
 SAMPLE_S = 10.0
 """Interval between samples of the free space, the links' counters and the progress of changes."""
@@ -121,7 +122,7 @@ class VitalsMeter:
         if self._is_handing_over():
             return ["its last replicas, change logs or hints have not been accepted"]
         blocked = self._background.blocked_transfers()
-        return [reason for _, reason in reversed(blocked)][:OBSTACLES_MAX]
+        return [each.detail for each in reversed(blocked)][:OBSTACLES_MAX]
 
     def answer(self, asked: GetVitals) -> Vitals:
         """Return this node's vitals, and start a probe if the request wants a newer one."""
@@ -172,14 +173,17 @@ class VitalsMeter:
     def _with_security(self, found: NodeVitals) -> NodeVitals:
         security, addresses = self._connections.security, self._connections.ports.addresses
         now_s = self._connections.environment.clock.wall_ms() / 1000
+        certificates = []
+        for each in security.expiring():
+            left_s, concern = round(each.expires_s - now_s), each.concern(now_s)
+            certificates.append(
+                ExpiringCertificate(each.file, each.subject, left_s, concern_line(concern), concern)
+            )
+        exposure = security.exposure(addresses.values())
         return found._replace(
-            certificates=[
-                ExpiringCertificate(
-                    each.file, each.subject, round(each.expires_s - now_s), each.warning(now_s)
-                )
-                for each in security.expiring()
-            ],
-            exposure=security.exposure(addresses.values()),
+            certificates=certificates,
+            exposure=concern_line(exposure) if exposure else "",
+            exposure_concern=exposure,
             security=security.problems(),
         )
 

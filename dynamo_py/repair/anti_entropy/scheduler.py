@@ -31,6 +31,7 @@ from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.client.cluster import PairSync, Sync
+from dynamo_py.wire.reasons.kinds import PairProblem
 
 EXCHANGES_MAX = 3
 """Maximum number of concurrent exchanges."""
@@ -45,9 +46,6 @@ SETTLE_S = 2.0
 """How long to wait before comparing new pairs of replicas. Tokens move one after another, and the
 delay lets a single round cover all of them."""
 
-BOOTSTRAPPING = "a copy is still bootstrapping"
-NOT_COMPARED = "not compared yet"
-
 log = get_logger(__name__)
 
 
@@ -58,8 +56,13 @@ class PairState(msgspec.Struct, gc=False):
     """Start time, on trio's clock, of the last comparison that found the two replicas in sync."""
     differences: int = 0
     """Number of keys that differed in the last exchange."""
-    problem: str = NOT_COMPARED
+    problem: str = "not compared yet"
     """The reason that the last comparison did not find the replicas in sync, or empty if it did."""
+    problem_kind: PairProblem = PairProblem.NOT_COMPARED
+
+    def set_problem(self, kind: PairProblem, text: str) -> None:
+        """Record the outcome of a comparison, for programs and for people."""
+        self.problem_kind, self.problem = kind, text
 
 
 class _Peer(msgspec.Struct):
@@ -169,7 +172,7 @@ class ExchangeScheduler:
         except DynamoError as error:
             is_equal = False
             for state in peer.pairs.values():
-                state.problem = error.message
+                state.set_problem(PairProblem.OTHER, error.message)
             log.debug("not compared", node=self._view().name_of(node), reason=error.message)
         finally:
             peer.is_busy = False
@@ -177,7 +180,8 @@ class ExchangeScheduler:
             peer.backoff.reset()
             pause_s = max(0.0, peer.all_due - trio.current_time())
         else:
-            is_bootstrapping = any(state.problem == BOOTSTRAPPING for state in peer.pairs.values())
+            problems = {state.problem_kind for state in peer.pairs.values()}
+            is_bootstrapping = PairProblem.BOOTSTRAPPING in problems
             pause_max_s = RETRY_BOOTSTRAPPING_S if is_bootstrapping else self._interval_s
             pause_s = min(peer.backoff.take_pause_s(), pause_max_s, self._interval_s)
         peer.due = min(peer.due, trio.current_time() + pause_s)
@@ -199,7 +203,7 @@ class ExchangeScheduler:
             _set_in_sync(pairs[partition], started)
         todo = [p for p in roots.differing if not self._is_bootstrapping(p)]
         for partition in {*roots.bootstrapping, *roots.differing}.difference(todo):
-            pairs[partition].problem = BOOTSTRAPPING
+            pairs[partition].set_problem(PairProblem.BOOTSTRAPPING, "a copy is still bootstrapping")
         equal = set(roots.equal)
 
         async def exchange(partition: int) -> None:
@@ -216,13 +220,13 @@ class ExchangeScheduler:
             try:
                 outcome = await self._anti_entropy.exchange(partition, node)
             except DynamoError as error:
-                state.problem = error.message
+                state.set_problem(PairProblem.OTHER, error.message)
                 return False
         state.differences = outcome.differences
         if outcome.is_in_sync:
             _set_in_sync(state, started, outcome.differences)
         else:
-            state.problem = f"{outcome.differences} keys differed"
+            state.set_problem(PairProblem.KEYS_DIFFERED, f"{outcome.differences} keys differed")
         return not outcome.differences and outcome.is_in_sync
 
     # --- reports --------------------------------------------------------------------------------
@@ -244,15 +248,15 @@ class ExchangeScheduler:
             for node in self._peers:
                 self._compare_now(node)
         view, now = self._view(), trio.current_time()
+        me = view.name_of(view.me)
         pairs = []
         for partition, node, state in self.pairs():
             is_up = view.is_up(node)
             name = view.name_of(node)
             age_ms = -1 if state.in_sync_at == -math.inf else int((now - state.in_sync_at) * 1000)
             problem = state.problem if is_up else f"{name} is down"
-            pairs.append(
-                PairSync(partition, view.name_of(view.me), name, age_ms, state.differences, problem)
-            )
+            kind = state.problem_kind if is_up else PairProblem.OTHER
+            pairs.append(PairSync(partition, me, name, age_ms, state.differences, problem, kind))
         return Sync(pairs, [])
 
     def metrics(self) -> dict[str, int]:
@@ -270,4 +274,5 @@ class ExchangeScheduler:
 
 
 def _set_in_sync(state: PairState, started: float, differences: int = 0) -> None:
-    state.in_sync_at, state.differences, state.problem = started, differences, ""
+    state.in_sync_at, state.differences = started, differences
+    state.set_problem(PairProblem.NONE, "")

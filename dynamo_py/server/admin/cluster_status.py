@@ -12,14 +12,14 @@ from dynamo_py.cluster.maps.members import LEAVING, MEMBER
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import DRAINED, ClusterView, NodeView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.diagnosis.words import BLOCKS_ALL_PURGING
 from dynamo_py.replica.roster.masks import decode_mask
 from dynamo_py.replica.roster.roster import PLACEHOLDER
 from dynamo_py.ring import NEIGHBOURS_MIN
 from dynamo_py.server.admin.all_members import stats_of_all
 from dynamo_py.server.admin.lost_majorities import lost_majorities
-from dynamo_py.wire.client.cluster import NodeStatus, Status
+from dynamo_py.wire.client.cluster import NodeStatus, Reason, Status
 from dynamo_py.wire.peer.membership import NodeFacts
+from dynamo_py.wire.reasons import released, sentences
 
 UNKNOWN = -1
 
@@ -43,26 +43,29 @@ class ClusterStatus:
         """Query all members for their stats, and return the status of the cluster."""
         view = self._membership.view
         stats = await stats_of_all(self._peers, view)
-        known = [found for found in stats.values() if found is not None]
         answered = all(stats[seen.node] is not None for seen in view.others_up)
         is_agreed = answered and _is_agreed(view, stats)
         ahead_ms = self._membership.clocks_ahead_ms
+        is_converged = is_agreed and (await self._membership.agreement()).is_converged
+        waits = waiting_for(view, stats, ahead_ms)
+        warnings = _warnings(view, stats)
         return Status(
             view.cluster,
             view.table.version,
             f"{view.table.digest:016x}",
-            is_agreed and (await self._membership.agreement()).is_converged,
+            is_converged,
             [
                 self._node_status(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
                 for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
             ],
-            waiting_for(view, stats, ahead_ms),
+            [sentences.wait_line(each) for each in waits],
             view.ring.partitions,
             view.ring.replicas,
             view.oldest_release,
-            view.placement_warnings()
-            + [f"{found.name}: {warning}" for found in known for warning in found.warnings],
+            [sentences.warning_line(each) for each in warnings],
             lost_majorities(view, stats),
+            wait_reasons=waits,
+            warning_reasons=warnings,
         )
 
     def _record_states(self, view: ClusterView) -> None:
@@ -117,22 +120,30 @@ def _is_agreed(view: ClusterView, stats: Stats) -> bool:
     return len(members) == 1 and len(tables) == len(dict(tables))
 
 
-def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) -> list[str]:
-    """Return one line for each reason why the cluster is not yet stable and healthy.
+def _warnings(view: ClusterView, stats: Stats) -> list[Reason]:
+    """Return the warnings about the whole cluster, followed by each member's own warnings."""
+    warnings = [sentences.other(text) for text in view.placement_warnings()]
+    for found in filter(None, stats.values()):
+        warnings += [each._replace(node=found.name) for each in released.own_warnings_of(found)]
+    return warnings
+
+
+def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) -> list[Reason]:
+    """Return each reason why the cluster is not yet stable and healthy.
 
     ``ahead_ms`` contains the clock offset of each node whose clock is wrong.
     """
     return [
         *(
-            f"{seen.name} {why}"
+            reason._replace(node=seen.name)
             for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
-            for why in _node_waits(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
+            for reason in _node_waits(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
         ),
-        *duplicate_name_waits(view),
+        *map(sentences.other, duplicate_name_waits(view)),
         *staged_waits(view.members),
         *replica_count_waits(view, stats),
         *_tombstone_waits(stats),
-        *(f"{name} {BLOCKS_ALL_PURGING}" for name in _blocking_all_purges(view)),
+        *map(sentences.all_purging_blocked, _blocking_all_purges(view)),
     ]
 
 
@@ -155,8 +166,17 @@ def _blocking_all_purges(view: ClusterView) -> list[str]:
 
 def _node_waits(
     view: ClusterView, seen: NodeView, found: NodeFacts | None, ahead_ms: int
+) -> Iterator[Reason]:
+    """Yield each problem or unfinished change on one node."""
+    yield from map(sentences.other, _health_waits(view, seen, found, ahead_ms))
+    if found is not None and seen.state in ("up", DRAINED):
+        yield from released.blocked_tokens_of(found)
+    yield from map(sentences.other, _membership_waits(view, seen, found))
+
+
+def _health_waits(
+    view: ClusterView, seen: NodeView, found: NodeFacts | None, ahead_ms: int
 ) -> Iterator[str]:
-    """Yield a description of each problem or unfinished change on one node."""
     if found is not None and found.drained:
         yield "is drained: it serves clients again once it is restarted"
     if seen.state not in ("up", DRAINED):
@@ -177,8 +197,9 @@ def _node_waits(
             yield "takes only deletes: its disk is full, free some space"
         if found.hints:
             yield f"keeps {counted(found.hints, 'hint', 'hints')} for others"
-        for count, why in found.giving:
-            yield f"cannot give {counted(count, 'token', 'tokens')} away: {why}"
+
+
+def _membership_waits(view: ClusterView, seen: NodeView, found: NodeFacts | None) -> Iterator[str]:
     tokens = len(view.placement_of(seen.node).ring.tokens_of(seen.node))
     if seen.membership == LEAVING:
         left = counted(tokens, "token", "tokens") if tokens else "copies or hints"
@@ -195,16 +216,13 @@ def spare_warning(partitions: int) -> str:
     )
 
 
-def _tombstone_waits(stats: Stats) -> list[str]:
-    """Return a line for each reason that blocks tombstone collection, with the number of keys."""
+def _tombstone_waits(stats: Stats) -> list[Reason]:
+    """Return each reason that blocks tombstone collection, with the number of keys."""
     keys: Counter[str] = Counter()
     for found in stats.values():
         for count, reason in found.forgetting if found else ():
             keys[reason] += count
-    return [
-        f"tombstones of {counted(count, 'key', 'keys')} wait for {reason}"
-        for reason, count in sorted(keys.items())
-    ]
+    return [sentences.tombstones_blocked(count, reason) for reason, count in sorted(keys.items())]
 
 
 def counted(count: int, one: str, several: str) -> str:

@@ -168,7 +168,43 @@ class NodeStatus(Message, frozen=True):
     """The long background jobs that are running on the node."""
 
 
-@message(19, fields_before=(8, 10, 10, 10))
+class SomeNames(NamedTuple):
+    """The first names of a sorted list, which can be very long in a large cluster."""
+
+    names: tuple[str, ...] = ()
+    """The first names."""
+    has_more: bool = False
+    """Whether names have been left out."""
+
+
+class Reason(NamedTuple):
+    """One line of the status, with the data that a program needs to act on it.
+
+    The wording of ``text`` may change, so decide by ``kind``. Treat an unknown kind as ``other``.
+    """
+
+    kind: str
+    """``staged``, ``tokens_blocked``, ``replicas_changing``, ``tombstones_blocked``,
+    ``all_purging_blocked``, ``removal_unsettled``, ``not_admitted`` or ``other``."""
+    text: str
+    """The line for people, without the name of ``node`` at its start."""
+    node: str = ""
+    """The name of the member that the line is about, or empty if the line does not start with
+    one."""
+    amount: Counter = 0
+    """The number of tokens for ``tokens_blocked``, of keys for ``tombstones_blocked``, and of
+    partitions for ``not_admitted``."""
+    detail: str = ""
+    """The planned change for ``staged``, such as ``leave``, and the obstacle in words for
+    ``tokens_blocked``."""
+    awaited: SomeNames = SomeNames()
+    """The members that are down and cause ``tokens_blocked``, ``removal_unsettled`` or
+    ``not_admitted``."""
+    removed: SomeNames = SomeNames()
+    """The former members for ``removal_unsettled``."""
+
+
+@message(19, fields_before=(8, 10, 10, 10, 11))
 class Status(Message, frozen=True):
     """The reply to `GetStatus`."""
 
@@ -197,6 +233,10 @@ class Status(Message, frozen=True):
     is not in effect."""
     lost_majorities: list[LostMajority] = []
     """The partitions that cannot serve strong requests and change feeds."""
+    wait_reasons: list[Reason] | None = None
+    """The reason for each line of ``waiting_for``, or None from a release before 0.6."""
+    warning_reasons: list[Reason] | None = None
+    """The reason for each of the ``warnings``, or None from a release before 0.6."""
 
 
 @request(18, changes_state=False, needs=READ_ALL)
@@ -312,6 +352,7 @@ class GetHints(Request[HintFigures], frozen=True):
     """
 
 
+@part(fields_before=(6, 6, 6, 6, 6))
 class PairSync(NamedTuple):
     """The result of the most recent anti-entropy comparison between two replicas of a partition."""
 
@@ -329,6 +370,9 @@ class PairSync(NamedTuple):
     problem: str
     """The reason why the replicas are not known to be identical, or empty if the most recent
     comparison left them identical."""
+    problem_kind: str = ""
+    """``not_compared``, ``keys_differed``, ``bootstrapping`` or ``other``. It is empty if there is
+    no problem, or if it comes from a release before 0.6."""
 
 
 @message(27)

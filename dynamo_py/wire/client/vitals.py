@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dynamo_py.wire.messages import Counter, Done, Message, Request, Span, message, request
+from dynamo_py.wire.messages import Counter, Done, Message, Request, Span, message, part, request
 from dynamo_py.wire.rights import EVERYTHING, READ_ALL, Rights
 
 
@@ -42,6 +42,16 @@ class LinkVitals(NamedTuple):
     """The number of these packets that were lost."""
 
 
+class Concern(NamedTuple):
+    """The two parts of a warning about security."""
+
+    problem: str
+    """The description of the problem."""
+    advice: str
+    """The operator's next step."""
+
+
+@part(fields_before=(4, 4, 4, 4, 4))
 class ExpiringCertificate(NamedTuple):
     """A certificate that expires within 30 days, or has expired."""
 
@@ -53,8 +63,11 @@ class ExpiringCertificate(NamedTuple):
     """The time until it expires. It is negative if the certificate has expired."""
     warning: str
     """The warning in the cluster's status, which ends with the remedy."""
+    concern: Concern | None = None
+    """The parts of ``warning``, or None from a release before 0.6."""
 
 
+@part(fields_before=(24, 24, 24, 24, 24))
 class NodeVitals(NamedTuple):
     """One node's own view of its health."""
 
@@ -107,6 +120,8 @@ class NodeVitals(NamedTuple):
     """The number of file descriptors that the node's process has open."""
     open_files_max: Counter = 0
     """The limit on that number, or 0 if it is unknown."""
+    exposure_concern: Concern | None = None
+    """The parts of ``exposure``. None if that is empty, or comes from a release before 0.6."""
 
 
 @message(217, since=4)

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from dynamo_py.wire.client.buckets import BucketEntry
-from dynamo_py.wire.client.cluster import JobFigures
+from dynamo_py.wire.client.cluster import JobFigures, Reason
 from dynamo_py.wire.messages import (
     Address,
     Counter,
@@ -349,7 +349,7 @@ class ElectFounder(Request[FounderVote], frozen=True):
     ballots."""
 
 
-@message(23, fields_before=(12, 15, 15, 18))
+@message(23, fields_before=(12, 15, 15, 18, 21))
 class NodeFacts(Message, frozen=True):
     """The reply to `GetNodeFacts`, with one node's contribution to the cluster status."""
 
@@ -404,6 +404,10 @@ class NodeFacts(Message, frozen=True):
     out_of_sync: builtins.bytes = b""
     """The partitions whose replicas are bootstrapping or damaged, as a little-endian bitmap. It is
     empty while the node is ``starting``, because no replica is in sync then."""
+    giving_reasons: list[Reason] | None = None
+    """The reason for each entry of ``giving``, or None from a release before 0.6."""
+    warning_reasons: list[Reason] | None = None
+    """The reason for each of the ``warnings``, or None from a release before 0.6."""
 
 
 @node_request(22, changes_state=False)

@@ -301,8 +301,8 @@ async def test_the_report_has_each_pairs_age_differences_and_problem(
     found.home.see(1)
     assert found.scheduler.report(compare=False) == Sync(
         [
-            PairSync(0, "n0", "n1", 250, 0, "n1 is down"),
-            PairSync(3, "n0", "n3", -1, 5, "5 keys differed"),
+            PairSync(0, "n0", "n1", 250, 0, "n1 is down", "other"),
+            PairSync(3, "n0", "n3", -1, 5, "5 keys differed", "keys_differed"),
         ],
         [],
     )

@@ -90,6 +90,7 @@ def _document(found: Status) -> dict[str, object]:
 def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
     from dynamo_py.diagnosis.condensing import condensed_lines, is_large, summed_token_waits
     from dynamo_py.diagnosis.words import counted, listed, without_majority
+    from dynamo_py.wire.reasons.released import waits_of
 
     is_short = is_large(found.nodes) and not lists_all
     agreement = "converged" if found.converged else "not converged"
@@ -108,7 +109,7 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
         names = [node.name for node in found.nodes if node.release == found.release]
         older = listed(names) if is_short else ", ".join(names)
         yield f"of release {found.release}: {older}; upgrade them as well"
-    waits = found.waiting_for if lists_all else summed_token_waits(found.waiting_for)
+    waits = found.waiting_for if lists_all else summed_token_waits(waits_of(found))
     lines = [
         *job_lines(found, is_summed=is_short),
         *(f"waiting: {reason}" for reason in waits),

@@ -146,10 +146,6 @@ def _other_pending(found: Transfers) -> list[str]:
     return tokens + cleaning + silent
 
 
-_REPLICAS_CHANGING = "the number of replicas"
-"""The start of the status lines about an unfinished `cluster replicas`."""
-
-
 async def pending_changes(store: Store, status: Status, ignored: Collection[str] = ()) -> list[str]:
     """Return the reasons why membership changes, including staged joins, are not complete yet."""
     from msgspec.structs import replace
@@ -164,6 +160,9 @@ async def pending_changes(store: Store, status: Status, ignored: Collection[str]
 
 async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
     """Return the reasons why the committed membership changes are not complete yet, if any."""
+    from dynamo_py.wire.reasons.kinds import Kind
+    from dynamo_py.wire.reasons.released import waits_of
+
     if pending := _unfinished(found):
         return pending
     status = await store.admin.status()
@@ -173,7 +172,7 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
         for node in status.nodes
         if node.incomplete > 0
     ]
-    pending += [why for why in status.waiting_for if why.startswith(_REPLICAS_CHANGING)]
+    pending += [each.text for each in waits_of(status) if each.kind == Kind.REPLICAS_CHANGING]
     if pending:
         return pending
     # Right after a commit, no transfer has started yet. The plan shows whether any will.
