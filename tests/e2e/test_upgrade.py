@@ -27,9 +27,10 @@ from feeds import cursor_now, read_all
 from ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASED = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a")
-WITH_STRONG_BUCKETS = ("cfbaeca", "d4a6757a")
-WITH_LANES = WITH_FEEDS = ("d4a6757a",)
+RELEASED = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a", "bc3fa1cd")
+"""The commit of each release, indexed by its protocol level."""
+WITH_STRONG_BUCKETS = ("cfbaeca", "d4a6757a", "bc3fa1cd")
+WITH_LANES = WITH_FEEDS = ("d4a6757a", "bc3fa1cd")
 NODES = 3
 
 CLIENT = """
@@ -155,7 +156,8 @@ def released(commit, tmp_path_factory) -> Path:
     )
     if archive.returncode:
         pytest.skip("needs the repository's history")
-    place = tmp_path_factory.mktemp("released")
+    place = tmp_path_factory.mktemp("released") / commit
+    place.mkdir()
     subprocess.run(["tar", "-x", "-C", place], input=archive.stdout, check=True)
     return place
 
@@ -222,9 +224,13 @@ class Cluster:
             return False
         # Older releases do not know the name of this one, and 0.1 reports no releases at all.
         return self.sources[number] != ROOT or all(
-            node.release and (node.release == RELEASES[-1]) == (self.sources[each] == ROOT)
-            for each, node in enumerate(found.nodes)
+            node.release == release_in(self.sources[each]) for each, node in enumerate(found.nodes)
         )
+
+
+def release_in(source: Path) -> str:
+    """Return the release that a status shows for a node that runs from ``source``."""
+    return RELEASES[-1 if source == ROOT else RELEASED.index(source.name)]
 
 
 def environment(source: Path) -> dict[str, str]:

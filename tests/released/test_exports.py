@@ -1,8 +1,9 @@
-"""Exports of releases 0.3 and 0.4 import unchanged.
+"""Exports of releases 0.3 to 0.5 import unchanged.
 
 ``export-1`` has two buckets as release 0.3 exported them, and ``stored.jsonl`` has the bytes that
 its node held. Some cells start with an apostrophe, which later releases use as an escape.
-``export-2`` is the same for release 0.4.
+``export-2`` is the same for release 0.4, and ``export-3`` for release 0.5. The latter has indented
+JSON, and values that end with the mark of a class with bytes.
 """
 
 from __future__ import annotations
@@ -19,7 +20,11 @@ from dynamo_py.client.values.codecs import value_of
 from dynamo_py.wire.client.backups import SavedValue
 from dynamo_py.wire.keys import routing_key
 
-CODECS = {"export-1": {"all": None, "cbor": "cbor"}, "export-2": {"carts": None, "sessions": None}}
+CODECS = {
+    "export-1": {"all": None, "cbor": "cbor"},
+    "export-2": {"carts": None, "sessions": None},
+    "export-3": {"carts": None, "files": None},
+}
 """The files of each folder, with the codec of their bucket."""
 
 
