@@ -25,8 +25,8 @@ NOTED_GROUP_KEYS = 10_000
 NOTED_GROUP_PARTITIONS = 4
 """A group of `NOTED_GROUP_KEYS` is noted if it has as many keys as this many average partitions."""
 LARGE_GROUP_KEYS = 1_000_000
-"""A group with this many keys counts as large. Groups up to this size were measured to be repaired
-and transferred without slowing down other requests (tools/bench/groups.py)."""
+"""A group with this many keys counts as large. It is the largest size at which moving a group to
+another node has been measured (`bench.joins`)."""
 GROUP_ADVICE = "over several groups, such as NAME-0 to NAME-9"
 GROWTH_BYTES_MIN = 1024 * 1024
 DOUBLING_S_MAX = 86_400
