@@ -46,6 +46,7 @@ class DynamoError(Exception):
     """Whether a failed write may have taken effect. ``"not_applied"`` means that it was not applied
     and never will be. ``"unknown"`` means that it may have been applied, or may still be."""
     _is_settled = False
+    _cause = ("", "")
 
     def __init__(self, message: str, *, outcome: Outcome | None = None) -> None:
         super().__init__(printable(message))
@@ -91,6 +92,20 @@ def settled(error: D) -> D:
 def is_settled(error: DynamoError) -> bool:
     """Return whether ``error`` was marked by `settled`."""
     return error._is_settled
+
+
+def with_cause(error: D, kind: str, subject: str = "") -> D:
+    """Give ``error`` a cause that our own code can test for, instead of reading its message.
+
+    See `dynamo_py.wire.reasons.kinds.Cause` for the kinds and their subjects.
+    """
+    error._cause = (kind, subject)
+    return error
+
+
+def stated_cause(error: DynamoError) -> tuple[str, str]:
+    """Return the kind and the subject from `with_cause`. Both are empty if there is no cause."""
+    return error._cause
 
 
 def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: bool = False) -> D:

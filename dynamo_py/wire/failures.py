@@ -41,6 +41,8 @@ _FACTS: dict[type[DynamoError], dict[str, tuple[Any, Any]]] = {
 is missing."""
 SETTLED = "settled"
 """The name of the fact which says that no attempt of the write was applied, or ever will be."""
+CAUSE, SUBJECT = "cause", "subject"
+"""The names of the facts that carry the arguments of `errors.with_cause`."""
 OF_CLIENTS = (errors.SomeFailed, errors.Locked, errors.LockLost, errors.UnreadableValue)
 """The errors that are raised only by the client library, and are never sent by a node."""
 _BY_NAME: dict[str, type[DynamoError]] = {
@@ -55,6 +57,9 @@ def to_message(error: DynamoError) -> Failure:
     facts = cast(dict[str, Any], error.facts())
     if errors.is_settled(error):
         facts = facts | {SETTLED: 1}
+    cause, subject = errors.stated_cause(error)
+    if cause:
+        facts = facts | {CAUSE: cause, SUBJECT: subject}
     return Failure(_public_name(type(error)), error.message, error.outcome, facts)
 
 
@@ -78,4 +83,6 @@ def to_error(failure: Failure) -> DynamoError:
     error = kind(failure.message, **facts)
     if failure.outcome in ("not_applied", "unknown"):
         error.outcome = cast(Outcome, failure.outcome)
+    if cause := failure.facts.get(CAUSE):
+        errors.with_cause(error, str(cause), str(failure.facts.get(SUBJECT, "")))
     return errors.settled(error) if failure.facts.get(SETTLED) else error

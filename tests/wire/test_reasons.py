@@ -8,13 +8,24 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from dynamo_py.errors import InvalidRequest, ProtocolError, WrongState, with_cause
+from dynamo_py.wire.client.changes import FollowChanges, ReadChanges
 from dynamo_py.wire.client.cluster import NodeStatus, PairSync, Status, Sync
-from dynamo_py.wire.client.vitals import Concern, ExpiringCertificate, NodeVitals, Vitals
+from dynamo_py.wire.client.members import Changed
+from dynamo_py.wire.client.vitals import (
+    Concern,
+    ExpiringCertificate,
+    GetVitals,
+    NodeVitals,
+    RecordBackup,
+    Vitals,
+)
 from dynamo_py.wire.codec import decode_body, encode_body
+from dynamo_py.wire.failures import to_error, to_message
 from dynamo_py.wire.levels import RELEASES
 from dynamo_py.wire.peer.membership import NodeFacts
 from dynamo_py.wire.reasons import released, sentences
-from dynamo_py.wire.reasons.kinds import PairProblem
+from dynamo_py.wire.reasons.kinds import Cause, PairProblem
 
 N1 = NodeStatus("n1", "", "", "", 1, "member", "up", 8, 0, 0, 0)
 STATUS = Status("c", 1, "", True, [N1], [], 8, 3)
@@ -145,6 +156,65 @@ def test_a_released_problem_of_two_replicas_gives_its_kind(problem, kind):
     assert released.problem_kind_of(PairSync(1, "n1", "n2", 0, 5, problem)) == kind
 
 
+def test_the_released_lines_about_changed_members_give_their_reasons():
+    done = ["staged: n2 leaves", "not staged any more: n3 leaves", "n4 joins"]
+    assert released.changes_of(Changed(done, [])) == [
+        sentences.just_staged("n2 leaves"),
+        sentences.unstaged("n3 leaves"),
+        sentences.other("n4 joins"),
+    ]
+
+
+ERRORS = {
+    "the request arrived too late": Cause.TOO_LATE,
+    "there is no user 'ann': `dyn-cli security user add` adds one": Cause.UNKNOWN_USER,
+    "region eu needs at least 3 nodes for 3 replicas, but has e1: start more with `dyn-cli node run"
+    " --region eu --seed h:1`": Cause.TOO_FEW_NODES,
+    "the members are changing: run `dyn-cli cluster wait`, and try again": Cause.MEMBERS_CHANGING,
+    "the cluster has no region 'eu', only us: run `dyn-cli region add eu` to create it, or restart"
+    " this node with another --region": Cause.REGION_UNDECIDED,
+    "the cluster has the regions eu, us: restart this node with --region": Cause.REGION_UNDECIDED,
+    "login refused: there is no user ann any more": None,
+}
+
+
+def causes_of(error):
+    return [cause for cause in Cause if released.has_cause(error, cause)]
+
+
+@pytest.mark.parametrize(("message", "cause"), ERRORS.items())
+def test_a_released_error_gives_its_cause(message, cause):
+    assert causes_of(WrongState(message)) == ([cause] if cause else [])
+
+
+@pytest.mark.parametrize("cause", Cause)
+def test_an_error_keeps_its_cause_on_the_wire_whatever_its_message_says(cause):
+    failure = to_message(with_cause(WrongState("the request arrived too late"), cause))
+    assert causes_of(to_error(decode_body(*encode_body(failure)))) == [cause]
+
+
+def test_a_released_error_names_the_message_that_a_node_lacks():
+    error = ProtocolError(
+        "the other side is of release 0.3, which has no ReadChanges: upgrade it first"
+    )
+    assert released.is_unknown_message(error, ReadChanges)
+    assert not released.is_unknown_message(error, FollowChanges)
+
+
+def test_a_reworded_error_still_names_the_message_that_a_node_lacks():
+    with pytest.raises(ProtocolError) as raised:
+        encode_body(GetVitals(), RELEASES.index("0.4"))
+    error = to_error(replace(to_message(raised.value), message="too old"))
+    assert released.is_unknown_message(error, GetVitals)
+    assert not released.is_unknown_message(error, RecordBackup)
+
+
+@pytest.mark.parametrize(("w", "is_lacking"), [(-3, True), (7, False)])
+def test_releases_before_0_4_reject_everywhere_as_a_number(w, is_lacking):
+    error = InvalidRequest(f"w={w}: it can be 1 to 3, the replicas in force")
+    assert released.lacks_everywhere(error) is is_lacking
+
+
 def test_the_tools_of_release_0_5_still_recognize_todays_sentences():
     """If you reword one, say in the upgrade notes that older tools lose the finding."""
     assert [sentences.wait_line(each) for each in WAITS.values()] == list(WAITS)
@@ -169,8 +239,9 @@ REASONS = list(WARNINGS.values())
         (replace(FACTS, giving_reasons=REASONS, warning_reasons=REASONS), FACTS),
         (Sync([PAIR._replace(problem_kind="not_compared")], []), Sync([PAIR], [])),
         (Vitals([TYPED_VITALS]), Vitals([NodeVitals("n1", 0, certificates=[CERTIFICATE])])),
+        (Changed(["a"], [], [sentences.other("a")]), Changed(["a"], [])),
     ],
-    ids=["status", "facts", "sync", "vitals"],
+    ids=["status", "facts", "sync", "vitals", "changed"],
 )
 def test_release_0_5_gets_a_report_without_its_reasons(typed, plain):
     assert decode_body(*encode_body(typed)) == typed

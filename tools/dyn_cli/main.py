@@ -174,14 +174,17 @@ def _no_node_text(error: BaseException) -> str:
     if status_of(error) is not ExitStatus.NO_NODE_ANSWERED:
         return ""
     from dynamo_py.errors import NodeUnavailable
+    from dynamo_py.wire.reasons.kinds import Cause
+    from dynamo_py.wire.reasons.released import has_cause
+    from dynamo_py.wire.reasons.sentences import NO_ANSWER
 
-    if not isinstance(error, NodeUnavailable) or not error.message.startswith("no node answered"):
+    if not isinstance(error, NodeUnavailable) or not has_cause(error, Cause.NO_NODE_ANSWERED):
         return ""
     addresses: dict[str, list[str]] = {}
     for address, reason in sorted(error.reasons.items()):
         addresses.setdefault(reason.replace(address, "the node"), []).append(address)
     text = "; ".join(f"{', '.join(named)}: {reason}" for reason, named in addresses.items())
-    if any(not reason.startswith(_UNREACHABLE_REASONS) for reason in addresses):
+    if any(not reason.startswith((_REFUSED, NO_ANSWER)) for reason in addresses):
         return f"no node answered at {text}"
     if os.environ.get("DYN_URL", "").strip():
         return f"no node answered at {text} ({_ADVICE.replace('DYN_NODES', 'DYN_URL')})"
@@ -189,7 +192,8 @@ def _no_node_text(error: BaseException) -> str:
     return f"no node answered at {text} ({_ADVICE_ON_VARIABLE if is_from_variable else _ADVICE})"
 
 
-_UNREACHABLE_REASONS = ("connection refused", "no answer")
+_REFUSED = "connection refused"
+"""The operating system's text for a port on which nothing listens."""
 _ADVICE = f"start nodes here with {PROGRAM} dev up, or name others with --node or DYN_NODES"
 _ADVICE_ON_VARIABLE = (
     f"DYN_NODES names them: change or unset it, or start nodes with {PROGRAM} dev up"

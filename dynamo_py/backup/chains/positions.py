@@ -14,6 +14,7 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import CursorExpired, Damaged, DynamoError, ProtocolError, WrongState
 from dynamo_py.wire.client.changes import Backlog, ChangePage, FeedPosition, ReadChanges
 from dynamo_py.wire.client.cluster import GetRing
+from dynamo_py.wire.reasons.released import is_unknown_message
 
 POSITION_S_MAX = 3.0
 """Maximum time to wait for a position. Without one, the next increment copies all keys."""
@@ -35,7 +36,7 @@ async def read_page(
     try:
         return await until_answered(requests, ask, wait_s=wait_s)
     except ProtocolError as error:
-        if f"has no {ReadChanges.__name__}" not in error.message:
+        if not is_unknown_message(error, ReadChanges):
             raise
     # Only a node of this release could tell which members are older, and none has answered.
     ring = await ask_for(requests, GetRing(), timeout_s=TIMEOUT_S)

@@ -10,6 +10,7 @@ from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.errors import PermissionDenied, ProtocolError
 from dynamo_py.wire.client.changes import ExpireCursors
+from dynamo_py.wire.reasons.released import is_unknown_message
 
 
 async def expire_cursors(
@@ -28,7 +29,7 @@ async def expire_cursors(
         except PermissionDenied:
             return False
         except ProtocolError as error:  # Nodes of older releases have no feeds.
-            if f"has no {ExpireCursors.__name__}" not in error.message:
+            if not is_unknown_message(error, ExpireCursors):
                 raise
         return True
 

@@ -32,6 +32,7 @@ from dynamo_py.runtime.environment import ClockAndRandom, LookUp
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
 from dynamo_py.wire.handshake import HANDSHAKE_S
+from dynamo_py.wire.reasons.sentences import no_answer_within
 
 T = TypeVar("T")
 Connect = Callable[[str], Awaitable[socket.socket]]
@@ -52,7 +53,7 @@ async def connect_tcp(address: str) -> socket.socket:
                 with translated_errors(host):
                     await asyncio.get_running_loop().sock_connect(connecting, (host, port))
         except TimeoutError:
-            raise NodeUnavailable(f"no answer within {CONNECT_S:g} s") from None
+            raise NodeUnavailable(no_answer_within(CONNECT_S)) from None
         on_failure.pop_all()
     set_tcp_options(connecting)
     return connecting

@@ -26,6 +26,7 @@ from dynamo_py.net.tcp.sockets import (
     unacknowledged_bytes,
 )
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
+from dynamo_py.wire.reasons.sentences import no_answer_within
 
 if TYPE_CHECKING:
     from dynamo_py.net.tls.core import TlsSession
@@ -65,7 +66,7 @@ def connect_tcp(endpoint: Endpoint, timeout_s: float) -> socket.socket:
         try:
             connected = socket.create_connection((endpoint.numeric_host, port), timeout_s)
         except TimeoutError:
-            raise NodeUnavailable(f"no answer within {timeout_s:g} s") from None
+            raise NodeUnavailable(no_answer_within(timeout_s)) from None
     set_tcp_options(connected)
     return connected
 

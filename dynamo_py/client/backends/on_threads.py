@@ -52,6 +52,7 @@ from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.messages import Message
+from dynamo_py.wire.reasons.sentences import no_answer_within
 
 T = TypeVar("T")
 A = TypeVar("A")
@@ -180,7 +181,7 @@ class ThreadedRequests(RemoteRequests):
             if thread is None:
                 try_one(address)
         ends_s = self.monotonic() + timeout_s
-        reasons = dict.fromkeys(self._given, f"no answer within {timeout_s:g} s")
+        reasons = dict.fromkeys(self._given, no_answer_within(timeout_s))
         for _ in self._given:
             try:
                 error = found.get(timeout=max(0.0, ends_s - self.monotonic()))

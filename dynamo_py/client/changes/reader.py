@@ -35,6 +35,7 @@ from dynamo_py.wire.client.changes import (
 )
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.messages import Message, Request
+from dynamo_py.wire.reasons.released import is_unknown_message
 
 SWEEP_S = 0.05
 """Average time between the starts of two sweeps while keys keep changing. A sweep has a fixed
@@ -272,7 +273,7 @@ class FeedReader:
         try:
             page = await ask_for(requests, asked, timeout_s=timeout_s)
         except ProtocolError as error:
-            if "has no FollowChanges" not in error.message:
+            if not is_unknown_message(error, FollowChanges):
                 raise
             self._alone_until_s = requests.monotonic() + ALONE_S
             await self._read_own_page(wait_s)
@@ -337,7 +338,7 @@ class FeedReader:
         try:
             return await ask_for(self._requests, message, timeout_s=timeout_s)
         except ProtocolError as error:
-            if f"has no {type(message).__name__}" not in error.message:
+            if not is_unknown_message(error, type(message)):
                 raise
         # Only a node of this release could tell which members are older, and none has answered.
         ring = await ask_for(self._requests, GetRing(), timeout_s=TIMEOUT_S)

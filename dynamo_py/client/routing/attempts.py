@@ -13,11 +13,14 @@ from dynamo_py.errors import (
     Overloaded,
     QuorumNotMet,
     StorageError,
+    with_cause,
     with_final_outcome,
 )
 from dynamo_py.wire.client.values import repeated
 from dynamo_py.wire.key_requests import AGED
 from dynamo_py.wire.messages import Message, changes_state
+from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.sentences import no_answer_within
 
 _INFORMATIVE = (QuorumNotMet, StorageError, Overloaded, DeadlineExceeded, NodeUnavailable)
 """Error classes, most informative first. For example, "two of three replicas are down" is more
@@ -38,7 +41,8 @@ def no_node_answered(reasons: dict[str, str]) -> NodeUnavailable:
     details = "; ".join(
         f"{address}: {why.removeprefix(address).lstrip()}" for address, why in reasons.items()
     )
-    return NodeUnavailable(f"no node answered: {details}", reasons=reasons, outcome="not_applied")
+    error = NodeUnavailable(f"no node answered: {details}", reasons=reasons, outcome="not_applied")
+    return with_cause(error, Cause.NO_NODE_ANSWERED)
 
 
 def are_final(errors: Sequence[DynamoError]) -> bool:
@@ -80,7 +84,7 @@ def timed_out(timeout_s: float) -> DeadlineExceeded:
     """Return the error for a request whose timeout expired before it was sent to any node."""
     text = "the time was up before it was asked"
     if timeout_s > 0:
-        text = f"no answer within {timeout_s:g} s"
+        text = no_answer_within(timeout_s)
     return DeadlineExceeded(text, outcome="not_applied")
 
 

@@ -198,17 +198,17 @@ def staged_waits(members: MemberMap) -> list[Reason]:
     return waits
 
 
-def differences(before: MemberMap, after: MemberMap) -> list[str]:
+def differences(before: MemberMap, after: MemberMap) -> list[Reason]:
     """Return a one-line description of each change from ``before`` to ``after``, by node name."""
     lines = []
     for entry in sorted(after.entries, key=lambda entry: entry.name):
         was = before.get(entry.node)
         if was is None or was.state != entry.state:
-            lines.append(_describe(entry, entry.state, after))
+            lines.append(sentences.other(_describe(entry, entry.state, after)))
         elif entry.staged and was != entry:
-            lines.append(f"staged: {_describe(entry, entry.staged, after)}")
+            lines.append(sentences.just_staged(_describe(entry, entry.staged, after)))
         elif was.staged and not entry.staged:
-            lines.append(f"not staged any more: {_describe(was, was.staged, after)}")
+            lines.append(sentences.unstaged(_describe(was, was.staged, after)))
     return lines
 
 

@@ -23,8 +23,9 @@ import msgspec
 
 from dynamo_py.cluster.maps.versioned_map import Limit, VersionedMap
 from dynamo_py.config import NAME_CHARACTERS_MAX
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import InvalidRequest, WrongState, with_cause
 from dynamo_py.wire.peer.membership import AccessEntry
+from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.rights import (
     ADMIN,
     ADMIN_OF_ALL,
@@ -266,7 +267,8 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
     def _require_user(self, name: str) -> AccessEntry:
         user = self.user(name)
         if user is None:
-            raise WrongState(f"there is no user {name!r}: `dyn-cli security user add` adds one")
+            error = WrongState(f"there is no user {name!r}: `dyn-cli security user add` adds one")
+            raise with_cause(error, Cause.UNKNOWN_USER)
         return user
 
     def _check(self) -> None:

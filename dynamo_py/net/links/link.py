@@ -58,6 +58,7 @@ from dynamo_py.errors import (
     Overloaded,
     ProtocolError,
     WrongState,
+    with_cause,
     without_frames,
 )
 from dynamo_py.net import admission
@@ -80,6 +81,8 @@ from dynamo_py.wire.frames import (
     encode_requests,
 )
 from dynamo_py.wire.messages import Done, Failure, Message
+from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.released import has_cause
 
 FLUSH_BYTES = 4 * 1024
 """Once this many bytes are queued, they are sent without waiting for the end of the event loop's
@@ -652,7 +655,8 @@ class LinkCore:
         """Return whether a request was rejected as too late, although its deadline has not
         passed."""
         waiting = self._pending.get(frame.request_id)
-        return error.message == TOO_LATE and waiting is not None and self._monotonic() < waiting[0]
+        is_in_time = waiting is not None and self._monotonic() < waiting[0]
+        return is_in_time and has_cause(error, Cause.TOO_LATE)
 
     def _close_to_resync_clocks(self, frame: Frame) -> None:
         """Close the link, so that the next handshake measures the clock offset again.
@@ -776,7 +780,7 @@ class LinkCore:
         assert self._lost is None or not self._pending
 
 
-_TOO_LATE = to_message(DeadlineExceeded(TOO_LATE))
+_TOO_LATE = to_message(with_cause(DeadlineExceeded(TOO_LATE), Cause.TOO_LATE))
 _HELD_UP = to_message(admission.HELD_UP)
 
 

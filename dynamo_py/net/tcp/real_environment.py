@@ -39,6 +39,7 @@ from dynamo_py.runtime.loop.read_threads import ReadThreads
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.runtime.loop.uring import syncing_by_uring
 from dynamo_py.runtime.process_limits import explanation, has_spare_descriptors
+from dynamo_py.wire.reasons.sentences import no_answer_within
 
 T = TypeVar("T")
 
@@ -386,7 +387,7 @@ class TcpTransport:
             with trio.fail_after(random.uniform(CONNECT_S_MIN, CONNECT_S)), translated_errors(host):
                 stream = await trio.open_tcp_stream(host, port)
         except trio.TooSlowError:
-            raise NodeUnavailable(f"no answer within {CONNECT_S_MIN:g} s") from None
+            raise NodeUnavailable(no_answer_within(CONNECT_S_MIN)) from None
         return TcpConnection(socket.socket(fileno=stream.socket.detach()), str(address))
 
     async def listen(self, address: str) -> Listening:

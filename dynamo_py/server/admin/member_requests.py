@@ -39,6 +39,7 @@ from dynamo_py.runtime.environment import Offload
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
+from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.client.members import (
     JOIN,
     LEAVE,
@@ -59,6 +60,7 @@ from dynamo_py.wire.client.members import (
 from dynamo_py.wire.levels import LEVEL_WITH_LARGE_CLUSTERS, LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import GetNodeFacts, GetTable, MemberEntry, NodeFacts, Table
 from dynamo_py.wire.peer.transfers import GetSizes
+from dynamo_py.wire.reasons import sentences
 from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
 
 ALONE_AFTER_S = 3.0
@@ -233,9 +235,9 @@ class MemberRequests:
         await state.decide(members=entries)
         done = changes.differences(before, state.members)
         if may_tear:
-            done.append(HALF_APPLIED_WARNING)
-        done += purge_warnings
-        log.info("members changed", done="; ".join(done))
+            done.append(sentences.other(HALF_APPLIED_WARNING))
+        done += map(sentences.other, purge_warnings)
+        log.info("members changed", done="; ".join(each.text for each in done))
         is_large = self._membership.is_large
         await self._announce(state.member_message(entries) if is_large else state.message())
         return self._changed(done)
@@ -246,8 +248,9 @@ class MemberRequests:
         others = [seen.node for seen in view.others_up]
         await ask_members(self._peers, view, others, news)
 
-    def _changed(self, done: list[str]) -> Changed:
-        return Changed(done, changes.staged_changes(self._membership.state.members))
+    def _changed(self, done: list[Reason]) -> Changed:
+        staged = changes.staged_changes(self._membership.state.members)
+        return Changed([each.text for each in done], staged, done)
 
     def _unknown_joiner(self, name: str) -> WrongState:
         view = self._membership.view

@@ -18,7 +18,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import REPLICAS_MAX
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import DynamoError, InvalidRequest, WrongState
+from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, with_cause
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.home.takeover import why_no_majorities
@@ -40,6 +40,8 @@ from dynamo_py.wire.client.regions import (
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from dynamo_py.wire.peer.membership import Join, TableEntry
 from dynamo_py.wire.peer.regions import GetRegionReport
+from dynamo_py.wire.reasons import sentences
+from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.region_entries import HomeState, RegionEntry
 
 DIAL_S = 3.0
@@ -89,7 +91,7 @@ class RegionRequests:
             # Wait until the other members have the change, because the next request may go to them.
             others = [seen.node for seen in view.others_up]
             await ask_members(self._peers, view, others, self._membership.state.message())
-        return Changed(done, [])
+        return Changed(done, [], [sentences.other(line) for line in done])
 
     async def _set_home(self, asked: SetHome) -> list[str]:
         view = self._membership.view
@@ -127,7 +129,8 @@ class RegionRequests:
         start, among = (joins[0].node,) * state.partitions, claimants(MemberMap(members))
         owners = await self._offload(partial(ring.claim, start, among, replicas))
         if state.members is not view.members or state.placement.unspread_partitions:
-            raise WrongState("the members are changing: run `dyn-cli cluster wait`, and try again")
+            text = "the members are changing: run `dyn-cli cluster wait`, and try again"
+            raise with_cause(WrongState(text), Cause.MEMBERS_CHANGING)
         # The rule for zones is the same in all regions. Switching now moves no replica.
         await state.spread_over_zones()
         tokens = [TableEntry(token, 0, 1, owner) for token, owner in enumerate(owners)]
@@ -263,11 +266,12 @@ def _founders(
             for other, its in waiting.items()
             if other != name
         )
-        raise WrongState(
+        error = WrongState(
             f"region {name} needs at least {replicas} nodes for {replicas} replicas, but has"
             f" {_names(holders) or 'none'}{others}: start more with `dyn-cli node run --region"
             f" {name} --seed {view.address_of(view.me)}`"
         )
+        raise with_cause(error, Cause.TOO_FEW_NODES)
     names = Counter([*(join.name for join in joins), *(n.name for n in view.nodes.values())])
     if taken := sorted({join.name for join in joins if names[join.name] > 1}):
         raise WrongState(f"node names must be unique across regions: rename {', '.join(taken)}")

@@ -178,14 +178,15 @@ class SomeNames(NamedTuple):
 
 
 class Reason(NamedTuple):
-    """One line of the status, with the data that a program needs to act on it.
+    """One line of a report, with the data that a program needs to act on it.
 
     The wording of ``text`` may change, so decide by ``kind``. Treat an unknown kind as ``other``.
     """
 
     kind: str
     """``staged``, ``tokens_blocked``, ``replicas_changing``, ``tombstones_blocked``,
-    ``all_purging_blocked``, ``removal_unsettled``, ``not_admitted`` or ``other``."""
+    ``all_purging_blocked``, ``removal_unsettled``, ``not_admitted``, ``just_staged``,
+    ``unstaged`` or ``other``."""
     text: str
     """The line for people, without the name of ``node`` at its start."""
     node: str = ""
@@ -195,8 +196,8 @@ class Reason(NamedTuple):
     """The number of tokens for ``tokens_blocked``, of keys for ``tombstones_blocked``, and of
     partitions for ``not_admitted``."""
     detail: str = ""
-    """The planned change for ``staged``, such as ``leave``, and the obstacle in words for
-    ``tokens_blocked``."""
+    """The planned change for ``staged``, such as ``leave``. In words, the obstacle for
+    ``tokens_blocked``, and the change for ``just_staged`` and ``unstaged``."""
     awaited: SomeNames = SomeNames()
     """The members that are down and cause ``tokens_blocked``, ``removal_unsettled`` or
     ``not_admitted``."""

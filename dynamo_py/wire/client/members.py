@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.messages import Counter, Message, Name, Request, message, request, unless
 from dynamo_py.wire.rights import ADMIN_ALL, READ_ALL
 
@@ -16,7 +17,7 @@ REMOVE = "remove"
 REPLACE = "replace"
 
 
-@message(91)
+@message(91, fields_before=(2, 2, 2, 2, 2))
 class Changed(Message, frozen=True):
     """The reply to `ChangeMember`, `CommitChanges` and `ClearChanges`."""
 
@@ -24,6 +25,8 @@ class Changed(Message, frozen=True):
     """The changes that this request made, as human-readable lines."""
     staged: list[str]
     """The changes that are now waiting for `CommitChanges`, as human-readable lines."""
+    done_reasons: list[Reason] | None = None
+    """The reason for each line of ``done``, or None from a release before 0.6."""
 
 
 @request(90, changes_state=True, needs=ADMIN_ALL)

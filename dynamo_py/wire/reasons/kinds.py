@@ -22,8 +22,31 @@ class Kind(StrEnum):
     """Members that are down have not confirmed the removal of a member."""
     NOT_ADMITTED = auto()
     """Members that are down have not admitted a member to its new partitions."""
+    JUST_STAGED = auto()
+    """A request has staged the change of a member."""
+    UNSTAGED = auto()
+    """A request has discarded the staged change of a member."""
     OTHER = auto()
     """A line that is only shown to people."""
+
+
+class Cause(StrEnum):
+    """The causes of errors that our own code treats differently from others of their class."""
+
+    UNKNOWN_MESSAGE = auto()
+    """The receiver's release lacks a message. The subject is the name of the message's class."""
+    TOO_LATE = auto()
+    """The request's deadline seemed to have passed when it arrived."""
+    UNKNOWN_USER = auto()
+    """A change names a user who does not exist."""
+    TOO_FEW_NODES = auto()
+    """Too few nodes wait for a new region."""
+    MEMBERS_CHANGING = auto()
+    """The members have changed while a region was being added."""
+    REGION_UNDECIDED = auto()
+    """A joining node names no region of the cluster."""
+    NO_NODE_ANSWERED = auto()
+    """A client could not connect to any node."""
 
 
 class PairProblem(StrEnum):

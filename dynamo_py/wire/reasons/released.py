@@ -1,4 +1,4 @@
-"""Returns the typed reasons of a report, even if it comes from a release before 0.6.
+"""Returns the typed reasons of a report or an error, even if it comes from a release before 0.6.
 
 Those releases send only sentences, so this module parses them. The patterns describe the frozen
 wording of releases 0.1 to 0.5. Do not adapt them when you reword a sentence of this release.
@@ -11,11 +11,15 @@ from __future__ import annotations
 import re
 from collections.abc import Container
 
+from dynamo_py.errors import DynamoError, InvalidRequest, stated_cause
 from dynamo_py.wire.client.cluster import PairSync, Reason, SomeNames, Status
+from dynamo_py.wire.client.members import Changed
+from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.client.vitals import Concern, ExpiringCertificate, NodeVitals
+from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import NodeFacts
 from dynamo_py.wire.reasons import sentences
-from dynamo_py.wire.reasons.kinds import Kind, PairProblem
+from dynamo_py.wire.reasons.kinds import Cause, Kind, PairProblem
 
 _STAGED = re.compile(r"(.+?) (is staged to (.+): `dyn-cli cluster plan`, then `commit`)")
 _TOKENS_BLOCKED = re.compile(r"(.+?) (cannot give (\d+) tokens? away: (.*))")
@@ -28,6 +32,16 @@ _ALL_PURGING_BLOCKED = re.compile(
 _REMOVAL_UNSETTLED = re.compile(r"cannot settle the removal of (.+) without (.+?), so purging .*")
 _NOT_ADMITTED = re.compile(r"cannot store (\d+) of its partitions yet: start or remove (.+)")
 _KEYS_DIFFERED = re.compile(r"\d+ keys differed")
+_JUST_STAGED = re.compile(r"staged: (.*)")
+_UNSTAGED = re.compile(r"not staged any more: (.*)")
+_UNKNOWN_MESSAGE = re.compile(r"which has no ([A-Z]\w+)")
+_CAUSES = {
+    Cause.TOO_LATE: re.compile(r"^the request arrived too late$"),
+    Cause.UNKNOWN_USER: re.compile(r"^there is no user "),
+    Cause.TOO_FEW_NODES: re.compile(r" needs at least \d+ nodes "),
+    Cause.MEMBERS_CHANGING: re.compile(r"the members are changing"),
+    Cause.REGION_UNDECIDED: re.compile(r"the cluster has (no region|the regions) "),
+}
 _PAIR_PROBLEMS = {
     "": PairProblem.NONE,
     "not compared yet": PairProblem.NOT_COMPARED,
@@ -90,6 +104,42 @@ def problem_kind_of(pair: PairSync) -> str:
     if _KEYS_DIFFERED.fullmatch(pair.problem):
         return PairProblem.KEYS_DIFFERED
     return _PAIR_PROBLEMS.get(pair.problem, PairProblem.OTHER)
+
+
+def changes_of(changed: Changed) -> list[Reason]:
+    """Return the reason for each line of ``changed.done``."""
+    if changed.done_reasons is not None:
+        return changed.done_reasons
+    return [_change(line) for line in changed.done]
+
+
+def has_cause(error: DynamoError, cause: Cause) -> bool:
+    """Return whether ``error`` has this ``cause``."""
+    stated, _ = stated_cause(error)
+    if stated:
+        return stated == cause
+    return cause in _CAUSES and _CAUSES[cause].search(error.message) is not None
+
+
+def is_unknown_message(error: DynamoError, kind: type[Message]) -> bool:
+    """Return whether ``error`` says that a node's release lacks the message ``kind``."""
+    stated, subject = stated_cause(error)
+    if stated:
+        return stated == Cause.UNKNOWN_MESSAGE and subject == kind.__name__
+    found = _UNKNOWN_MESSAGE.search(error.message)
+    return found is not None and found[1] == kind.__name__
+
+
+def lacks_everywhere(error: DynamoError) -> bool:
+    """Return whether a node before release 0.4 has taken w="everywhere" for a number."""
+    return isinstance(error, InvalidRequest) and error.message.startswith(f"w={EVERYWHERE}:")
+
+
+def _change(line: str) -> Reason:
+    for kind, pattern in ((Kind.JUST_STAGED, _JUST_STAGED), (Kind.UNSTAGED, _UNSTAGED)):
+        if found := pattern.fullmatch(line):
+            return Reason(kind, line, detail=found[1])
+    return Reason(Kind.OTHER, line)
 
 
 def _wait(line: str) -> Reason:

@@ -1,7 +1,7 @@
 """Builds each kind of `Reason` from its data, together with its sentence.
 
-No code of this release reads these sentences. However, the tools of release 0.5 recognize them by
-their wording, and lose a finding if it changes.
+No decision of this release depends on the wording. However, the tools of release 0.5 recognize
+these sentences by it, and lose a finding if it changes.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from dynamo_py.wire.reasons.kinds import Kind
 
 NAMED_MAX = 5
 """Maximum number of names in `SomeNames`. In a large cluster, every node may report the reason."""
+NO_ANSWER = "no answer"
+"""The start of `no_answer_within`, which only the process that has written it may look for."""
 
 
 def wait_line(reason: Reason) -> str:
@@ -40,6 +42,21 @@ def staged(node: str, change: str) -> Reason:
     """Report that ``change``, such as ``leave``, is staged for the member ``node``."""
     text = f"is staged to {change}: `dyn-cli cluster plan`, then `commit`"
     return Reason(Kind.STAGED, text, node, detail=change)
+
+
+def just_staged(change: str) -> Reason:
+    """Report that a request has staged ``change``, which is a line of `Changed.staged`."""
+    return Reason(Kind.JUST_STAGED, f"staged: {change}", detail=change)
+
+
+def unstaged(change: str) -> Reason:
+    """Report that a request has discarded the staged ``change``."""
+    return Reason(Kind.UNSTAGED, f"not staged any more: {change}", detail=change)
+
+
+def no_answer_within(timeout_s: float) -> str:
+    """Describe a timeout, for example as an entry of `NodeUnavailable.reasons`."""
+    return f"{NO_ANSWER} within {timeout_s:g} s"
 
 
 def member_down(name: str) -> str:

@@ -25,12 +25,18 @@ from dynamo_py.wire.client.members import (
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import GetNodeFacts, MemberEntry, NodeFacts, Table
 from dynamo_py.wire.peer.transfers import GetSizes, PartitionSize, Sizes
+from dynamo_py.wire.reasons.released import changes_of
 
 N1, N2, N3, N4 = (bytes([i]) * 16 for i in range(1, 5))
 IDS = {"n1": N1, "n2": N2, "n3": N3, "n4": N4}
 PARTITIONS = 8
 
 T = TypeVar("T")
+
+
+def changed(done, staged):
+    """The reply with these lines, and with the reasons that they have meant in every release."""
+    return Changed(done, staged, changes_of(Changed(done, staged)))
 
 
 class Store:
@@ -137,21 +143,21 @@ async def cluster() -> Cluster:
 
 
 async def test_a_change_is_committed_at_once_and_staged_changes_stay_staged(cluster):
-    assert await cluster.ask(ChangeMember("leave", "n2")) == Changed(["n2 leaves"], ["n4 joins"])
+    assert await cluster.ask(ChangeMember("leave", "n2")) == changed(["n2 leaves"], ["n4 joins"])
     assert (cluster.state_of("n2"), cluster.state_of("n4")) == (LEAVING, JOINING)
 
 
 async def test_a_staged_change_is_made_by_the_next_commit(cluster):
     done = await cluster.ask(ChangeMember("leave", "n2", is_staged=True))
-    assert done == Changed(["staged: n2 leaves"], ["n2 leaves", "n4 joins"])
+    assert done == changed(["staged: n2 leaves"], ["n2 leaves", "n4 joins"])
     assert cluster.state_of("n2") == MEMBER
-    assert await cluster.ask(CommitChanges()) == Changed(["n2 leaves", "n4 joins"], [])
+    assert await cluster.ask(CommitChanges()) == changed(["n2 leaves", "n4 joins"], [])
     assert (cluster.state_of("n2"), cluster.state_of("n4")) == (LEAVING, MEMBER)
 
 
 async def test_joining_a_member_again_is_no_error(cluster):
-    assert await cluster.ask(ChangeMember("join", "n4")) == Changed(["n4 joins"], [])
-    assert await cluster.ask(ChangeMember("join", "n4")) == Changed([], [])
+    assert await cluster.ask(ChangeMember("join", "n4")) == changed(["n4 joins"], [])
+    assert await cluster.ask(ChangeMember("join", "n4")) == changed([], [])
 
 
 async def test_joining_an_unknown_node_is_refused_with_the_command_to_start_it(cluster):
@@ -163,8 +169,8 @@ async def test_joining_an_unknown_node_is_refused_with_the_command_to_start_it(c
 async def test_a_clear_discards_staged_changes(cluster):
     await cluster.ask(ChangeMember("leave", "n2", is_staged=True))
     done = await cluster.ask(ClearChanges())
-    assert done == Changed(["not staged any more: n2 leaves", "n4 is removed"], [])
-    assert await cluster.ask(ClearChanges()) == Changed([], [])
+    assert done == changed(["not staged any more: n2 leaves", "n4 is removed"], [])
+    assert await cluster.ask(ClearChanges()) == changed([], [])
 
 
 async def test_a_change_is_answered_when_all_members_that_are_up_have_it(cluster):
@@ -177,13 +183,13 @@ async def test_a_commit_without_staged_changes_is_refused_except_as_a_retry(clus
     await cluster.ask(CommitChanges())
     with pytest.raises(WrongState, match="nothing is staged"):
         await cluster.ask(CommitChanges())
-    assert await cluster.ask(CommitChanges(attempt=1)) == Changed([], [])
+    assert await cluster.ask(CommitChanges(attempt=1)) == changed([], [])
 
 
 async def test_a_leaving_that_was_begun_is_refused_except_as_a_retry(cluster):
     await cluster.ask(ChangeMember("join", "n4"))
     await cluster.ask(ChangeMember("leave", "n3"))
-    assert await cluster.ask(ChangeMember("leave", "n3", attempt=1)) == Changed([], [])
+    assert await cluster.ask(ChangeMember("leave", "n3", attempt=1)) == changed([], [])
     with pytest.raises(WrongState):
         await cluster.ask(ChangeMember("leave", "n3"))
 
@@ -193,7 +199,7 @@ async def test_a_removal_can_be_asked_for_again(cluster, kind, successor):
     cluster.down.add("n3")
     await cluster.ask(ChangeMember("join", "n4"))
     await cluster.ask(ChangeMember(kind, "n3", successor))
-    assert await cluster.ask(ChangeMember(kind, "n3", successor)) == Changed([], [])
+    assert await cluster.ask(ChangeMember(kind, "n3", successor)) == changed([], [])
     with pytest.raises(WrongState, match="no node 'n3'"):
         await cluster.ask(ChangeMember("replace", "n3", "n4"))
 
@@ -286,7 +292,7 @@ async def test_the_last_member_cannot_be_removed_even_by_force(cluster):
 async def test_a_replacement_stores_the_successor(cluster):
     cluster.down.add("n2")
     done = await cluster.ask(ChangeMember("replace", "n2", "n4"))
-    assert done == Changed(["n2 is replaced by n4", "n4 joins"], [])
+    assert done == changed(["n2 is replaced by n4", "n4 joins"], [])
     entry = cluster.state.members.get(N2)
     assert entry is not None
     assert entry.successor == N4

@@ -24,6 +24,7 @@ from dyn_cli.framework.suggestions import SUGGESTIONS
 from dyn_cli.main import error_document, run
 from dynamo_py import errors
 from dynamo_py.client.backends.on_threads import ThreadedRequests
+from dynamo_py.client.routing.attempts import no_node_answered
 
 HELP_CHARACTERS_MAX = 62
 """What `dyn-cli --help` shows of a command on 80 columns."""
@@ -110,7 +111,7 @@ def test_the_error_document_an_error_from_the_store_has_its_facts():
 def test_where_nothing_listens_the_advice_is_to_start_a_node(fail_with, capsys, monkeypatch):
     monkeypatch.delenv("DYN_NODES", raising=False)
     reasons = {"h:2": "connection refused", "h:1": "connection refused"}
-    fail_with(errors.NodeUnavailable("no node answered", reasons=reasons, outcome="not_applied"))
+    fail_with(no_node_answered(reasons))
     assert run(["cluster", "status"]) == 3
     said = capsys.readouterr().err
     assert "no node answered at h:1, h:2: connection refused (start nodes here with" in said
@@ -121,14 +122,14 @@ def test_where_nothing_listens_the_advice_is_to_start_a_node(fail_with, capsys, 
 
 def test_where_something_else_listens_the_advice_is_its_own(fail_with, capsys):
     reasons = {"h:1": "this port speaks HTTP"}
-    fail_with(errors.NodeUnavailable("no node answered", reasons=reasons, outcome="not_applied"))
+    fail_with(no_node_answered(reasons))
     run(["cluster", "status"])
     assert capsys.readouterr().err == "dyn-cli: no node answered at h:1: this port speaks HTTP\n"
 
 
 def test_nodes_with_the_same_problem_are_named_together(fail_with, capsys):
     reasons = {each: f"the certificate of {each} has expired" for each in ("h:1", "h:2")}
-    fail_with(errors.NodeUnavailable("no node answered", reasons=reasons, outcome="not_applied"))
+    fail_with(no_node_answered(reasons))
     assert run(["get", "k"]) == 3
     said = "dyn-cli: no node answered at h:1, h:2: the certificate of the node has expired\n"
     assert capsys.readouterr().err == said

@@ -19,6 +19,9 @@ from dyn_cli.dev.state import PORT_STEP
 from dyn_cli.dev.temporary import free_base_port, listens, wait_until
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
+from dynamo_py.wire.reasons.kinds import Kind
+from dynamo_py.wire.reasons.released import waits_of
+from dynamo_py.wire.reasons.sentences import wait_line
 
 CLIENT, PEER, RELAY = range(3)
 """The offsets of each node's ports."""
@@ -130,7 +133,7 @@ class TwoRegions:
 
         async def is_settled() -> bool:
             status = await self.eu.admin.status()
-            waits = [line for line in status.waiting_for if not line.startswith("tombstones")]
+            waits = [wait_line(n) for n in waits_of(status) if n.kind != Kind.TOMBSTONES_BLOCKED]
             return len(status.nodes) == len(self._processes) and not waits
 
         await wait_until(is_settled, "the nodes have not settled", within_s=SETTLE_S, poll_s=0.5)

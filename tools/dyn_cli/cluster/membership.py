@@ -167,10 +167,14 @@ def _answer(done: Changed, no_change_text: str = "nothing was changed") -> Answe
 
 
 def _text(done: Changed, no_change_text: str) -> Iterator[str]:
+    from dynamo_py.wire.reasons.kinds import Kind
+    from dynamo_py.wire.reasons.released import changes_of
+
     yield from done.done or [no_change_text]
-    just_staged = {line.removeprefix("staged: ") for line in done.done}
+    changes = changes_of(done)
+    just_staged = {each.detail for each in changes if each.kind == Kind.JUST_STAGED}
     yield from (f"also staged: {line}" for line in done.staged if line not in just_staged)
     if done.staged:
         yield "next: dyn-cli cluster plan, then dyn-cli cluster commit or clear"
-    elif any(not line.startswith("not staged") for line in done.done):
+    elif any(each.kind != Kind.UNSTAGED for each in changes):
         yield "next: dyn-cli cluster transfers --follow"

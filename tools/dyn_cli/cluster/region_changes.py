@@ -21,8 +21,6 @@ STARTING_S = 8.0
 """How long `region add` retries while the region's nodes may still be starting."""
 LEAVING_S = 3.0
 """Timeout for each poll of a leaving region, whose nodes may have exited."""
-_TRANSIENT = ("needs at least", "the members are changing")
-"""Parts of the rejections that starting nodes can cause."""
 
 Show = Callable[[str], None]
 """Receives the current reason for waiting."""
@@ -33,7 +31,10 @@ async def add_region(store: Store, name: str, replicas: int | None, show: Show) 
     import trio
 
     from dynamo_py.errors import WrongState
+    from dynamo_py.wire.reasons.kinds import Cause
+    from dynamo_py.wire.reasons.released import has_cause
 
+    of_starting_nodes = (Cause.TOO_FEW_NODES, Cause.MEMBERS_CHANGING)
     # Stop retrying before the command's timeout, which would hide the rejection.
     deadline = min(trio.current_time() + STARTING_S, trio.current_effective_deadline() - 1)
     while True:
@@ -41,7 +42,8 @@ async def add_region(store: Store, name: str, replicas: int | None, show: Show) 
             changed = await store.admin.add_region(name, replicas=replicas)
             break
         except WrongState as error:
-            if trio.current_time() >= deadline or not any(t in error.message for t in _TRANSIENT):
+            is_transient = any(has_cause(error, cause) for cause in of_starting_nodes)
+            if trio.current_time() >= deadline or not is_transient:
                 raise
             show(error.message)
         await trio.sleep(POLL_S)

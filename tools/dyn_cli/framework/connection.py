@@ -149,7 +149,9 @@ def with_store_in_trio(
     import trio
 
     from dynamo_py.client.connecting import connect
-    from dynamo_py.errors import NodeUnavailable
+    from dynamo_py.errors import NodeUnavailable, with_cause
+    from dynamo_py.wire.reasons.kinds import Cause
+    from dynamo_py.wire.reasons.sentences import no_answer_within
 
     call = _Call(work, timeout_s)
     if settings.data is not None:
@@ -175,12 +177,14 @@ def with_store_in_trio(
             raise call.timed_out()
         if refused is not None:
             raise refused
-        reason = f"no answer within {timeout_s:g} s: it may still be starting, see its log"
-        raise NodeUnavailable(
+        assert timeout_s is not None, "only a timeout ends the loop"
+        reason = f"{no_answer_within(timeout_s)}: it may still be starting, see its log"
+        silence = NodeUnavailable(
             f"no node answered within {timeout_s:g} s: {', '.join(settings.nodes)}",
             reasons=dict.fromkeys(settings.nodes, reason),
             outcome="not_applied",
         )
+        raise with_cause(silence, Cause.NO_NODE_ANSWERED)
 
     return trio.run(connected)
 

@@ -287,13 +287,15 @@ def _new_password(user: str, instead: str = "") -> str:
 def _change(settings: Settings, user: str, change: Callable[[Admin], Awaitable[None]]) -> None:
     """Apply a change to a user. If the user does not exist, the error suggests a similar name."""
     from dynamo_py.errors import WrongState
+    from dynamo_py.wire.reasons.kinds import Cause
+    from dynamo_py.wire.reasons.released import has_cause
 
     async def apply(store: Store, timeout_s: float) -> None:
         try:
             await change(store.admin)
             return
         except WrongState as error:
-            if not error.message.startswith("there is no user"):
+            if not has_cause(error, Cause.UNKNOWN_USER):
                 raise
             why = error.message
         known = await store.admin.users()

@@ -9,6 +9,7 @@ import pytest
 
 from dyn_cli.main import run
 from dynamo_py.client import connecting
+from dynamo_py.client.routing.attempts import no_node_answered
 from dynamo_py.errors import NodeUnavailable, PermissionDenied
 from dynamo_py.wire.client.cluster import (
     HintFigures,
@@ -126,7 +127,7 @@ def test_wait_with_a_timeout_may_begin_before_the_nodes(admin, monkeypatch):
     def connect_at_the_third_try(*addresses, **named):
         tries.append(addresses)
         if len(tries) < 3:
-            raise NodeUnavailable("no node answered", reasons={"h:1": "connection refused"})
+            raise no_node_answered({"h:1": "connection refused"})
         return connect(*addresses, **named)
 
     monkeypatch.setattr(connecting, "connect", connect_at_the_third_try)
