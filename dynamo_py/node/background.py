@@ -41,8 +41,8 @@ from dynamo_py.ownership_transfer.turns import TurnArbiter
 from dynamo_py.ownership_transfer.zone_switch import switch_when_due
 from dynamo_py.purging.neighbourhoods.local_data import LocalData
 from dynamo_py.purging.neighbourhoods.service import NeighbourhoodService
+from dynamo_py.purging.scheduling.due_builder import DueIndexBuilder
 from dynamo_py.purging.tombstones.collector import TombstoneCollector
-from dynamo_py.purging.tombstones.due_builder import DueIndexBuilder
 from dynamo_py.recovery.bootstrap import Bootstrap
 from dynamo_py.recovery.discard import discard_all
 from dynamo_py.recovery.progress import OwnProgress

@@ -117,7 +117,7 @@ ALERTS = {
     "DynamoCopiesIncomplete": PAGES,
     "DynamoReplicasDiffer": PAGES,
     "DynamoRegionBehind": PAGES,
-    "DynamoPurgingBehind": "purging/tombstones/test_sweeps.py::test_the_metrics_show_the_back",
+    "DynamoPurgingBehind": "purging/scheduling/test_scheduler.py::test_the_metrics_show_the",
     "DynamoHintsRefused": f"{SIMULATED}hints_are_taken_again_once_the_node_that_they_are_for_is_",
     "DynamoDataDamaged": HINTS,
     "DynamoClockWrong": CLOCKS,

@@ -10,6 +10,7 @@ from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.storage.engine import Space
+from planted_bugs import with_planted_bugs
 from single_steps import merge_one, write_one
 
 P = 3
@@ -112,6 +113,7 @@ def test_a_tombstone_with_the_digest_is_collected_and_its_actor_given_up(node):
     assert len(again.vector.entries) == 1
 
 
+@with_planted_bugs
 def test_a_copy_that_has_changed_is_not_collected_even_if_it_is_a_tombstone(node):
     tombstone = put(node, None, 1)
     newer = put(node, None, 2, context=tombstone.record.context())
@@ -123,6 +125,7 @@ def test_a_key_without_a_copy_is_not_collected(node):
     assert not collect(node, 0)
 
 
+@with_planted_bugs
 def test_a_value_is_not_collected_before_it_has_expired(node):
     digest = digest_of(KEY, put(node, b"v", 1, expires_ms=node.now_ms + 1).encoded)
     assert not collect(node, digest)

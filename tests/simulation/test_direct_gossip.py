@@ -7,6 +7,7 @@ import trio
 
 from dynamo_py.cluster import membership
 from dynamo_py.cluster.maps import versioned_map
+from dynamo_py.purging.neighbourhoods import tally
 from dynamo_py.purging.neighbourhoods.sponsors import RosterSponsors
 from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.testing import Simulation, formation
@@ -47,13 +48,13 @@ def test_progress_reaches_only_partners_until_its_node_fails(sim):
 
 
 def test_partners_reveal_a_rollback_of_which_no_sponsor_knows(sim, monkeypatch):
-    rollbacks, testify = [], RosterSponsors._testimony
+    rollbacks, decide = [], tally.for_starting
 
     async def record(self, *, discards):
         rollbacks.append(discards)
 
     monkeypatch.setattr(RosterSponsors, "on_rollback", record)
-    monkeypatch.setattr(RosterSponsors, "_testimony", lambda *a: testify(*a)._replace(progress=0))
+    monkeypatch.setattr(tally, "for_starting", lambda *a, **k: decide(*a, **k)._replace(progress=0))
 
     async def main(sim):
         snapshot = sim.host(1).disk.snapshot()

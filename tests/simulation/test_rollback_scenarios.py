@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.cluster import membership
+from dynamo_py.purging.neighbourhoods import tally
 from dynamo_py.purging.neighbourhoods.sponsors import RosterSponsors
 from dynamo_py.recovery import remote_check
 from dynamo_py.storage.engine import Space
@@ -19,14 +20,14 @@ SMALL, LARGE = 5, 14
 @pytest.fixture(autouse=True)
 def rollbacks(monkeypatch):
     """Records each detected rollback. As in a very large cluster, no sponsor has the report."""
-    found, on_rollback, testify = [], RosterSponsors.on_rollback, RosterSponsors._testimony
+    found, on_rollback, decide = [], RosterSponsors.on_rollback, tally.for_starting
 
     async def record(self, *, discards):
         found.append(self._view().name_of(self._view().me))
         await on_rollback(self, discards=discards)
 
     monkeypatch.setattr(RosterSponsors, "on_rollback", record)
-    monkeypatch.setattr(RosterSponsors, "_testimony", lambda *a: testify(*a)._replace(progress=0))
+    monkeypatch.setattr(tally, "for_starting", lambda *a, **k: decide(*a, **k)._replace(progress=0))
     monkeypatch.setattr(formation, "STAGGER_S", 0.1)
     monkeypatch.setattr(membership, "GOSSIP_PARTNERS", 4)
     return found

@@ -76,15 +76,15 @@ def test_a_removal_waits_for_a_new_member_that_only_another_member_knows(monkeyp
         joiner = await join_beyond_split(sim, seed, sponsors)
         for k in (joiner, *sponsors):
             sim.host(k).crash(silently=True)
-        settler = sim.nodes[first].membership
+        lowest = sim.nodes[first].membership
         with monkeypatch.context() as patch:
-            # The roster overtakes the cluster state on its way to the settler.
-            patch.setattr(settler, "receive_table", lambda table, is_authenticated: False)
-            removals = [settler.state.removal_of(ids[k]) for k in sponsors]
+            # The roster overtakes the cluster state on its way to the lowest member.
+            patch.setattr(lowest, "receive_table", lambda table, is_authenticated: False)
+            removals = [lowest.state.removal_of(ids[k]) for k in sponsors]
             for node in sim.nodes.values():
                 await node.membership.state.decide(members=removals)
             sim.heal()
-            await until(lambda: ids[seed] in settler.view.up)
+            await until(lambda: ids[seed] in lowest.view.up)
             await trio.sleep(3 * PAUSE_S)
         await sim.wait_converged()
         await bucket.delete("k")
@@ -92,7 +92,7 @@ def test_a_removal_waits_for_a_new_member_that_only_another_member_knows(monkeyp
         sim.restart(joiner)
         await until(lambda: joiner in sim.nodes and not record_on(sim.nodes[joiner]))
         assert not (await bucket.get("k", r="all")).values
-        await until(lambda: is_purged(sim) and not settler.view.unsettled_removals())
+        await until(lambda: is_purged(sim) and not lowest.view.unsettled_removals())
 
     Simulation(nodes=4, partitions=8, is_formed=True, forget_after_s=1.0).run(main)
 

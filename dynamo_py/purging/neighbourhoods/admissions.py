@@ -1,15 +1,15 @@
 """Enters the partitions that this node needs, and withdraws from the others.
 
-Entering takes four steps:
+Entering (N3) takes four steps:
 
 1. Add the partitions to this node's listing.
 2. Exchange rosters with sponsors, and store their watermarks and retry floor.
-3. Wait for running work, which may have read records while no collection waited for it.
-4. Open the gate.
+3. Wait for running work, which may have read records while no purge waited for it.
+4. Store the admission, and start accepting the partitions' records.
 
-Withdrawing takes three:
+Withdrawing (N4) takes three:
 
-1. Close the gate of each partition that is empty.
+1. Give up the admission to each partition that is empty.
 2. Store that, together with the deletions that have emptied the partitions.
 3. Remove the partitions from the listing.
 
@@ -26,9 +26,9 @@ import trio
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.observability.log import get_logger
+from dynamo_py.purging.neighbourhoods import safety, tally
 from dynamo_py.purging.neighbourhoods.local_data import LocalData
-from dynamo_py.purging.neighbourhoods.sharing import RosterSharing
-from dynamo_py.purging.neighbourhoods.tally import SponsorTally
+from dynamo_py.purging.neighbourhoods.polls import SponsorPoll, SponsorPolls
 from dynamo_py.replica.roster.masks import Mask, partitions_in
 from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.runtime.loop.signal import Signal
@@ -53,24 +53,27 @@ class PartitionAdmissions:
     def __init__(
         self,
         stored: StoredRoster,
-        sharing: RosterSharing,
+        polls: SponsorPolls,
         in_flight: InFlight,
         data: LocalData,
         view: Callable[[], ClusterView],
         near: Callable[[], Mask],
     ) -> None:
         """``near`` returns the partitions whose neighbour this node is, or is about to become."""
-        self._stored, self._gate = stored, stored.gate
-        self._sharing = sharing
+        self._stored = stored
+        self._gate = stored.gate
+        self._polls = polls
         self._in_flight = in_flight
         self._data = data
         self._view = view
         self._near = near
         self._needed: Mask = 0
+        """The partitions that this node was recently asked to store, whatever the ring says."""
         self._needed_until_s = -math.inf
         self._relisted_after = -1
         """The value of `StoredRoster.forfeits` when this process last added to its listing."""
         self.entering: Mask = 0
+        """The partitions that this node wants, and to which it is not admitted yet."""
         self.awaited: list[bytes] = []
         """The silent nodes that keep this node from entering a partition."""
         self._work = Signal()
@@ -96,9 +99,10 @@ class PartitionAdmissions:
         """Follow the ring until cancelled. Raises `DynamoError` if the store fails."""
         withdraw_at_s = math.inf
         if not self._stored.has_listing:
-            await self._list_first()
+            await self._write_first_listing()
         while True:
-            self.entering, self.awaited = self._wanted() & ~self._gate.admitted, []
+            self.entering = self._wanted() & ~self._gate.admitted
+            self.awaited = []
             if self.entering:
                 await self._enter(self.entering)
                 self.entering &= ~self._gate.admitted
@@ -118,48 +122,58 @@ class PartitionAdmissions:
         stored = self._stored
         return not (self._gate.admitted or stored.has_listing or self._data.may_hold(stored.listed))
 
-    async def _list_first(self) -> None:
-        stored, roster, forfeits = self._stored, self._stored.roster, self._stored.forfeits
-        has_shrunk = any(roster.partitions_of(n) != roster.everything for n in self._view().nodes)
+    async def _write_first_listing(self) -> None:
+        """List all partitions, or only the wanted ones if this node can withdraw immediately."""
+        stored = self._stored
+        forfeits = stored.forfeits
+        everything = stored.roster.everything
+        # A shorter listing of any member shows that withdrawals have started (N8).
+        has_shrunk = any(stored.roster.partitions_of(n) != everything for n in self._view().nodes)
         if has_shrunk and self.is_blank:
-            unwanted = roster.everything & ~self._wanted()
+            unwanted = everything & ~self._wanted()
+            safety.assert_has_no_data(self._data, unwanted & stored.listed)
             await stored.relist(removed=unwanted, withdrawn_at=self._data.progress())
         else:
             await stored.relist()
         self._relisted_after = forfeits
 
+    # --- entering ---------------------------------------------------------------------------------
+
     async def _enter(self, partitions: Mask) -> None:
-        stored, forfeits = self._stored, self._stored.forfeits
+        stored = self._stored
+        forfeits = stored.forfeits
         # A new version also supersedes any withdrawal that this node has forgotten.
         if partitions & ~stored.listed or self._relisted_after != forfeits:
             await stored.relist(added=partitions | self._data.may_hold(stored.roster.everything))
             self._relisted_after = forfeits
-        tally = await self._find_sponsors(partitions)
-        others = self._view().nodes.keys() - {self._view().me}
-        sponsored = tally.sponsored(others)
-        lacking = stored.roster.everything if tally.orphaned(others) else partitions & ~sponsored
-        self.awaited = tally.silent(others, lacking)
-        if sponsored:
-            await self._sharing.inherit(tally.replies.values())
+        poll = await self._poll_sponsors(partitions)
+        decision = tally.for_entering(self._polls.facts(poll, self._view().nodes))
+        self.awaited = decision.awaited
+        if sponsored := decision.sponsored:
+            await self._polls.inherit(poll)
             await self._finish_running_work(sponsored)
             await self._finish_running_work(sponsored)  # That work may have started other work.
             await stored.admit(sponsored, forfeits)
             log.debug("neighbourhoods entered", partitions=sponsored.bit_count())
 
-    async def _find_sponsors(self, partitions: Mask) -> SponsorTally:
+    async def _poll_sponsors(self, partitions: Mask) -> SponsorPoll:
+        """Ask the sponsors in this region, then in all regions, and finally every member."""
         view = self._view()
-        tally = SponsorTally(self._stored.roster, partitions, len(view.local_nodes))
-        await self._sharing.canvass(tally, view.local_nodes)
-        await self._sharing.canvass(tally, view.nodes)
+        poll = SponsorPoll(partitions, len(view.local_nodes))
+        await self._polls.ask_listed(poll, view.local_nodes)
+        await self._polls.ask_listed(poll, view.nodes)
         others = view.nodes.keys() - {view.me}
-        if tally.orphaned(others) and others <= view.up:
-            await self._sharing.ask_all(tally, sorted(others - tally.asked))
-        return tally
+        decision = tally.for_entering(self._polls.facts(poll, view.nodes))
+        if decision.needs_every_member and others <= view.up:
+            await self._polls.ask(poll, sorted(others - poll.asked))
+        return poll
 
     async def _finish_running_work(self, partitions: Mask) -> None:
         finished = trio.Event()
         self._in_flight.when_finished(frozenset(partitions_in(partitions)), finished.set)
         await finished.wait()
+
+    # --- withdrawing ------------------------------------------------------------------------------
 
     def may_withdraw(self) -> bool:
         """Return whether this node may withdraw from its empty partitions."""
@@ -171,19 +185,37 @@ class PartitionAdmissions:
     async def _withdraw(self, unwanted: Mask) -> None:
         if not (unwanted and self.may_withdraw()):
             return
-        data, boot = self._data, self._data.boot()
-        empty = unwanted & ~data.may_hold(unwanted)
-        self._gate.close(empty)
-        for count, partition in enumerate(partitions_in(unwanted & ~empty), start=1):
-            if not count % STEP_PARTITIONS:
-                await trio.lowlevel.checkpoint()
-            if not data.holds(partition):
-                self._gate.close(1 << partition)
-                empty |= 1 << partition
+        data = self._data
+        boot = data.boot()
+        empty = await self._give_up_empty(unwanted)
         if not empty:
             return
+        emptied_at = data.progress()
         await data.flush()
         await self._stored.save_admissions()
-        if data.boot() == boot and self.may_withdraw():
-            await self._stored.relist(removed=empty, withdrawn_at=data.progress())
-            log.debug("neighbourhoods left", partitions=empty.bit_count())
+        if data.boot() != boot or not self.may_withdraw():
+            return  # A failed commit or new damage may have brought records back.
+        withdrawn_at = data.progress()
+        safety.assert_deletions_are_stored(
+            data, boot=boot, emptied_at=emptied_at, withdrawn_at=withdrawn_at
+        )
+        safety.assert_old_members_have_listed(self._view(), self._stored)
+        await self._stored.relist(removed=empty, withdrawn_at=withdrawn_at)
+        log.debug("neighbourhoods left", partitions=empty.bit_count())
+
+    async def _give_up_empty(self, unwanted: Mask) -> Mask:
+        """Give up the admission to the ``unwanted`` partitions that are empty, and return them."""
+        to_read = self._data.may_hold(unwanted)
+        empty = unwanted & ~to_read
+        self._give_up(empty)
+        for count, partition in enumerate(partitions_in(to_read), start=1):
+            if not count % STEP_PARTITIONS:
+                await trio.lowlevel.checkpoint()
+            if not self._data.holds(partition):
+                self._give_up(1 << partition)
+                empty |= 1 << partition
+        return empty
+
+    def _give_up(self, partitions: Mask) -> None:
+        safety.assert_has_no_data(self._data, partitions)
+        self._gate.close(partitions)

@@ -28,18 +28,19 @@ class LocalData:
         is_trusted: Callable[[], bool],
     ) -> None:
         """``is_trusted`` returns False while the store is damaged, or may have been rolled back."""
-        self._copies, self._store = copies, copies.store
-        self._proposals = proposals
+        self._copies = copies
+        self.store = copies.store
+        self.proposals = proposals
         self._progress = progress
-        self.opened, self.retry_floor = progress.opened, proposals.floor
+        self.opened = progress.opened
         self._receiving = receiving
         self._is_trusted = is_trusted
 
     def may_hold(self, among: Mask) -> Mask:
         """Return a superset of the partitions for which `holds` is true, without reading them."""
-        span = range(among.bit_length())
-        stored = [at for space in _SPACES for at in self._store.occupied(space, span)]
-        proposed = [partition for partition, _ in self._proposals.undecided()]
+        partitions = range(among.bit_length())
+        stored = [each for space in _SPACES for each in self.store.occupied(space, partitions)]
+        proposed = [partition for partition, _ in self.proposals.undecided()]
         return among & mask_of((*stored, *proposed, *self._receiving()))
 
     def holds(self, partition: int) -> bool:
@@ -48,9 +49,9 @@ class LocalData:
 
     def stores(self, partition: int) -> bool:
         """Return whether this node has data of the partition, even if that is damaged."""
-        if self._proposals.holds_any(partition):
+        if self.proposals.holds_any(partition):
             return True
-        return any(has_rows(partial(self._store.scan, at, partition)) for at in _SPACES)
+        return any(has_rows(partial(self.store.scan, space, partition)) for space in _SPACES)
 
     def may_withdraw(self) -> bool:
         """Return whether `holds` is reliable. Misplaced keys may belong to any partition."""
@@ -59,9 +60,9 @@ class LocalData:
     async def flush(self) -> None:
         """Commit the deletions of proposals that have been put off. Raises `StorageError`."""
         # Without its regular record, a leftover row would be a proposal again after a restart.
-        self._proposals.tidy()
+        self.proposals.tidy()
         commits = Commits()
-        self._proposals.flush(commits.add())
+        self.proposals.flush(commits.add())
         await commits.wait()
 
     def progress(self) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from typing import NamedTuple
 
 import trio
 
@@ -18,6 +19,7 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.purging.neighbourhoods.admissions import PartitionAdmissions
 from dynamo_py.purging.neighbourhoods.local_data import LocalData
+from dynamo_py.purging.neighbourhoods.polls import SponsorPolls
 from dynamo_py.purging.neighbourhoods.removals import RemovalSettlement
 from dynamo_py.purging.neighbourhoods.sharing import RosterSharing
 from dynamo_py.purging.neighbourhoods.sponsors import RosterSponsors
@@ -43,6 +45,22 @@ def needs_neighbourhoods(view: ClusterView) -> bool:
     return max(Counter(seen.region for seen in view.nodes.values()).values()) > NEIGHBOURS_MIN
 
 
+class _NearPartitions(NamedTuple):
+    """The partitions whose neighbour this node is in a placement, or under its target owners."""
+
+    placement: Placement
+    target: tuple[bytes, ...]
+    partitions: Mask
+
+
+def _near_partitions(view: ClusterView, target: tuple[bytes, ...]) -> _NearPartitions:
+    near = view.placement.partitions_near(view.me)
+    if target.count(view.me) > len(view.ring.tokens_of(view.me)):
+        # One listing for the whole join is cheaper than one for each token.
+        near |= partitions_near(PreferenceLists(replace(view.ring, owners=target)), view.me)
+    return _NearPartitions(view.placement, target, mask_of(near))
+
+
 def _named(names: Collection[str]) -> str:
     return ", ".join(sorted(names)[:NAMED_MAX]) + (" and others" if len(names) > NAMED_MAX else "")
 
@@ -63,36 +81,40 @@ class NeighbourhoodService:
         wall_ms: Callable[[], int],
     ) -> None:
         """``target_owners`` returns the token owners towards which the ring is moving."""
-        self._membership, self._replica, view = membership, copies.replica, membership.view
-        self._target_owners, self._data = target_owners, data
-        self._gate = gate = copies.replica.gate
+        view = membership.view
+        self._membership = membership
+        self._replica = copies.replica
+        self._gate = copies.replica.gate
+        self._data = data
+        self._target_owners = target_owners
         self.stored = stored = StoredRoster(
             copies.store,
-            gate,
+            self._gate,
             view.me,
             view.ring.partitions,
             wall_ms,
             old_members=lambda: membership.state.members.old_members,
         )
+        floor = data.proposals.floor
         self._sharing = RosterSharing(
-            stored, copies.watermarks, data.retry_floor, membership, peers, is_starting, is_cleared
+            stored, copies.watermarks, floor, membership, peers, is_starting, is_cleared
         )
+        polls = SponsorPolls(stored.roster, self._sharing, copies.watermarks, floor, self._view)
         self._admissions = PartitionAdmissions(
-            stored, self._sharing, peers.in_flight, data, self._view, self.near
+            stored, polls, peers.in_flight, data, self._view, self.near
         )
         self._removals = RemovalSettlement(stored, self._sharing, membership)
         self._activated = trio.Event()
         self._nursery: trio.Nursery | None = None
         self._answering = 0
-        self._near: tuple[Placement | None, tuple[bytes, ...], Mask] = (None, (), 0)
-        """The result of `near` for a placement and its target owners."""
+        self._near: _NearPartitions | None = None
         stored.on_change.subscribe(self._publish)
         if view.members.has_neighbourhoods or stored.roster.listings:
             self._activate(0 if copies.watermarks.was_damaged else stored.admitted_at_start)
             self._publish()
         self.sponsors = RosterSponsors(
             stored,
-            self._sharing,
+            polls,
             self._view,
             self.near,
             is_blank=self._admissions.is_blank,
@@ -106,7 +128,8 @@ class NeighbourhoodService:
         self._membership.set_roster(self.stored.roster.snapshot())
 
     def _activate(self, admitted: Mask) -> None:
-        self._gate.activate(self._view().ring.partitions, admitted, (self._replica.boot >> 2) + 1)
+        challenge = (self._replica.boot >> 2) + 1  # Random, never 0, and with room to grow.
+        self._gate.activate(self._view().ring.partitions, admitted, challenge)
         self._activated.set()
 
     def on_view(self, view: ClusterView) -> None:
@@ -125,11 +148,11 @@ class NeighbourhoodService:
             self._nursery.start_soon(self._stop_if_outdated)
             await confirmed.wait()
             await self.sponsors.end_check()
-            start, supervise = self._nursery.start_soon, supervisor.supervise
-            start(supervise, "neighbourhood switch", self._switch_when_due)
+            supervise = supervisor.supervise
+            self._nursery.start_soon(supervise, "neighbourhood switch", self._switch_when_due)
             await self._activated.wait()
-            start(supervise, "roster sharing", self._sharing.spread)
-            start(supervise, "settling of removals", self._removals.run)
+            self._nursery.start_soon(supervise, "roster sharing", self._sharing.spread)
+            self._nursery.start_soon(supervise, "settling of removals", self._removals.run)
             try:
                 await supervise("neighbourhood admissions", self._admissions.run)
             finally:
@@ -173,13 +196,10 @@ class NeighbourhoodService:
         is_staying = view.me in view.nodes and view.nodes[view.me].membership != LEAVING
         if is_staying and len(view.local_nodes) <= NEIGHBOURS_MIN:
             return self.stored.roster.everything
-        if self._near[0] is not view.placement or self._near[1] is not target:
-            near = view.placement.partitions_near(view.me)
-            if target.count(view.me) > len(view.ring.tokens_of(view.me)):
-                # One listing for the whole join is cheaper than one for each token.
-                near |= partitions_near(PreferenceLists(replace(view.ring, owners=target)), view.me)
-            self._near = view.placement, target, mask_of(near)
-        return self._near[2]
+        near = self._near
+        if near is None or near.placement is not view.placement or near.target is not target:
+            near = self._near = _near_partitions(view, target)
+        return near.partitions
 
     @property
     def is_ready(self) -> bool:
@@ -191,8 +211,9 @@ class NeighbourhoodService:
     def is_switching(self) -> bool:
         """Whether this node has yet to confine its listing to its neighbourhoods."""
         stored = self.stored
-        lists_all = stored.listed == stored.roster.everything != self.near()
-        return not stored.has_listing or (lists_all and self._data.may_withdraw())
+        everything = stored.roster.everything
+        lists_too_much = stored.listed == everything and self.near() != everything
+        return not stored.has_listing or (lists_too_much and self._data.may_withdraw())
 
     def may_leave(self) -> bool:
         """Return False while waiting would spare the other members the settling of a removal."""

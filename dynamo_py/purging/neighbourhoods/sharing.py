@@ -1,4 +1,4 @@
-"""Exchanges rosters with other nodes.
+"""Exchanges whole rosters with other nodes (N2).
 
 After a change, a node exchanges rosters with the live members that are 1, 4, 16, … places behind it
 in the order of ids. These links form a ring with shortcuts, so the change reaches all of them.
@@ -7,7 +7,7 @@ in the order of ids. These links form a ring with shortcuts, so the change reach
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import trio
@@ -16,8 +16,6 @@ from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.purging.neighbourhoods.tally import SponsorTally
-from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.roster.masks import Mask, decode_mask, encode_mask
 from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.replica.tombstones.watermarks import Watermarks
@@ -33,11 +31,9 @@ ASKED_MAX = 32
 SPREAD_S = 0.25
 """Delay before a change is passed on, so that concurrent changes travel together."""
 RETRY_S = 2.0
-"""Pause before a partner that has not answered is asked again."""
-FAILED_S = 0.02
-"""Pause before the next search for sponsors, for each node that has not answered."""
+"""Pause before a change is passed again to a node that has not answered."""
 STRIDE = 4
-"""Factor between the distances of a node's partners."""
+"""Factor between the distances of the nodes to which a change is passed."""
 BASES = 6
 """Number of its own recent digests that a node offers as bases for the reply."""
 ATTEMPTS_MAX = 3
@@ -57,19 +53,21 @@ class RosterSharing:
         is_starting: Callable[[], bool],
         is_cleared: Callable[[], bool],
     ) -> None:
-        self._stored, self._roster = stored, stored.roster
-        self._watermarks, self._floor = watermarks, floor
+        self._stored = stored
+        self._roster = stored.roster
+        self._watermarks = watermarks
+        self._floor = floor
         self._membership = membership
         self._peers = peers
-        self._is_starting, self._is_cleared = is_starting, is_cleared
+        self._is_starting = is_starting
+        self._is_cleared = is_cleared
         self._shared: dict[bytes, tuple[int, ...]] = {}
         """For each node, the digests of rosters that both nodes included at their last exchange."""
-        self._paced_until_s = 0.0
         self._work = Signal()
         stored.on_change.subscribe(self.notify)
 
     def notify(self) -> None:
-        """Check whether the partners have this node's roster."""
+        """Check whether a change has to be passed on."""
         self._work.set()
 
     async def _merge(self, delta: RosterDelta) -> bool:
@@ -89,84 +87,60 @@ class RosterSharing:
             await self._stored.add_placeholders()
         is_stored = await self._merge(asked.roster)
         if is_stored:
-            self._shared[asked.node] = (asked.roster.digest, *self._shared.get(asked.node, ())[:2])
+            earlier = self._shared.get(asked.node, ())
+            self._shared[asked.node] = (asked.roster.digest, *earlier[:2])
         return RosterShared(
-            is_stored,
-            self._roster.delta((asked.roster.digest, asked.roster.base, *asked.included)),
-            encode_mask(partitions & self._stored.gate.admitted),
-            self._is_starting(),
-            self._watermarks_for(asked.node, partitions) if partitions else [],
-            self._membership.progress_of(asked.node),
-            self._floor.value,
-            self._is_cleared(),
-            self._membership.view.members.digest,
+            is_stored=is_stored,
+            roster=self._roster.delta((asked.roster.digest, asked.roster.base, *asked.included)),
+            admitted=encode_mask(partitions & self._stored.gate.admitted),
+            is_starting=self._is_starting(),
+            watermarks=self._watermarks_for(asked.node, partitions) if partitions else [],
+            progress=self._membership.progress_of(asked.node),
+            retry_floor=self._floor.value,
+            is_cleared=self._is_cleared(),
+            members=self._membership.view.members.digest,
         )
 
     def _watermarks_for(self, sender: bytes, partitions: Mask) -> list[tuple[bytes, int]]:
+        """Return the watermarks of ``sender``, and of the nodes that list any of ``partitions``."""
         view = self._membership.view
         entry = view.members.get(sender)
         if entry is None:
             raise NodeUnavailable("the sender is not known as a member here")
-        # A new region must get no watermarks of the older regions, whose nodes are about to ask it
-        # whether they were rolled back before their last start.
-        is_local, its_nodes = entry.region == view.region, view.nodes_in(entry.region)
-        return [
+        watermarks = [
             (node, sequence)
             for node, sequence in self._watermarks.items()
-            if is_local or node in its_nodes
             if node == sender or self._roster.partitions_of(node) & partitions
         ]
+        if entry.region == view.region:
+            return watermarks
+        # A new region must get no watermarks of the older regions, whose nodes are about to ask it
+        # whether they were rolled back before their last start.
+        its_region = view.nodes_in(entry.region)
+        return [(node, sequence) for node, sequence in watermarks if node in its_region]
 
     async def exchange(
         self, node: bytes, partitions: Mask = 0, *, removed: Sequence[bytes] = ()
     ) -> RosterShared:
-        """Return the reply of ``node`` once each has the other's roster. Raises `DynamoError`."""
-        roster, view = self._roster, self._membership.view
+        """Return the reply of ``node`` once each has the other's roster. Raises `DynamoError`.
+
+        See `ShareRoster` for ``partitions`` and ``removed``.
+        """
+        roster = self._roster
+        view = self._membership.view
         shared = self._shared.get(node, ())
-        bases = shared or (roster.digest,)
-        for attempts_left in reversed(range(ATTEMPTS_MAX)):
-            delta = roster.delta(bases if attempts_left else ())
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            # Without an earlier exchange, guess that both nodes have the same roster.
+            bases = shared or (roster.digest,)
+            delta = roster.delta(bases if attempt < ATTEMPTS_MAX else ())
             included = [*filter(roster.includes, shared), *roster.recent(BASES)]
             asked = ShareRoster(view.me, delta, included, encode_mask(partitions), list(removed))
             reply = await ask(self._peers, view, node, asked, wait_s=ASK_S)
             if await self._merge(reply.roster) and reply.is_stored:
                 self._shared[node] = (delta.digest, reply.roster.digest)
                 return reply
-            bases = shared = (reply.roster.digest, reply.roster.base)
+            shared = (reply.roster.digest, reply.roster.base)
         raise NodeUnavailable("the roster keeps changing")
-
-    async def ask_all(self, tally: SponsorTally, nodes: Sequence[bytes]) -> None:
-        """Add the replies of ``nodes`` to the tally."""
-
-        async def ask_node(node: bytes) -> None:
-            with suppress(DynamoError):
-                tally.replies[node] = await self.exchange(node, tally.partitions)
-
-        tally.asked.update(nodes)
-        await for_each(nodes, ask_node, at_once=ASKED_MAX)
-
-    async def canvass(self, tally: SponsorTally, among: Collection[bytes]) -> None:
-        """Ask live, listed nodes until the tally is complete, or all of them have been asked."""
-        view = self._membership.view
-        owners = set(view.ring.nodes)  # The other nodes are new, or in another region.
-        live = view.up.intersection(among) - {view.me}
-        candidates = sorted(live, key=lambda node: (node not in owners, node < view.me, node))
-        await trio.sleep_until(self._paced_until_s)
-        if not self._roster.listings:
-            await self.ask_all(tally, candidates[:1])  # Its roster shows which nodes to ask.
-        while chosen := tally.choose(candidates):
-            await self.ask_all(tally, chosen)
-        self._paced_until_s = (
-            trio.current_time() + (len(tally.asked) - len(tally.replies)) * FAILED_S
-        )
-
-    async def inherit(self, replies: Collection[RosterShared]) -> None:
-        """Store the sponsors' knowledge of earlier collections. Raises `StorageError`."""
-        members, commits = self._membership.view.members, Commits()
-        highest = dict(sorted(pair for each in replies for pair in each.watermarks))
-        self._watermarks.advance(highest.items(), commits.add(), is_removed=members.is_removed)
-        self._floor.raise_to(max((each.retry_floor for each in replies), default=0), commits.add())
-        await commits.wait()
 
     @property
     def is_shared(self) -> bool:
@@ -178,7 +152,7 @@ class RosterSharing:
             await self.exchange(node)
 
     async def spread(self) -> None:
-        """Pass each change on to the partners, until cancelled."""
+        """Pass each change on, until cancelled."""
         while True:
             await trio.sleep(SPREAD_S)
             await for_each(self._partners_behind(), self._share_with, at_once=ASKED_MAX)
@@ -186,10 +160,13 @@ class RosterSharing:
                 await self._work.wait()
 
     def _partners_behind(self) -> list[bytes]:
+        """Return the nodes to which this node passes changes, unless they have its roster."""
         view = self._membership.view
         live = sorted(view.up | {view.me})
-        own, distance, partners = live.index(view.me), 1, []
+        own_index = live.index(view.me)
+        partners = []
+        distance = 1
         while distance < len(live):
-            partners.append(live[(own + distance) % len(live)])
+            partners.append(live[(own_index + distance) % len(live)])
             distance *= STRIDE
         return [node for node in partners if self._roster.digest not in self._shared.get(node, ())]

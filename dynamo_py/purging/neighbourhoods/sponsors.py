@@ -1,7 +1,8 @@
-"""Asks the nodes that would know if this node's directory is older than a collection.
+"""Asks the nodes that would know if this node's directory is older than a purge.
 
-Only the participants of a collection store its watermarks, and pass them on to the nodes that they
-sponsor. So a starting node asks the *sponsors* of its partitions, the nodes that are admitted.
+Only the participants of a purge store its watermarks, and they pass them on to the nodes that they
+sponsor. So a starting node polls the sponsors of its partitions. `tally` evaluates the answers, and
+rollback detection (`dynamo_py.recovery`) acts on the result.
 """
 
 from __future__ import annotations
@@ -9,21 +10,23 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.purging.neighbourhoods.sharing import RosterSharing
-from dynamo_py.purging.neighbourhoods.tally import SponsorTally
+from dynamo_py.purging.neighbourhoods import tally
+from dynamo_py.purging.neighbourhoods.polls import SponsorPoll, SponsorPolls
 from dynamo_py.recovery.testimony import Testimony
 from dynamo_py.replica.roster.masks import Mask
 from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.ring import NEIGHBOURS_MIN
 
+_FIRST_PARTITION: Mask = 1
+
 
 class RosterSponsors:
-    """Implements `dynamo_py.recovery.testimony.Sponsors` with the roster."""
+    """Implements rollback detection's `Sponsors` with the roster."""
 
     def __init__(
         self,
         stored: StoredRoster,
-        sharing: RosterSharing,
+        polls: SponsorPolls,
         view: Callable[[], ClusterView],
         near: Callable[[], Mask],
         *,
@@ -35,74 +38,68 @@ class RosterSponsors:
         ``opened`` is the progress of its store at the start. ``near`` returns the partitions whose
         neighbour this node is, or is about to become.
         """
-        self._opened, self._is_empty = opened, is_blank
         self._stored = stored
-        self._sharing = sharing
-        self._view, self._near = view, near
+        self._polls = polls
+        self._view = view
+        self._near = near
+        self._opened = opened
+        self._is_empty = is_blank
         self._had_listing = stored.has_listing
         self._handled_at = 0
         """The forgotten withdrawal that the check has dealt with. Later checks must ignore it."""
         # Even a blank node asks about one partition, to learn whether it once had a listing.
-        self._at_start: Mask = 1 if is_blank else stored.listed or 1
+        self._at_start = _FIRST_PARTITION if is_blank or not stored.listed else stored.listed
 
     @property
     def are_needed(self) -> bool:
         """See `Sponsors.are_needed`."""
         return self._stored.gate.is_active
 
-    def _partitions(self) -> Mask:
-        return self._at_start | (self._stored.listed if self._stored.has_listing else 0)
-
     async def ask(
         self, region: str, recorded: int = 0, keepers: Collection[bytes] = ()
     ) -> Testimony:
         """See `Sponsors.ask`."""
-        tally = await self._canvass(region, self._partitions)
-        return self._testimony(tally, region, recorded, keepers)
-
-    async def _canvass(self, region: str, partitions: Callable[[], Mask]) -> SponsorTally:
-        """Ask the sponsors, and repeat that if this node has gained partitions meanwhile."""
-        while True:
-            nodes = self._view().nodes_in(region)
-            tally = SponsorTally(self._stored.roster, partitions(), len(nodes))
-            await self._sharing.canvass(tally, nodes)
-            if not partitions() & ~tally.partitions:
-                return tally
-
-    def _testimony(
-        self, tally: SponsorTally, region: str, recorded: int, keepers: Collection[bytes]
-    ) -> Testimony:
-        view, replies = self._view(), tally.replies.values()
-        nodes = view.nodes_in(region)
-        others = {node: seen.zone for node, seen in nodes.items() if node != view.me}
-        watermarks = (at for reply in replies for node, at in reply.watermarks if node == view.me)
-        forgotten_at = self._stored.forgotten_at
-        watermark = max((forgotten_at if forgotten_at > self._handled_at else 0, *watermarks))
-        progress = max((reply.progress for reply in replies), default=0)
-        # If this node was rolled back, the other starting nodes probably were too.
-        is_suspect = not self._is_empty and watermark <= self._opened < max(progress, recorded)
-        informed = tally.informed(others, keepers, trusts_starting=not is_suspect)
-        # A wiped node has to ask all members of its own region for the count to continue from.
-        needs_no_history = self._is_empty and (
-            region != view.region or not self._stored.has_listing
-        )
-        return Testimony(
-            watermark,
-            progress,
-            sorted(tally.silent(others, tally.partitions & ~informed)),
-            (self._had_listing or needs_no_history)
-            and len(nodes) > NEIGHBOURS_MIN
-            and tally.confirmed == tally.partitions,
-            not tally.partitions & ~(informed | tally.with_majority),
-            tuple(tally.replies),
+        poll = await self._poll(region, self._partitions)
+        view = self._view()
+        members = view.nodes_in(region)
+        return tally.for_starting(
+            self._polls.facts(poll, members),
+            self._directory(recorded, keepers),
+            is_own_region=region == view.region,
+            is_large_region=len(members) > NEIGHBOURS_MIN,
         )
 
     async def are_cleared(self) -> bool:
         """See `Sponsors.are_cleared`."""
         if not self.are_needed or len(self._view().local_nodes) <= NEIGHBOURS_MIN:
             return False
-        tally = await self._canvass(self._view().region, lambda: self._partitions() | self._near())
-        return tally.cleared == tally.partitions
+        poll = await self._poll(self._view().region, lambda: self._partitions() | self._near())
+        return tally.for_other_regions(self._polls.facts(poll, self._view().local_nodes))
+
+    def _partitions(self) -> Mask:
+        """Return the partitions of which the directory may have records."""
+        return self._at_start | (self._stored.listed if self._stored.has_listing else 0)
+
+    async def _poll(self, region: str, partitions: Callable[[], Mask]) -> SponsorPoll:
+        """Ask the sponsors, and repeat that if this node has gained partitions meanwhile."""
+        while True:
+            members = self._view().nodes_in(region)
+            poll = SponsorPoll(partitions(), len(members))
+            await self._polls.ask_listed(poll, members)
+            if not partitions() & ~poll.partitions:
+                return poll
+
+    def _directory(self, recorded: int, partners: Collection[bytes]) -> tally.DirectoryFacts:
+        forgotten_at = self._stored.forgotten_at
+        return tally.DirectoryFacts(
+            opened=self._opened,
+            is_empty=self._is_empty,
+            had_listing=self._had_listing,
+            has_listing=self._stored.has_listing,
+            forgotten_at=forgotten_at if forgotten_at > self._handled_at else 0,
+            recorded=recorded,
+            partners=partners,
+        )
 
     async def end_check(self) -> None:
         """Treat any forgotten withdrawal that the check has not acted on as a missed rollback."""

@@ -1,131 +1,271 @@
-"""Counts the sponsors of many partitions at once. Does no I/O."""
+"""Decides whether enough sponsors have answered. No I/O, and no state.
+
+A *sponsor* of a partition is a node that is admitted to it. Each function takes the `SponsorFacts`
+of one poll, and answers one question:
+
+    function             question
+    next_to_ask          Which nodes should the poll ask next?
+    for_entering         Which partitions may this node enter?
+    for_starting         Do the answers rule out that this node's directory predates a purge?
+    for_other_regions    Have other regions checked the nodes that an empty node would copy?
+
+A set of partitions is a bit mask, so each rule is evaluated for all partitions at once. Every
+threshold of a decision is applied by `_at_least`. docs/design/neighbourhoods.md gives the reasons
+for the thresholds, under "Lost disks" and "Old data directories".
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Set
+from typing import NamedTuple
 
-from dynamo_py.replica.roster.masks import Mask, decode_mask
-from dynamo_py.replica.roster.roster import Roster
-from dynamo_py.wire.peer.roster import RosterShared
+from dynamo_py.recovery.testimony import Testimony
+from dynamo_py.replica.roster.masks import Mask
 
 SPONSORS = 3
-"""Number of running, admitted nodes that have to answer. The proof needs one to keep its disk."""
+"""Number of running sponsors that have to answer. The proof needs one of them to keep its disk."""
 STARTING_SPONSORS = 5
 """Replaces `SPONSORS` among starting nodes, because a whole zone may have been rolled back."""
 LISTED_SUBSTITUTES = 7
 """Number of listed nodes that have to answer if too few sponsors are running."""
 ZONES_MIN = 3
 """Minimum number of zones at which a starting node does not wait for one silent zone."""
+_ALL_PARTITIONS: Mask = -1
 
 
-def covered(masks: Iterable[Mask], times: int) -> Mask:
-    """Return the partitions that are in at least ``times`` of the masks."""
-    levels = [0] * times
-    for mask in masks:
-        _add(levels, mask)
-    return levels[-1]
+class SponsorAnswer(NamedTuple):
+    """One node's answer to a poll. The node has stored this node's listing."""
+
+    admitted: Mask
+    """The partitions of which the node is a sponsor."""
+    is_starting: bool
+    """Whether the node has yet to rule out that its own directory was rolled back."""
+    is_cleared: bool
+    """Whether the other regions have checked the node for a rollback."""
+    watermark: int
+    """The watermark that the node has stored for this node, or 0."""
+    progress: int
+    """The progress that this node has last reported to the node, or 0."""
 
 
-def _add(levels: list[Mask], mask: Mask) -> None:
-    """Count ``mask``. ``levels[i]`` has the partitions that were counted more than i times."""
-    for at, level in enumerate(levels):
-        levels[at], mask = level | mask, level & mask
+class SponsorFacts(NamedTuple):
+    """The state of one poll."""
+
+    partitions: Mask
+    """The partitions that the poll is about."""
+    region_size: int
+    """The number of members in the region of the sponsors."""
+    others: Mapping[bytes, str]
+    """The other members whose answers may be needed, each with its zone."""
+    listings: Mapping[bytes, Mask]
+    """The roster. In this module, a node without a listing counts as listed for all partitions."""
+    asked: Set[bytes]
+    answers: Mapping[bytes, SponsorAnswer]
 
 
-class SponsorTally:
-    """The replies to one question about ``partitions``, in a region of ``members`` nodes."""
+class DirectoryFacts(NamedTuple):
+    """The knowledge that a starting node has of its own data directory."""
 
-    def __init__(self, roster: Roster, partitions: Mask, members: int) -> None:
-        self._roster = roster
-        self.partitions = partitions
-        self._half = max(1, members // 2)
-        self._needed = min(SPONSORS, self._half)
-        self.asked: set[bytes] = set()
-        self.replies: dict[bytes, RosterShared] = {}
+    opened: int
+    """The progress of the store when the node started."""
+    is_empty: bool
+    """Whether the directory was blank, or the node is discarding its data."""
+    had_listing: bool
+    """Whether the directory had a listing of this node."""
+    has_listing: bool
+    """Whether the roster has such a listing now. It may have come from another node."""
+    forgotten_at: int
+    """The progress at a withdrawal of which the directory knew nothing, or 0."""
+    recorded: int
+    """The highest progress of this node that any member has reported outside the poll."""
+    partners: Collection[bytes]
+    """The regular gossip partners that remember this node's progress."""
 
-    def _admitted(self, *, counts_starting: bool = False) -> list[Mask]:
-        counted = (r for r in self.replies.values() if counts_starting or not r.is_starting)
-        return [decode_mask(reply.admitted) & self.partitions for reply in counted]
 
-    def choose(self, candidates: Iterable[bytes]) -> list[bytes]:
-        """Return the first candidates that would complete the tally if they were admitted."""
-        admitted = self._admitted()
-        lacking = self.partitions & ~covered(admitted, self._needed)
-        # Ask more nodes after each useless reply, so that the number of rounds stays small.
-        levels = [0] * (self._needed + len(self.asked) - sum(map(bool, admitted)))
-        for mask in filter(None, admitted):
-            _add(levels, mask)
-        chosen = []
-        for node in candidates:
-            if node not in self.asked and (listed := self._roster.partitions_of(node) & lacking):
-                chosen.append(node)
-                _add(levels, listed)
-                lacking &= ~levels[-1]
-        return chosen
+class EntryDecision(NamedTuple):
+    """The result of `for_entering`."""
 
-    def silent(self, others: Iterable[bytes], partitions: Mask) -> list[bytes]:
-        """Return the nodes that list one of ``partitions``, and have not answered."""
-        listed = self._roster.partitions_of
-        return [node for node in others if node not in self.replies and listed(node) & partitions]
+    sponsored: Mask
+    """The partitions that this node may enter."""
+    awaited: list[bytes]
+    """The silent nodes that keep this node from entering the other partitions."""
+    needs_every_member: bool
+    """Whether a partition has no sponsor left, so that every member has to store the listing."""
 
-    def _exhausted(self, others: Iterable[bytes]) -> Mask:
-        """Return the partitions whose listed nodes have all answered."""
-        silent = self.silent(others, self.partitions)
-        return self.partitions & ~covered(map(self._roster.partitions_of, silent), 1)
+
+# --- the decisions --------------------------------------------------------------------------------
+
+
+def next_to_ask(facts: SponsorFacts, candidates: Iterable[bytes]) -> list[bytes]:
+    """Return the first ``candidates`` that would complete the poll if they were all sponsors."""
+    useful = [mask for mask in _running_sponsors(facts).values() if mask]
+    # Ask more nodes after each useless answer, so that the number of round trips stays small.
+    expected = _Counts(_capped(facts, SPONSORS) + len(facts.asked) - len(useful))
+    for mask in useful:
+        expected.add(mask)
+    lacking = facts.partitions & ~_with_enough_sponsors(facts)
+    chosen = []
+    for node in candidates:
+        listed = _listed_by(facts, node) & lacking
+        if listed and node not in facts.asked:
+            chosen.append(node)
+            expected.add(listed)
+            lacking &= ~expected.reached
+    return chosen
+
+
+def for_entering(facts: SponsorFacts) -> EntryDecision:
+    """Decide which partitions this node may enter (N3)."""
+    has_heard_all = facts.others.keys() <= facts.answers.keys()
+    sponsored = facts.partitions if has_heard_all else _vouched_for(facts)
+    without_sponsor = _with_all_listed(facts) & ~_at_least(1, _all_sponsors(facts))
+    lacking = _ALL_PARTITIONS if without_sponsor else facts.partitions & ~sponsored
+    return EntryDecision(sponsored, _silent(facts, lacking), bool(without_sponsor))
+
+
+def for_starting(
+    facts: SponsorFacts, directory: DirectoryFacts, *, is_own_region: bool, is_large_region: bool
+) -> Testimony:
+    """Report what the sponsors in one region know about this node's directory.
+
+    ``is_large_region`` says that the region has more members than one neighbourhood.
+    """
+    answers = facts.answers.values()
+    watermark = max([directory.forgotten_at, *(answer.watermark for answer in answers)])
+    progress = max((answer.progress for answer in answers), default=0)
+
+    # The partitions for which some answer must know of the last purge.
+    known = _vouched_for(facts) | _with_all_listed(facts)
+    # If this node was rolled back, the other starting nodes probably were too. That does not
+    # matter if it has no data, or is going to discard its data anyway.
+    was_rolled_back = directory.opened < max(progress, directory.recorded)
+    keeps_data = not directory.is_empty and watermark <= directory.opened
+    if not (was_rolled_back and keeps_data):
+        known |= _known_to_starting_sponsors(facts, directory.partners)
+    unknown = facts.partitions & ~known
+
+    # A wiped node has to ask all members of its own region for the progress to continue from.
+    needs_no_history = directory.is_empty and not (is_own_region and directory.has_listing)
+    may_skip_members = is_large_region and (directory.had_listing or needs_no_history)
+    with_most_listed = _at_least(_capped(facts, LISTED_SUBSTITUTES), _listed_answers(facts))
+    return Testimony(
+        watermark=watermark,
+        progress=progress,
+        awaited=sorted(_silent(facts, unknown)),
+        is_conclusive=may_skip_members and _with_enough_sponsors(facts) == facts.partitions,
+        has_majorities=not unknown & ~with_most_listed,
+        answered=tuple(facts.answers),
+    )
+
+
+def for_other_regions(facts: SponsorFacts) -> bool:
+    """Return whether each partition has enough sponsors, one of them checked by other regions."""
+    sponsors = _all_sponsors(facts)
+    cleared = {node: mask for node, mask in sponsors.items() if facts.answers[node].is_cleared}
+    return (_with_enough_sponsors(facts) & _at_least(1, cleared)) == facts.partitions
+
+
+# --- the partitions that meet each rule -----------------------------------------------------------
+
+
+def _with_enough_sponsors(facts: SponsorFacts) -> Mask:
+    """Return the partitions for which `SPONSORS` running sponsors have answered."""
+    return _at_least(_capped(facts, SPONSORS), _running_sponsors(facts))
+
+
+def _vouched_for(facts: SponsorFacts) -> Mask:
+    """Like `_with_enough_sponsors`, but listed nodes may substitute for all sponsors but one."""
+    with_one_sponsor = _at_least(1, _running_sponsors(facts))
+    with_many_listed = _at_least(LISTED_SUBSTITUTES, _listed_answers(facts))
+    with_substitutes = with_one_sponsor & (with_many_listed | _with_all_listed(facts))
+    return _with_enough_sponsors(facts) | with_substitutes
+
+
+def _known_to_starting_sponsors(facts: SponsorFacts, partners: Collection[bytes]) -> Mask:
+    """Return the partitions that have enough sponsors if starting nodes count too.
+
+    ``partners`` remember this node's progress, which every purge raises. They may lack its last
+    seconds, so they substitute for all sponsors but one.
+    """
+    sponsors = _all_sponsors(facts)
+    with_partners = sponsors | dict.fromkeys(partners, facts.partitions)
+    with_enough = _at_least(_capped(facts, STARTING_SPONSORS), with_partners)
+    return _at_least(1, sponsors) & (with_enough | _with_all_listed_outside_one_zone(facts))
+
+
+def _with_all_listed(facts: SponsorFacts) -> Mask:
+    """Return the partitions whose listed nodes have all answered."""
+    silent = {node: _listed_by(facts, node) for node in _silent(facts, facts.partitions)}
+    return facts.partitions & ~_at_least(1, silent)
+
+
+def _with_all_listed_outside_one_zone(facts: SponsorFacts) -> Mask:
+    """Return the partitions whose silent listed nodes are all in one of several zones."""
+    silent_by_zone = dict.fromkeys(facts.others.values(), 0)
+    if len(silent_by_zone) < ZONES_MIN:
+        return 0
+    for node in _silent(facts, facts.partitions):
+        silent_by_zone[facts.others[node]] |= _listed_by(facts, node)
+    return facts.partitions & ~_at_least(2, silent_by_zone)
+
+
+# --- the nodes that count, each with the partitions for which it counts ---------------------------
+
+
+def _all_sponsors(facts: SponsorFacts) -> dict[bytes, Mask]:
+    return {node: answer.admitted & facts.partitions for node, answer in facts.answers.items()}
+
+
+def _running_sponsors(facts: SponsorFacts) -> dict[bytes, Mask]:
+    sponsors = _all_sponsors(facts)
+    return {node: mask for node, mask in sponsors.items() if not facts.answers[node].is_starting}
+
+
+def _listed_answers(facts: SponsorFacts) -> dict[bytes, Mask]:
+    return {node: _listed_by(facts, node) for node in facts.answers}
+
+
+def _silent(facts: SponsorFacts, partitions: Mask) -> list[bytes]:
+    """Return the members that list one of ``partitions``, and have not answered."""
+    unanswered = (node for node in facts.others if node not in facts.answers)
+    return [node for node in unanswered if _listed_by(facts, node) & partitions]
+
+
+def _listed_by(facts: SponsorFacts, node: bytes) -> Mask:
+    return facts.listings.get(node, _ALL_PARTITIONS)
+
+
+# --- counting -------------------------------------------------------------------------------------
+
+
+def _capped(facts: SponsorFacts, threshold: int) -> int:
+    """Return ``threshold``, or half of the members of a region that is too small for it."""
+    return min(threshold, max(1, facts.region_size // 2))
+
+
+def _at_least(threshold: int, masks: Mapping[bytes, Mask] | Mapping[str, Mask]) -> Mask:
+    """Return the partitions for which at least ``threshold`` of the nodes or zones count."""
+    counts = _Counts(threshold)
+    for mask in masks.values():
+        counts.add(mask)
+    return counts.reached
+
+
+class _Counts:
+    """One counter for each partition, which stops at a threshold."""
+
+    def __init__(self, threshold: int) -> None:
+        self._above: list[Mask] = [0] * threshold
+        """Item i has the partitions whose count is above i."""
+
+    def add(self, partitions: Mask) -> None:
+        """Add one to the counts of ``partitions``."""
+        carried = partitions
+        for count, above in enumerate(self._above):
+            self._above[count] = above | carried
+            carried &= above
 
     @property
-    def confirmed(self) -> Mask:
-        """The partitions for which enough running, admitted nodes have answered."""
-        return covered(self._admitted(), self._needed)
-
-    @property
-    def with_majority(self) -> Mask:
-        """The partitions for which most of a neighbourhood has answered, admitted or not."""
-        listed = map(self._roster.partitions_of, self.replies)
-        return covered(listed, min(LISTED_SUBSTITUTES, self._half))
-
-    def sponsored(self, others: set[bytes]) -> Mask:
-        """Return the partitions that this node may enter. ``others`` are all other members."""
-        if others <= self.replies.keys():
-            return self.partitions
-        return self._vouched_for(others)
-
-    def _vouched_for(self, others: set[bytes]) -> Mask:
-        """Like `confirmed`, but listed nodes may substitute for all but one admitted node."""
-        stored = covered(map(self._roster.partitions_of, self.replies), LISTED_SUBSTITUTES)
-        return self.confirmed | ((stored | self._exhausted(others)) & covered(self._admitted(), 1))
-
-    def orphaned(self, others: set[bytes]) -> Mask:
-        """Return the partitions to which no node is admitted."""
-        return self._exhausted(others) & ~covered(self._admitted(counts_starting=True), 1)
-
-    @property
-    def cleared(self) -> Mask:
-        """The `confirmed` partitions with a sponsor that another region has checked."""
-        cleared = (reply for reply in self.replies.values() if reply.is_cleared)
-        return self.confirmed & covered((decode_mask(reply.admitted) for reply in cleared), 1)
-
-    def _exhausted_but_for_a_zone(self, zones: Mapping[bytes, str]) -> Mask:
-        """Return the partitions whose silent listed nodes are all in one of several zones."""
-        silent = dict.fromkeys(zones.values(), 0)
-        for node in self.silent(zones, self.partitions):
-            silent[zones[node]] |= self._roster.partitions_of(node)
-        return self.partitions & ~covered(silent.values(), 2) if len(silent) >= ZONES_MIN else 0
-
-    def informed(
-        self, zones: Mapping[bytes, str], keepers: Collection[bytes] = (), *, trusts_starting: bool
-    ) -> Mask:
-        """Return the partitions of whose collections the replies must know.
-
-        ``zones`` has the zone of each other member. ``keepers`` remember this node's progress,
-        which every collection raises. They may lack its last seconds, so they substitute for all
-        starting sponsors but one.
-        """
-        others, by_starting = set(zones), 0
-        if trusts_starting:
-            masks = {node: decode_mask(reply.admitted) for node, reply in self.replies.items()}
-            with_keepers = masks | dict.fromkeys(keepers, self.partitions)
-            enough = covered(with_keepers.values(), min(STARTING_SPONSORS, self._half))
-            enough |= self._exhausted_but_for_a_zone(zones)
-            by_starting = enough & covered(masks.values(), 1)
-        return self._vouched_for(others) | by_starting | self._exhausted(others)
+    def reached(self) -> Mask:
+        """The partitions whose count has reached the threshold."""
+        return self._above[-1]

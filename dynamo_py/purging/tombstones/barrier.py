@@ -25,7 +25,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.purging.tombstones.participants import participants
+from dynamo_py.purging.participants import participants
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.tombstones import BarrierPassed, BatchBarrier, Flush
 
@@ -66,7 +66,11 @@ class Barriers:
             needed = {partition: participants(view, partition) for partition in asked.partitions}
 
             def on_flushed(silent: set[bytes]) -> None:
-                failed = [(p, min(nodes & silent)) for p, nodes in needed.items() if nodes & silent]
+                failed = [
+                    (partition, min(its_nodes & silent))
+                    for partition, its_nodes in needed.items()
+                    if its_nodes & silent
+                ]
                 reply(BarrierPassed(failed))
 
             nodes: list[bytes] = sorted(set().union(*needed.values()))
@@ -80,7 +84,8 @@ class Barriers:
         """Flush the ``nodes`` that need it. ``on_flushed`` gets the nodes that did not answer."""
         view = self._view()
         unanswered = self._in_flight.may_have_unread(node for node in nodes if node != view.me)
-        left, silent = len(unanswered), set(unanswered)
+        left = len(unanswered)
+        silent = set(unanswered)
         if not left:
             on_flushed(silent)
 

@@ -1,169 +1,159 @@
-"""Takes a batch of several partitions through a series of rounds.
+"""The four rounds of a purge, as the collector sees them.
 
-In each round, a node gets one request for all the partitions in which it takes part. A partition
-enters the next round only when all its participants have answered. A node that fails therefore
-stops only its own partitions. If a node is slow, the batch splits: the other partitions go ahead,
-and the slow node's partitions follow when it has answered.
+    request       sent to        the node's task
+    InspectBatch  participants   report what is on disk, and watch these keys from now on
+    BatchBarrier  participants   finish running work, and wait until its messages have arrived
+    ConfirmBatch  participants   finish running work again; report keys stored since the inspection
+    CollectBatch  the holders    purge or trim the records that are still unchanged
 
-`dynamo_py.purging.tombstones.collector` defines the requests, and evaluates the answers.
+Each round has one method that builds the request to a node, and one that notes the node's answer in
+the parts of the batch. `round_runner` sends the requests, and `requests` is the other side.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any, NamedTuple
+from collections.abc import Callable
 
-import msgspec
-import trio
-
-from dynamo_py.background.peer_calls import checked_reply
+from dynamo_py.background.peer_calls import ANSWER_S
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.errors import DynamoError, WrongState
-from dynamo_py.net.links.link import OnReply
-from dynamo_py.purging.tombstones.batches import Candidates
-from dynamo_py.purging.tombstones.participants import participants
-from dynamo_py.wire.levels import LEVEL_WITH_SHARED_ROUNDS
-from dynamo_py.wire.messages import Done, Message
-from dynamo_py.wire.peer.tombstones import BarrierPassed, BatchRequest, CollectRow, KeyState
+from dynamo_py.purging.participants import members_digest
+from dynamo_py.purging.tombstones import safety
+from dynamo_py.purging.tombstones.round_runner import BatchPart, PurgeRound
+from dynamo_py.purging.tombstones.transcript import Transcript
+from dynamo_py.wire.peer.tombstones import (
+    BarrierPassed,
+    BatchBarrier,
+    CollectBatch,
+    Collected,
+    CollectRow,
+    CollectRows,
+    ConfirmBatch,
+    Confirmed,
+    InspectBatch,
+    InspectedKeys,
+    Inspection,
+)
 
-PATIENCE_S = 1.0
-"""Time after half of the nodes have answered a round, from which the other nodes count as slow."""
-SLOW_S = 120.0
-"""Time for which a node is remembered as slow."""
-
-
-class BatchPart(msgspec.Struct, eq=False):
-    """The keys of one partition in a batch, and their progress."""
-
-    partition: int
-    candidates: Candidates
-    nodes: frozenset[bytes]
-    """The nodes that must answer the next round."""
-    states: dict[bytes, dict[bytes, KeyState]] = {}
-    """The results of the inspection, by key and then by node."""
-    rows: dict[bytes, CollectRow] = {}
-    """The records that are still eligible for collection after the rounds so far, by key."""
-    retry_floor: int = 0
-    """The retry floor that the participants must store before the receipts of strong writes in
-    ``rows`` are removed. See `dynamo_py.strong.floor`."""
-    is_confirmed: bool = False
-    collected: set[bytes] = set()
-    blocked_by: dict[bytes, str] = {}
-    """The obstacle for each key that has left the batch, if it is known."""
-    failures: list[str] = []
-    """The reasons why a round has failed for the whole partition. Each names a node."""
+BARRIER_S = 30.0
+"""Timeout for a member to finish its running work at a barrier."""
 
 
-class PurgeRound(NamedTuple):
-    """The definition of one round."""
+class BatchRounds:
+    """The rounds of one batch."""
 
-    request: Callable[[bytes, list[BatchPart]], BatchRequest]
-    """Builds the request to a node for its parts."""
-    answer: type[Message]
-    on_answer: Callable[[bytes, list[BatchPart], Any], None]
-    wait_s: float
-    on_passed: Callable[[BatchPart], None] | None = None
-    """Called for each part whose nodes have all answered without a failure."""
+    def __init__(self, view: ClusterView, watch: int, number: int) -> None:
+        """``watch`` is the participants' watch to use, and ``number`` identifies the inspection."""
+        self._view = view
+        self._watch = watch
+        self._number = number
+        self._names_processes = view.members.has_neighbourhoods
+        self.transcript = Transcript()
+        self._inspections: dict[bytes, Inspection] = {}
+        self._inspected: dict[bytes, list[tuple[BatchPart, bytes]]] = {}
+        """The keys that each node watches, in the order of its inspection."""
 
+    def in_order(self, choose_rows: Callable[[BatchPart], None]) -> list[PurgeRound]:
+        """Return the four rounds. ``choose_rows`` evaluates the inspection of a part."""
+        return [
+            PurgeRound(self._inspect, Inspection, self._on_inspected, ANSWER_S, choose_rows),
+            PurgeRound(self._barrier, BarrierPassed, self._on_barrier, BARRIER_S),
+            PurgeRound(self._confirm, Confirmed, self._on_confirmed, BARRIER_S, _turn_to_holders),
+            PurgeRound(self._collect, Collected, self._on_collected, ANSWER_S, before=self._check),
+        ]
 
-class _RoundReplies:
-    """The replies to one round, as they arrive."""
+    def _placement_digest(self, node: bytes, part: BatchPart) -> int:
+        """Return the digest of the partition's placement in the region of ``node``."""
+        return self._view.placement_of(node).digest(part.partition)
 
-    def __init__(self, count: int) -> None:
-        self._count = self._missing = count
-        self._new: dict[bytes, Message | DynamoError] = {}
-        self._waiting = trio.CancelScope()
+    # --- 1. the inspection ------------------------------------------------------------------------
 
-    def add(self, node: bytes, reply: Message | DynamoError) -> None:
-        self._new[node] = reply
-        self._missing -= 1
-        if not self._missing:
-            self._waiting.cancel()
-        elif 2 * self._missing <= self._count and self._waiting.deadline == math.inf:
-            self._waiting.deadline = trio.current_time() + PATIENCE_S
+    def _inspect(self, node: bytes, parts: list[BatchPart]) -> InspectBatch:
+        keys = [
+            InspectedKeys(part.partition, self._placement_digest(node, part), list(part.candidates))
+            for part in parts
+        ]
+        return InspectBatch(keys, self._view.me, self._watch, self._number)
 
-    async def take(self) -> dict[bytes, Message | DynamoError]:
-        """Return the new replies, once all have arrived or the remaining nodes count as slow."""
-        with self._waiting:
-            await trio.sleep_forever()
-        new, self._new, self._waiting = self._new, {}, trio.CancelScope()
-        return new
-
-
-class PurgeRounds:
-    """Sends the rounds of one collector, and remembers which nodes were slow to answer."""
-
-    def __init__(self, peers: PeerAsking) -> None:
-        self._peers = peers
-        self._slow_until_s: dict[bytes, float] = {}
-
-    def is_slow(self, view: ClusterView, partition: int) -> bool:
-        """Return whether the partition needs a slow node that other partitions may not need."""
-        now_s = trio.current_time()
-        slow = self._slow_until_s = {n: s for n, s in self._slow_until_s.items() if s > now_s}
-        if not slow:
-            return False
-        nodes = participants(view, partition)
-        return len(nodes) < len(view.nodes) and not nodes.isdisjoint(slow)
-
-    async def run(
-        self, view: ClusterView, parts: list[BatchPart], rounds: Sequence[PurgeRound]
-    ) -> None:
-        """Take ``parts`` through ``rounds``. The results are in the parts."""
-        current, *later = rounds
-        awaited: dict[bytes, list[BatchPart]] = {}
-        for part in parts:
-            for node in part.nodes:
-                awaited.setdefault(node, []).append(part)
-        replies = _RoundReplies(len(awaited))
-        for node in sorted(awaited):
-            request = current.request(node, awaited[node])
-            self._send(view, node, request, current.wait_s, partial(replies.add, node))
-        async with trio.open_nursery() as nursery:
-            while awaited:
-                for node, reply in sorted((await replies.take()).items()):
-                    _evaluate(view, current, node, awaited.pop(node), reply)
-                self._slow_until_s |= dict.fromkeys(awaited, trio.current_time() + SLOW_S)
-                passed = [p for p in parts if p.nodes.isdisjoint(awaited) and not p.failures]
-                parts = [part for part in parts if not part.nodes.isdisjoint(awaited)]
-                if current.on_passed is not None:
-                    for part in passed:
-                        current.on_passed(part)
-                if later and (passed := [part for part in passed if part.rows]):
-                    if awaited:
-                        nursery.start_soon(self.run, view, passed, later)
-                    else:
-                        await self.run(view, passed, later)
-
-    def _send(
-        self, view: ClusterView, node: bytes, request: BatchRequest, wait_s: float, reply: OnReply
-    ) -> None:
-        def on_older_reply(answer: Message | DynamoError) -> None:
-            reply(BarrierPassed([]) if isinstance(answer, Done) else answer)
-
-        # Neighbourhoods lock older releases out, and need `ConfirmBatch.processes` to arrive.
-        has_neighbourhoods = view.members.has_neighbourhoods
-        if has_neighbourhoods or view.nodes[node].is_known_to_support(LEVEL_WITH_SHARED_ROUNDS):
-            self._peers.ask(view, node, request, wait_s=wait_s, on_reply=reply)
-        elif len(request.partitions) == 1:
-            self._peers.ask(view, node, request.unbatched(), wait_s=wait_s, on_reply=on_older_reply)
+    def _on_inspected(self, node: bytes, parts: list[BatchPart], answer: Inspection) -> None:
+        keys = [(part, key) for part in parts for key in part.candidates]
+        if answer.members != members_digest(self._view):
+            self._fail(parts, node, "knows other members")
+        elif len(answer.states) != len(keys):
+            self._fail(parts, node, "left out some keys")
         else:
-            reply(WrongState("has just returned to an older release"))
+            self._inspections[node] = answer
+            self._inspected[node] = keys
+            for (part, key), state in zip(keys, answer.states, strict=True):
+                part.states.setdefault(key, {})[node] = state
 
-
-def _evaluate(
-    view: ClusterView,
-    current: PurgeRound,
-    node: bytes,
-    parts: list[BatchPart],
-    reply: Message | DynamoError,
-) -> None:
-    answer = checked_reply(reply, current.answer)
-    if isinstance(answer, DynamoError):
+    def _fail(self, parts: list[BatchPart], node: bytes, problem: str) -> None:
         for part in parts:
-            part.failures.append(f"{view.name_of(node)}: {answer.message}")
-    else:
-        current.on_answer(node, parts, answer)
+            part.failures.append(f"{self._view.name_of(node)}, which {problem}")
+
+    # --- 2. the barrier ---------------------------------------------------------------------------
+
+    def _barrier(self, node: bytes, parts: list[BatchPart]) -> BatchBarrier:
+        return BatchBarrier([part.partition for part in parts], self._names_processes)
+
+    def _on_barrier(self, node: bytes, parts: list[BatchPart], answer: BarrierPassed) -> None:
+        unflushed = dict(answer.unflushed)
+        name_of = self._view.name_of
+        for part in parts:
+            if (silent := unflushed.get(part.partition)) is not None:
+                part.failures.append(f"{name_of(node)}: does not reach {name_of(silent)}")
+
+    # --- 3. the confirmation ----------------------------------------------------------------------
+
+    def _confirm(self, node: bytes, parts: list[BatchPart]) -> ConfirmBatch:
+        """Return the request that also makes ``node`` store the watermarks and the retry floor."""
+        found = self._inspections
+        nodes = sorted(set().union(*{part.nodes for part in parts}))
+        return ConfirmBatch(
+            partitions=[(part.partition, self._placement_digest(node, part)) for part in parts],
+            collector=self._view.me,
+            number=self._number,
+            boot=found[node].boot,
+            members=members_digest(self._view),
+            sequences=[(each, found[each].sequence) for each in nodes],
+            retry_floor=max(part.retry_floor for part in parts),
+            processes=[found[each].process for each in nodes if self._names_processes],
+        )
+
+    def _on_confirmed(self, node: bytes, parts: list[BatchPart], answer: Confirmed) -> None:
+        """Remove the keys that were stored after the inspection (P5)."""
+        keys = self._inspected[node]
+        changed = [keys[index] for index in answer.changed if index < len(keys)]
+        for part, key in changed:
+            # If the batch has split, its other parts have their own confirmation.
+            if part in parts and key in part.rows:
+                del part.rows[key]
+                part.blocked_by[key] = f"{self._view.name_of(node)}, which has just stored them"
+
+    # --- 4. the collection ------------------------------------------------------------------------
+
+    def _check(self, part: BatchPart) -> None:
+        safety.assert_may_collect(self._view, self.transcript, part)
+
+    def _collect(self, node: bytes, parts: list[BatchPart]) -> CollectBatch:
+        rows = [
+            CollectRows(part.partition, self._placement_digest(node, part), _rows_on(node, part))
+            for part in parts
+        ]
+        return CollectBatch(rows, self._inspections[node].boot)
+
+    def _on_collected(self, node: bytes, parts: list[BatchPart], answer: Collected) -> None:
+        sent = [(part, row.key) for part in parts for row in _rows_on(node, part)]
+        collected = [sent[index] for index in answer.rows if index < len(sent)]
+        for part, key in collected:
+            part.collected.add(key)
+
+
+def _rows_on(node: bytes, part: BatchPart) -> list[CollectRow]:
+    """Return the eligible records that ``node`` holds."""
+    return [row for key, row in part.rows.items() if part.states[key][node].digest]
+
+
+def _turn_to_holders(part: BatchPart) -> None:
+    """Send the last round only to the nodes that have something to delete."""
+    part.is_confirmed = True
+    part.nodes = frozenset(node for node in part.nodes if _rows_on(node, part))

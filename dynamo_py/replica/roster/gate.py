@@ -1,7 +1,7 @@
 """Keeps a node from storing or sending the records of a partition to which it is not admitted.
 
 The gate also numbers the *challenges* with which the node rejects delayed records. These are rules
-1 and 5 of docs/design/neighbourhoods.md.
+N1 and N5 of docs/design/neighbourhoods.md.
 """
 
 from __future__ import annotations
@@ -30,12 +30,16 @@ class PartitionGate:
         self.challenge = 0
         self._partitions = 0
         self._entered_at = 0
+        """The challenge that was set when this node last entered a partition."""
         self._relisted_at: dict[bytes, int] = {}
+        """For each node, the challenge that was set when its listing last changed."""
         self._opened = trio.Event()
 
     def activate(self, partitions: int, admitted: Mask, challenge: int) -> None:
         """Start enforcing admissions. ``challenge`` must be random, to differ between processes."""
-        self.is_active, self._partitions, self.admitted = True, partitions, admitted
+        self.is_active = True
+        self._partitions = partitions
+        self.admitted = admitted
         self.challenge = self._entered_at = challenge
 
     def open(self, partitions: Mask) -> None:

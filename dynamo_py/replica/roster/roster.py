@@ -83,8 +83,8 @@ class Roster:
 
     def delta(self, bases: Iterable[int]) -> RosterDelta:
         """Return this roster for a node whose roster includes all of ``bases``."""
-        history = self._history
-        step, base = max(((history[at], at) for at in bases if at in history), default=(0, 0))
+        known = [(self._history[digest], digest) for digest in bases if digest in self._history]
+        step, base = max(known, default=(0, 0))  # The newest base gives the smallest delta.
         changed = takewhile(lambda node: self._changed_at[node] > step, reversed(self.listings))
         return RosterDelta(self.digest, base, [self.listings[node] for node in changed])
 
@@ -94,7 +94,7 @@ class Roster:
         for listing in listings:
             held = self.listings.get(listing.node)
             if held != listing and (merged := _merged(held, listing)) != held:
-                decode_mask(merged.partitions)
+                decode_mask(merged.partitions)  # Rejects a malformed listing before it is stored.
                 found[listing.node] = merged
         return found
 

@@ -6,9 +6,9 @@ Three kinds of data in a record are needed only while older writes may still arr
 - Version vector entries of actors that wrote none of the live values. They are trimmed.
 - The ids of retired and superseded writes. They are trimmed too.
 
-`dynamo_py.purging.tombstones.collector` decides whether older writes may still arrive. Elapsed
-time alone never decides that. All functions here are pure. A trimmed record has the same values as
-before, and its version vector still covers their dots.
+The rounds of `dynamo_py.purging` decide whether older writes may still arrive. Elapsed time alone
+never decides that. All functions here are pure. A trimmed record has the same values as before, and
+its version vector still covers their dots.
 """
 
 from __future__ import annotations

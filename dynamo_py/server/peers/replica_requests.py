@@ -32,6 +32,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.feed.requests import LogRequests
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.purging.tombstones.requests import TombstoneRequests
 from dynamo_py.replica.index.entries import key_of_entry
 from dynamo_py.replica.index.index import ENTRY_RECORDS_BYTES_MAX, Index, part_id_of
 from dynamo_py.replica.paging import count_keys, keys_of, read_page
@@ -41,7 +42,6 @@ from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.dispatch import NodeHandler, NodeHandlers, one_table
 from dynamo_py.server.peers.arc_reading import ArcReader
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
-from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.server.peers.transfer_requests import TransferRequests
 from dynamo_py.storage.engine import DamagedStore, KeyRange, with_prefix
 from dynamo_py.strong.ballots import Proposal

@@ -13,12 +13,12 @@ ROWS_MAX = 1000
 
 
 def check_purging(node: Node) -> list[str]:
-    """Return a violation for an overdue purge, and for each entry that no sweep would find."""
+    """Return a violation for an overdue purge, and for each entry that no visit would find."""
     name, due = node.config.name, node.copies.due
     if due.unbuilt is not None or not due.is_discovered:
         return [f"{name} has not built its due index"]
     collector = node.background.tombstone_collector
-    if collector.sweeps.overdue_s():
+    if collector.scheduler.backlog.overdue_s():
         return [f"{name} has not purged all keys that are due: {collector.blocked()}"]
     violations = []
     for partition in range(node.view.ring.partitions):

@@ -9,6 +9,7 @@ deliver them or a `Flush` comes behind them. Time is virtual. Node 3 gets the re
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -29,6 +30,7 @@ from dynamo_py.causality import (
     decode_record,
     merge_all,
 )
+from dynamo_py.causality.data_types import PARTS_MAX, Operation, encode_change, merged_state
 from dynamo_py.cluster.maps.members import MEMBER, MemberMap
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
@@ -36,9 +38,10 @@ from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.purging.tombstones import barrier, collector, participants, rounds, sweeps
+from dynamo_py.purging.scheduling import batches, intervals, scheduler
 from dynamo_py.purging.tombstones.barrier import Barriers
-from dynamo_py.purging.tombstones.collector import TombstoneCollector, _obstacle
+from dynamo_py.purging.tombstones.collector import TombstoneCollector
+from dynamo_py.purging.tombstones.requests import TombstoneRequests
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.roster.gate import PartitionGate
 from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX
@@ -48,7 +51,6 @@ from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.replica.writes import Write, Written
-from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.strong.floor import RetryFloor
@@ -68,9 +70,9 @@ from dynamo_py.wire.peer.tombstones import (
     Flush,
     InspectBatch,
     InspectKeys,
-    KeyState,
     Watermark,
 )
+from planted_bugs import with_planted_bugs
 from ring import Ring
 from single_steps import merge_one, write_one
 
@@ -94,6 +96,13 @@ def node(k: int) -> bytes:
 
 def ignore(error: object) -> None:
     """Nobody waits."""
+
+
+def is_collection(change: RecordChange) -> bool:
+    """Whether a change has removed a record, or some of its version vector."""
+    if change.before is None or change.after is None:
+        return change.after is None
+    return not decode_record(change.after).vector.descends(decode_record(change.before).vector)
 
 
 async def at_once(work: Callable[[], T], /) -> T:
@@ -123,6 +132,8 @@ class Cluster:
         self.unread: dict[tuple[int, int], list[tuple[Message, OnReply]]] = {}
         self.handled: list[tuple[int, Message]] = []
         """Each message that was handled, with its receiver."""
+        self.collected: list[RecordChange] = []
+        """The changes that have purged or trimmed a record on any member."""
         self.before: Callable[[int, Message], object] = lambda receiver, message: None
         """Called with each message just before it is handled."""
 
@@ -185,15 +196,20 @@ class Cluster:
     @asynccontextmanager
     async def running(self, *, collectors: tuple[int, ...] = (0,)) -> AsyncIterator[None]:
         """Run all committers, and the collectors of some members, while the body runs."""
-        async with trio.open_nursery() as nursery:
-            for member in self.members:
-                nursery.start_soon(member.committer.run)
-            for number in collectors:
-                nursery.start_soon(self.members[number].collector.run)
-            yield
-            for member in self.members:
-                member.check()
-            nursery.cancel_scope.cancel()
+        try:
+            async with trio.open_nursery() as nursery:
+                for member in self.members:
+                    nursery.start_soon(member.committer.run)
+                for number in collectors:
+                    nursery.start_soon(self.members[number].collector.run)
+                yield
+                for member in self.members:
+                    member.check()
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as group:
+            if group.subgroup(lambda error: bool(re.match(r"[PN]\d: ", str(error)))):
+                assert not self.collected, "a safety condition was asserted too late"
+            raise
 
 
 class Links:
@@ -295,6 +311,7 @@ class Member:
 
     def _on_changes(self, changes: list[RecordChange]) -> None:
         self.due.count_accepted()
+        self.cluster.collected += filter(is_collection, changes)
         self.inspections.note_changes(changes)
 
     def handle(self, message: Message, on_reply: OnReply) -> None:
@@ -347,14 +364,15 @@ class Member:
 @pytest.fixture
 def cluster(monkeypatch) -> Cluster:
     # These tests are about the rounds, so keys do not wait for others to fill a batch.
-    monkeypatch.setattr(sweeps, "PURGE_INTERVAL", 0)
-    monkeypatch.setattr(sweeps, "TRIM_INTERVAL", 0)
+    monkeypatch.setattr(intervals, "PURGE_INTERVAL", 0)
+    monkeypatch.setattr(intervals, "TRIM_INTERVAL", 0)
     return Cluster()
 
 
 # --- what is collected -------------------------------------------------------------------------
 
 
+@with_planted_bugs
 async def test_a_tombstone_that_all_primaries_have_goes_once_it_is_old_enough(
     autojump_clock, cluster
 ):
@@ -401,12 +419,12 @@ async def test_a_key_that_is_deleted_again_while_it_is_collected_waits_for_its_a
         assert cluster.copies() == NOWHERE
 
 
+@with_planted_bugs
 async def test_a_young_tombstone_with_many_unneeded_entries_is_only_trimmed(
     autojump_clock, cluster
 ):
     async with cluster.running():
-        dots = tuple(Dot(boot, 1, 1) for boot in range(1, 3 + UNNEEDED_MAX))
-        deleted = cluster.members[0].put(None, Context(VersionVector(dots, ()), 0, ()))
+        deleted = cluster.members[0].put(None, overgrown_context())
         for member in cluster.members[:3]:
             member.take(deleted.encoded)
         await trio.sleep(AFTER_S - 0.1)
@@ -439,10 +457,10 @@ async def test_an_idle_node_looks_seldom_though_tombstones_may_go_at_once(autoju
         return []
 
     cluster.members[0].due.set_age(0)
-    cluster.members[0].collector.sweeps._ready = ready
+    cluster.members[0].collector.scheduler._ready = ready
     async with cluster.running():
         await trio.sleep(1)
-    assert 1 <= looks <= 3 * 21, "each of the three kinds of sweeps looks 20 times a second"
+    assert 1 <= looks <= 3 * 21, "each of the three kinds of visits looks 20 times a second"
 
 
 async def test_only_the_first_primary_that_is_up_collects(autojump_clock, cluster):
@@ -530,6 +548,7 @@ async def test_a_member_that_does_not_answer_blocks_it_though_it_counts_as_up(
         assert None not in cluster.copies()[:3]
 
 
+@with_planted_bugs
 async def test_a_hint_blocks_it(autojump_clock, cluster):
     async with cluster.running():
         value, _ = cluster.delete()
@@ -550,6 +569,7 @@ async def test_a_former_primary_with_an_older_copy_blocks_it(autojump_clock, clu
         assert cluster.blocked() == [(1, "n0 and n3, whose copies differ")]
 
 
+@with_planted_bugs
 async def test_nothing_is_trimmed_while_a_primary_has_no_copy(autojump_clock, cluster):
     async with cluster.running():
         first = cluster.members[1].put(b"1")
@@ -560,20 +580,32 @@ async def test_nothing_is_trimmed_while_a_primary_has_no_copy(autojump_clock, cl
         assert cluster.blocked() == [(1, "n2, which has no copy of them yet")]
 
 
-def test_a_primary_that_was_just_removed_counts_as_one_without_a_copy():
-    view = view_of(0)
-    *present, removed = view.preference_list(PARTITION).primaries
-    states = dict.fromkeys(present, KeyState(1, False, ""))
-    expected = f"{view.name_of(removed)}, which has no copy of them yet"
-    assert _obstacle(view, PARTITION, states) == expected
+@with_planted_bugs
+async def test_a_primary_with_a_newer_tombstone_blocks_it(autojump_clock, cluster):
+    async with cluster.running():
+        _, tombstone = cluster.delete()
+        cluster.members[2].put(None, decode_record(tombstone).context())
+        await trio.sleep(LONG_S)
+        assert cluster.blocked() == [(1, "n0 and n2, whose copies differ")]
 
 
+@with_planted_bugs
 async def test_a_member_with_another_member_map_blocks_it(autojump_clock, cluster):
     async with cluster.running():
         cluster.delete()
         cluster.members[2].view = view_of(2, known=3)
         await trio.sleep(LONG_S)
         assert cluster.blocked() == [(1, "n2, which knows other members")]
+
+
+@with_planted_bugs
+async def test_a_member_that_cannot_flush_another_blocks_it(autojump_clock, cluster):
+    send, error = cluster.send, NodeUnavailable("no connection")
+    cluster.send = lambda *sent: sent[3](error) if sent[:2] == (1, 2) else send(*sent)
+    async with cluster.running():
+        cluster.delete()
+        await trio.sleep(LONG_S)
+        assert cluster.blocked() == [(1, "n1: does not reach n2")]
 
 
 async def test_a_member_whose_directory_may_be_an_old_copy_blocks_it(autojump_clock, cluster):
@@ -588,6 +620,7 @@ async def test_a_member_whose_directory_may_be_an_old_copy_blocks_it(autojump_cl
         assert cluster.copies() == NOWHERE
 
 
+@with_planted_bugs
 async def test_a_value_stays_until_it_has_expired_by_all_clocks(autojump_clock, cluster):
     async with cluster.running():
         cluster.members[0].put(b"v", expires_ms=WallClock().wall_ms() + 20_000)
@@ -617,6 +650,7 @@ async def test_a_late_record_is_handled_before_anything_is_collected(autojump_cl
         assert cluster.copies() == NOWHERE
 
 
+@with_planted_bugs
 async def test_a_hint_that_arrives_after_the_inspection_blocks_it_even_if_it_is_gone_again(
     autojump_clock, cluster
 ):
@@ -699,6 +733,7 @@ async def test_a_write_that_follows_the_confirmation_is_not_dropped(autojump_clo
         assert cluster.copies() == [None, written[0], None, None]
 
 
+@with_planted_bugs
 async def test_a_member_that_restarts_after_its_inspection_blocks_it(autojump_clock, cluster):
     async with cluster.running():
         cluster.delete()
@@ -752,6 +787,7 @@ async def test_a_copy_counts_only_once_it_is_on_disk(autojump_clock, cluster):
         assert cluster.copies() == NOWHERE
 
 
+@with_planted_bugs
 async def test_all_members_store_each_others_watermarks_before_anything_is_collected(
     autojump_clock, cluster
 ):
@@ -773,6 +809,85 @@ async def test_all_members_store_each_others_watermarks_before_anything_is_colle
         assert answers == [Watermark(101), Watermark(101)]
 
 
+# --- trims -------------------------------------------------------------------------------------
+
+
+def overgrown_context() -> Context:
+    dots = tuple(Dot(boot, 1, 1) for boot in range(1, 3 + UNNEEDED_MAX))
+    return Context(VersionVector(dots, ()), 0, ())
+
+
+@with_planted_bugs
+async def test_a_trim_keeps_all_siblings(autojump_clock, cluster):
+    async with cluster.running():
+        cluster.members[0].put(b"1", overgrown_context())
+        last = cluster.members[0].put(b"2")
+        for member in cluster.members[1:3]:
+            member.take(last.encoded)
+        await trio.sleep(AFTER_S)
+        assert cluster.members[0].collector.trimmed == 1
+        assert decode_record(cluster.members[1].held()).siblings == last.record.siblings
+
+
+@with_planted_bugs
+async def test_a_node_with_other_members_does_not_trim_during_a_write(autojump_clock, cluster):
+    async with cluster.running(collectors=()):
+        written = cluster.members[0].put(b"v", overgrown_context())
+        assert written.record.vector.descends(overgrown_context().vector)
+
+
+@with_planted_bugs
+async def test_a_node_with_other_members_does_not_fold_a_counter(autojump_clock, cluster):
+    replica, change = cluster.members[0].replica, encode_change(Operation(amounts={"": 1}))
+    async with cluster.running(collectors=()):
+        for number in range(PARTS_MAX + 2):
+            replica._minter.draw_boot()
+            write = Write(None, change, number.to_bytes(16), False, 0, data_type="counter")
+            record = write_one(replica, PARTITION, KEY, write).record
+        assert len(merged_state(record.siblings, "counter").parts) == PARTS_MAX + 2
+
+
+# --- a single node -----------------------------------------------------------------------------
+
+
+@pytest.fixture
+def only(cluster) -> Member:
+    """Node 0, as the only member."""
+    member = cluster.members[0]
+    member.view = view_of(0, known=1)
+    member.replica.records.is_alone = True
+    return member
+
+
+@with_planted_bugs
+async def test_a_single_node_purges_without_rounds_once_it_has_no_hint(
+    autojump_clock, cluster, only
+):
+    async with cluster.running():
+        value, _ = cluster.delete()
+        only.take(value, hinted_for=1)
+        await trio.sleep(LONG_S)
+        assert only.held()
+        only.deliver_hint(value, to=[node(1)])
+        await trio.sleep(5)
+        assert (only.held(), cluster.handled) == (None, [])
+
+
+@with_planted_bugs
+async def test_a_single_node_only_trims_a_young_tombstone(autojump_clock, cluster, only):
+    async with cluster.running():
+        only.take(cluster.members[1].put(None, overgrown_context()).encoded)
+        await trio.sleep(AFTER_S - 0.1)
+        assert len(decode_record(only.held()).vector.entries) == 1
+
+
+@with_planted_bugs
+async def test_a_single_node_trims_during_a_write(autojump_clock, cluster, only):
+    async with cluster.running(collectors=()):
+        record = only.put(b"v", overgrown_context()).record
+        assert record.vector.entries == (record.siblings[0].dot,)
+
+
 # --- shared rounds -----------------------------------------------------------------------------
 
 PARTITIONS = 1024
@@ -788,8 +903,7 @@ def wide(monkeypatch) -> Cluster:
     def narrowed(view: ClusterView, partition: int) -> frozenset[bytes]:
         return frozenset(map(node, range(MEMBERS if partition in WITH_3 else 3)))
 
-    for module in (barrier, collector, participants, rounds):
-        monkeypatch.setattr(module, "participants", narrowed)
+    monkeypatch.setattr(ClusterView, "holders", narrowed)
     cluster = Cluster()
     for member in cluster.members:
         member.view = view_of(member.number, partitions=PARTITIONS)
@@ -837,7 +951,7 @@ async def test_a_trickle_of_scattered_deletes_takes_one_batch_per_interval(autoj
         for partition in OWN[:40]:
             scatter(wide, [partition])
             await trio.sleep(AFTER_S / 10)
-            assert not wide.members[0].collector.sweeps.overdue_s()
+            assert not wide.members[0].collector.scheduler.backlog.overdue_s()
         await trio.sleep(2 * AFTER_S)
         assert unpurged(wide) == []
         assert wide.receivers(InspectBatch | InspectKeys).count(1) <= 6
@@ -902,11 +1016,11 @@ async def test_the_partitions_of_a_slow_node_follow_later_and_stay_watched(autoj
         assert unpurged(wide) == [WITH_3[1]]
 
 
-async def test_a_slow_node_does_not_take_the_turns_of_other_partitions(
+async def test_a_slow_node_does_not_take_the_slots_of_other_partitions(
     autojump_clock, wide, monkeypatch
 ):
-    monkeypatch.setattr(sweeps, "KEYS_MAX", 2)
-    monkeypatch.setattr(sweeps, "WATCHES_MAX", 4)  # All partitions of node 0 need the same turn.
+    monkeypatch.setattr(batches, "KEYS_MAX", 2)
+    monkeypatch.setattr(scheduler, "WATCHES_MAX", 4)  # All partitions of node 0 share one slot.
     for member in wide.members:
         member.view = view_of(member.number, known=MEMBERS + 1, partitions=PARTITIONS)
     async with wide.running():

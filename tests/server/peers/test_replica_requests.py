@@ -32,11 +32,11 @@ from dynamo_py.errors import (
     StorageError,
     WrongState,
 )
+from dynamo_py.purging.tombstones.requests import TombstoneRequests
 from dynamo_py.replica.paging import BARE_FROM_BYTES
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.server.peers.replica_requests import ANY_PLACEMENT
-from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.server.peers.transfer_requests import TransferRequests
 from dynamo_py.storage.engine import EngineStats, RowChange, RowPage, Space
 from dynamo_py.storage.engines.memory import MemoryEngine

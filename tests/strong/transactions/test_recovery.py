@@ -19,6 +19,7 @@ from dynamo_py.testing import Simulation
 from dynamo_py.testing.faults import RESERVE_BYTES
 from dynamo_py.testing.monitors.reserve import ReserveMonitor
 from dynamo_py.testing.simulation import USER
+from planted_bugs import with_planted_bugs
 from simulated_regions import eventually, in_regions
 from stalled_commits import half_applied
 
@@ -215,6 +216,7 @@ def test_a_get_after_an_unknown_outcome_is_final(monkeypatch):
     Simulation(nodes=3, partitions=8).run(main)
 
 
+@with_planted_bugs
 def test_a_deleted_anchor_is_collected_only_after_the_release():
     async def main(sim):
         def record(key):

@@ -1,8 +1,7 @@
-"""Handles the four rounds of tombstone collection: inspect, barrier, confirm and collect.
+"""A participant's side of a purge: handles the four rounds that `rounds` sends.
 
-`dynamo_py.purging.tombstones.collector` sends these requests. Collection cannot proceed if this
-node and the collector disagree about the partition's placement or the membership, because one of
-them then does not know all the nodes that must be asked.
+A purge cannot proceed if this node and the collector disagree about the partition's placement or
+the membership, because one of them then does not know all the nodes that must be asked (P2).
 
 Collectors before release 0.5 name one partition per request, which is handled as a batch of one.
 """
@@ -11,17 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, InvalidRequest, StorageError, WrongState
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.purging.participants import members_digest
+from dynamo_py.purging.tombstones import safety
 from dynamo_py.purging.tombstones.barrier import Barriers
-from dynamo_py.purging.tombstones.participants import members_digest
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.tombstones.inspections import KEYS_MAX, Inspections
 from dynamo_py.replica.tombstones.watermarks import Watermarks
-from dynamo_py.server.dispatch import NodeHandlers
 from dynamo_py.strong.floor import RetryFloor
+from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.tombstones import (
     AskWatermark,
     Barrier,
@@ -76,36 +77,22 @@ class TombstoneRequests:
         self._process = process
         self._sequence = sequence
         self._is_checked = is_checked
-        self.handlers: NodeHandlers = {
-            AskWatermark: self._report_watermark,
-            Barrier: lambda asked, reply: barriers.when_passed(asked.partition, reply),
-            InspectKeys: self._inspect_one,
-            Confirm: self._confirm_one,
-            Collect: self._collect_one,
+        self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
             InspectBatch: self._inspect,
             BatchBarrier: self._pass_barrier,
-            ConfirmBatch: self._wait_and_confirm,
+            ConfirmBatch: self._confirm,
             CollectBatch: self._collect,
+            AskWatermark: self._report_watermark,
+            InspectKeys: self._inspect_one,
+            Barrier: self._pass_barrier_of_one,
+            Confirm: self._confirm_one,
+            Collect: self._collect_one,
         }
 
     def _report_watermark(self, asked: AskWatermark, reply: OnReply) -> None:
         all_nodes = list(self._watermarks.items()) if asked.includes_all else []
         has_neighbourhoods = self._view().members.has_neighbourhoods
         reply(Watermark(self._watermarks.of(asked.node), has_neighbourhoods, all_nodes))
-
-    def _inspect_one(self, asked: InspectKeys, reply: OnReply) -> None:
-        keys = InspectedKeys(asked.partition, asked.placement_digest, asked.keys)
-        self._inspect(InspectBatch([keys], asked.collector, asked.partition, asked.number), reply)
-
-    def _confirm_one(self, asked: Confirm, reply: OnReply) -> None:
-        partitions = [(asked.partition, asked.placement_digest)]
-        inspection = asked.collector, asked.number, asked.boot, asked.members
-        batch = ConfirmBatch(partitions, *inspection, asked.sequences, asked.retry_floor, [])
-        self._wait_and_confirm(batch, reply)
-
-    def _collect_one(self, asked: Collect, reply: OnReply) -> None:
-        rows = CollectRows(asked.partition, asked.placement_digest, asked.rows[:KEYS_MAX])
-        self._collect(CollectBatch([rows], asked.boot), reply)
 
     def _validate(self, partitions: Sequence[int], keys: int = 0) -> None:
         if max(len(partitions), keys) > KEYS_MAX:
@@ -117,24 +104,35 @@ class TombstoneRequests:
         """Return whether this node and the collector agree on the partition's placement."""
         return placement_digest == self._view().placement.digest(partition)
 
+    # --- 1. the inspection ------------------------------------------------------------------------
+
     def _inspect(self, asked: InspectBatch, reply: OnReply) -> None:
-        partitions, keys = [each.partition for each in asked.partitions], asked.addresses()
+        partitions = [each.partition for each in asked.partitions]
+        keys = asked.addresses()
         self._validate(partitions, len(keys))
         if not self._is_checked():  # A new watermark would look like evidence of a rollback.
             raise WrongState("has just started, and has not heard from another region yet")
         view = self._view()
-        if not all(map(view.members.is_removed, view.roster.listings.keys() - view.nodes.keys())):
+        listed_non_members = view.roster.listings.keys() - view.nodes.keys()
+        if not all(map(view.members.is_removed, listed_non_members)):
             raise WrongState("has a member in its roster that is missing from its cluster state")
-        boot, members = self._replica.boot, members_digest(view)
-        misplaced = {p for p, digest, _ in asked.partitions if not self._agrees(p, digest)}
+        boot = self._replica.boot
+        members = members_digest(view)
+        misplaced = {
+            each.partition
+            for each in asked.partitions
+            if not self._agrees(each.partition, each.placement_digest)
+        }
 
         def on_inspected(states: list[KeyState] | StorageError) -> None:
             if isinstance(states, StorageError):
                 reply(states)
-            else:
-                pairs = zip(keys, states, strict=True)
-                states = [_MISPLACED if key[0] in misplaced else state for key, state in pairs]
-                reply(Inspection(boot, members, self._sequence(), states, self._process))
+                return
+            reported = [
+                _MISPLACED if partition in misplaced else state
+                for (partition, _), state in zip(keys, states, strict=True)
+            ]
+            reply(Inspection(boot, members, self._sequence(), reported, self._process))
 
         self._inspections.inspect(
             asked.collector,
@@ -145,11 +143,16 @@ class TombstoneRequests:
             on_inspected=on_inspected,
         )
 
+    # --- 2. the barrier ---------------------------------------------------------------------------
+
     def _pass_barrier(self, asked: BatchBarrier, reply: OnReply) -> None:
         self._validate(asked.partitions)
         self._barriers.when_batch_passed(asked, reply)
 
-    def _wait_and_confirm(self, asked: ConfirmBatch, reply: OnReply) -> None:
+    # --- 3. the confirmation ----------------------------------------------------------------------
+
+    def _confirm(self, asked: ConfirmBatch, reply: OnReply) -> None:
+        """Wait for running work, store the retry floor and the watermarks, and then answer."""
         partitions = [partition for partition, _ in asked.partitions]
         self._validate(partitions)
         self._barriers.when_finished(partitions, partial(self._raise_floor, asked, reply))
@@ -157,7 +160,7 @@ class TombstoneRequests:
     def _raise_floor(self, asked: ConfirmBatch, reply: OnReply) -> None:
         def on_commit(error: StorageError | None) -> None:
             if error is None:
-                self._confirm(asked, reply)
+                self._store_watermarks(asked, reply)
             else:
                 reply(error)
 
@@ -166,9 +169,7 @@ class TombstoneRequests:
         except DynamoError as error:
             reply(error)
 
-    def _confirm(self, asked: ConfirmBatch, reply: OnReply) -> None:
-        """Store the members' watermarks, and only then check for changes since inspection."""
-
+    def _store_watermarks(self, asked: ConfirmBatch, reply: OnReply) -> None:
         def on_commit(error: StorageError | None) -> None:
             reply(error or self._confirmed(asked))
 
@@ -180,23 +181,56 @@ class TombstoneRequests:
             reply(error)
 
     def _confirmed(self, asked: ConfirmBatch) -> Confirmed | WrongState:
+        """Return the keys that were stored since the inspection, if that is still valid (P5)."""
         for partition, digest in asked.partitions:
             if not self._agrees(partition, digest):
                 self._inspections.note_partition(partition)
+        view = self._view()
         changed = self._inspections.changed_since(asked.collector, asked.number)
-        is_same = (asked.boot, asked.members) == (self._replica.boot, members_digest(self._view()))
+        is_same = asked.boot == self._replica.boot and asked.members == members_digest(view)
         if changed is None or not is_same:
             return WrongState(RESTARTED)
+        safety.assert_may_confirm(view, asked, self._watermarks, self._floor)
         return Confirmed(changed)
+
+    # --- 4. the collection ------------------------------------------------------------------------
 
     def _collect(self, asked: CollectBatch, reply: OnReply) -> None:
         keys = sum(len(each.rows) for each in asked.partitions)
         self._validate([each.partition for each in asked.partitions], keys)
         if asked.boot != self._replica.boot:
             raise WrongState(RESTARTED)
-        collected, first = [], 0
+        collected = []
+        first = 0  # The reply numbers the rows of all partitions consecutively.
         for partition, digest, rows in asked.partitions:
             if self._agrees(partition, digest):
                 collected += [first + index for index in self._replica.collect(partition, rows)]
             first += len(rows)
         reply(Collected(collected))
+
+    # --- the requests of older releases -----------------------------------------------------------
+
+    def _inspect_one(self, asked: InspectKeys, reply: OnReply) -> None:
+        keys = InspectedKeys(asked.partition, asked.placement_digest, asked.keys)
+        batch = InspectBatch([keys], asked.collector, watch=asked.partition, number=asked.number)
+        self._inspect(batch, reply)
+
+    def _pass_barrier_of_one(self, asked: Barrier, reply: OnReply) -> None:
+        self._barriers.when_passed(asked.partition, reply)
+
+    def _confirm_one(self, asked: Confirm, reply: OnReply) -> None:
+        batch = ConfirmBatch(
+            partitions=[(asked.partition, asked.placement_digest)],
+            collector=asked.collector,
+            number=asked.number,
+            boot=asked.boot,
+            members=asked.members,
+            sequences=asked.sequences,
+            retry_floor=asked.retry_floor,
+            processes=[],
+        )
+        self._confirm(batch, reply)
+
+    def _collect_one(self, asked: Collect, reply: OnReply) -> None:
+        rows = CollectRows(asked.partition, asked.placement_digest, asked.rows[:KEYS_MAX])
+        self._collect(CollectBatch([rows], asked.boot), reply)

@@ -1,28 +1,32 @@
 """Rejects records that were sent before this node entered a partition, or their sender left one.
 
 No barrier waits for such records, so they may be older than a purged tombstone. A sender that still
-wants them stored echoes the challenge, and sends them again (docs/design/neighbourhoods.md).
+wants them stored echoes the challenge, and sends them again
+(N5 of docs/design/neighbourhoods.md).
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
 
 from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.replica.roster.gate import PartitionGate
-from dynamo_py.server.dispatch import NodeHandler
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.roster import LinkChallenge
 
+_Handler = Callable[[Any, OnReply], None]
 
-def if_fresh(
-    handler: NodeHandler, gate: PartitionGate, links: IncomingLinks, link: Link
-) -> NodeHandler:
+
+def if_fresh(handler: _Handler, gate: PartitionGate, links: IncomingLinks, link: Link) -> _Handler:
     """Return the handler for records that have just arrived on ``link``.
 
     They may have to wait for the disk. An echo that arrives meanwhile does not count for them.
     """
-    sender, echo = links.node_of(link), links.echo_of(link)
+    sender = links.node_of(link)
+    echo = links.echo_of(link)
 
     def handle(asked: Message, reply: OnReply) -> None:
         if sender is not None and gate.is_fresh(sender, echo):

@@ -55,13 +55,16 @@ class _OfferedRepair:
         puts: Sequence[ReplicaPut],
         reply: OnReply,
     ) -> None:
-        self._replica, self._peers, self._view = replica, peers, view
+        self._replica = replica
+        self._peers = peers
+        self._view = view
         self._offered = [(put, decode_record(put.record)) for put in puts]
         self._reply: OnReply | None = reply
         self._pending = 0
 
     def start(self) -> None:
-        view, gets = self._view, defaultdict(list)
+        view = self._view
+        gets = defaultdict(list)
         for put, _ in self._offered:
             for node in view.route(put.partition).primaries:
                 if node != view.me and view.is_up(node):

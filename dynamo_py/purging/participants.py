@@ -1,4 +1,8 @@
-"""Decides which nodes take part in the tombstone collection of a partition."""
+"""Decides which nodes take part in the purges of a partition.
+
+The *participants* are the members of all regions that may hold or send one of its records. Without
+neighbourhoods, these are all members. The *collector* is the participant that leads the purge.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +27,8 @@ def participants_down(view: ClusterView, partition: int) -> frozenset[bytes]:
 
 def is_collector(view: ClusterView, partition: int) -> bool:
     """Return whether this node is the partition's first live primary in the oldest region."""
-    ups = (node for node in view.preference_list(partition).primaries if view.is_up(node))
-    return next(ups, None) == view.me and view.region == view.regions.oldest
+    live = (node for node in view.preference_list(partition).primaries if view.is_up(node))
+    return next(live, None) == view.me and view.region == view.regions.oldest
 
 
 def can_share_rounds(view: ClusterView, partition: int) -> bool:

@@ -10,8 +10,10 @@ import trio
 
 from dynamo_py.background import rate_control, throttle
 from dynamo_py.errors import DynamoError
-from dynamo_py.purging.tombstones import sweeps
-from dynamo_py.purging.tombstones.due_builder import DueIndexBuilder
+from dynamo_py.purging.participants import is_collector
+from dynamo_py.purging.scheduling import batches
+from dynamo_py.purging.scheduling.due_builder import DueIndexBuilder
+from dynamo_py.purging.scheduling.scheduler import PurgeScheduler
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
 from dynamo_py.replica.tombstones.due_index import DueIndex
@@ -113,7 +115,7 @@ def test_purging_keeps_up_with_writes_although_the_throttle_grants_almost_nothin
     for name in ("RATE_MIN", "RATE_MAX"):
         monkeypatch.setattr(rate_control, name, 1.0)
     monkeypatch.setattr(throttle, "RATE_MIN", 1.0)
-    monkeypatch.setattr(sweeps, "KEYS_MAX", 10)
+    monkeypatch.setattr(batches, "KEYS_MAX", 10)
 
     async def main(sim):
         bucket = sim.store.bucket("b", codec="json")
@@ -129,7 +131,7 @@ def test_purging_keeps_up_with_writes_although_the_throttle_grants_almost_nothin
 
 @pytest.mark.slow
 def test_purging_keeps_up_with_writes_although_every_round_is_slow(monkeypatch):
-    monkeypatch.setattr(sweeps, "KEYS_MAX", 2)
+    monkeypatch.setattr(batches, "KEYS_MAX", 2)
 
     async def main(sim):
         bucket = sim.store.bucket("b", codec="json")
@@ -146,7 +148,7 @@ def test_purging_keeps_up_with_writes_although_every_round_is_slow(monkeypatch):
 
 @pytest.mark.slow
 def test_a_backlog_in_one_partition_does_not_delay_the_other_partitions(monkeypatch):
-    monkeypatch.setattr(sweeps, "KEYS_MAX", 2)
+    monkeypatch.setattr(batches, "KEYS_MAX", 2)
 
     async def main(sim):
         log, codes = (sim.store.bucket(name, codec="json") for name in ("sorted/log", "codes"))
@@ -163,29 +165,29 @@ def test_a_backlog_in_one_partition_does_not_delay_the_other_partitions(monkeypa
 
 
 def test_a_batch_of_large_values_is_limited_by_its_size(monkeypatch):
-    monkeypatch.setattr(sweeps, "BATCH_BYTES_MAX", 2500)
+    monkeypatch.setattr(batches, "BATCH_BYTES_MAX", 2500)
 
     async def main(sim):
-        node_sweeps, batches = sim.nodes[1].background.tombstone_collector.sweeps, []
-        collect = node_sweeps._collect
-        node_sweeps._collect = lambda keys: batches.extend(map(len, keys.values())) or collect(keys)
+        visits, sizes = sim.nodes[1].background.tombstone_collector.scheduler._visits, []
+        collect = visits._collect
+        visits._collect = lambda keys: sizes.extend(map(len, keys.values())) or collect(keys)
         values = {f"group/{number}": bytes(1000) for number in range(12)}
         await sim.store.bucket("sorted/large").overwrite_many(values, ttl=5)
         await until_stored(sim, 0)
-        assert max(batches) == 3
+        assert max(sizes) == 3
 
     Simulation(1, 1, replicas=1, partitions=8, forget_after_s=AFTER_S).run(main)
 
 
 @alone
-async def test_a_single_node_purges_at_its_start_before_any_sweep(sim, bucket, monkeypatch):
+async def test_a_single_node_purges_at_its_start_before_any_visit(sim, bucket, monkeypatch):
     await write(bucket, "live", 3, ttl=DAY_S)
     await write(bucket, "expiring", 1, ttl=1)
     await write(bucket, "deleted", 1)
     await bucket.delete("deleted0", dw=1)
     sim.crash(1)
     await trio.sleep(2 * AFTER_S)
-    monkeypatch.setattr(sweeps.Sweeps, "_ready", lambda self, kind: [])
+    monkeypatch.setattr(PurgeScheduler, "_ready", lambda self, kind: [])
     sim.restart(1)
     await until_stored(sim, 3)
     assert metric(sim, "tombstones_collected_total") == [2]
@@ -423,7 +425,7 @@ async def test_steady_deletes_do_not_hide_expired_keys_that_the_collector_has_lo
     await write(grouped, "group/expiring", 5, ttl=5)
     await trio.sleep(1)
     [partition] = {each[1] for each in records(sim.host(1))}
-    [k] = [k for k, node in sim.nodes.items() if sweeps.is_collector(node.view, partition)]
+    [k] = [k for k, node in sim.nodes.items() if is_collector(node.view, partition)]
     await commit(sim.nodes[k].committer, [RowChange(*each, None) for each in entries(sim.host(k))])
     for number in range(120):
         await grouped.overwrite(f"group/deleted{number}", 0)

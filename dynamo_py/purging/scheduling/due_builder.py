@@ -128,7 +128,9 @@ class DueIndexBuilder:
 
     def _read_step(self) -> tuple[Unbuilt | None, list[RowChange]]:
         """Return the part that remains after the next step, and that step's changes."""
-        unbuilt, rows, cost = self._due.unbuilt, list[RowChange](), 0
+        unbuilt = self._due.unbuilt
+        rows: list[RowChange] = []
+        cost = 0
         while unbuilt is not None and cost < STEP_ROWS:
             unbuilt, count = self._read_page(unbuilt, rows)
             cost += count + PAGE_COST_ROWS
@@ -136,7 +138,8 @@ class DueIndexBuilder:
 
     def _read_page(self, unbuilt: Unbuilt, rows: list[RowChange]) -> tuple[Unbuilt | None, int]:
         """Append the changes for the next page to ``rows``. Return the rest and the page size."""
-        partition, stored_in = unbuilt.partition, FIRST_PARTITION - unbuilt.partition
+        partition = unbuilt.partition
+        stored_in = FIRST_PARTITION - partition
         if partition >= min(unbuilt.end, self._view().ring.partitions):
             return None, 0
         if unbuilt.is_cleared:

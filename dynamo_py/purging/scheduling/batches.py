@@ -1,4 +1,4 @@
-"""The batches that sweeps pass to the tombstone collector.
+"""The batches that visits pass to the tombstone collector.
 
 A partition with many due keys fills batches of its own. Its remaining keys, which are all its keys
 if deletes are scattered, join a `SharedBatch` with the keys of other partitions.
@@ -11,7 +11,11 @@ from typing import NamedTuple, TypeAlias
 
 import trio
 
-from dynamo_py.replica.tombstones.inspections import WATCHES_MAX
+KEYS_MAX = 100
+"""Maximum number of keys in one page of entries. A batch ends once it has that many keys, so it
+stays below the 200 that an inspection allows."""
+BATCH_BYTES_MAX = 2 * 1024 * 1024
+"""Size of the records at which a page and a batch end. Each member reads a batch in one step."""
 
 Candidates: TypeAlias = Mapping[bytes, int]
 """Keys of one partition. Each maps to the digest of its record if that record is old enough to be
@@ -46,20 +50,12 @@ class SharedBatch:
         self.keys += len(candidates)
         self.size_bytes += size_bytes
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the batch takes no further keys."""
+        return is_full(self.keys, self.size_bytes)
 
-class SweepGroup:
-    """Sweeps that take turns with each other, and share batches."""
 
-    def __init__(self) -> None:
-        self.turns = [trio.Lock() for _ in range(WATCHES_MAX)]
-        """A sweep holds one of these while it reads keys, and while it collects a full batch."""
-        self.concurrency = 1
-        """The number of `turns` in use."""
-        self.readers = 0
-        """The number of sweeps that have a turn or wait for one, and may add to `filling`."""
-        self.filling = SharedBatch()
-
-    def take(self) -> SharedBatch:
-        """Return the batch that was being filled, and start a new one."""
-        batch, self.filling = self.filling, SharedBatch()
-        return batch
+def is_full(keys: int, size_bytes: int) -> bool:
+    """Return whether this many keys, with records of this total size, fill a batch."""
+    return keys >= KEYS_MAX or size_bytes >= BATCH_BYTES_MAX

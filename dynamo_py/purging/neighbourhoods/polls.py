@@ -1,0 +1,126 @@
+"""Asks the sponsors of some partitions, and gathers the facts from which `tally` decides.
+
+Each question is an exchange of rosters, so a node that has answered has stored this node's listing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView, NodeView
+from dynamo_py.errors import DynamoError
+from dynamo_py.purging.neighbourhoods.sharing import ASKED_MAX, RosterSharing
+from dynamo_py.purging.neighbourhoods.tally import SponsorAnswer, SponsorFacts, next_to_ask
+from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.roster.masks import Mask, decode_mask
+from dynamo_py.replica.roster.roster import Roster
+from dynamo_py.replica.tombstones.watermarks import Watermarks
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.strong.floor import RetryFloor
+from dynamo_py.wire.peer.roster import RosterShared
+
+FAILED_S = 0.02
+"""Pause before the next poll, for each node that has not answered."""
+
+
+@dataclass
+class SponsorPoll:
+    """The progress of one poll about ``partitions``, in a region of ``region_size`` members."""
+
+    partitions: Mask
+    region_size: int
+    asked: set[bytes] = field(default_factory=set)
+    answers: dict[bytes, SponsorAnswer] = field(default_factory=dict)
+    replies: list[RosterShared] = field(default_factory=list)
+    """The messages from which the `answers` were taken."""
+
+
+class SponsorPolls:
+    """Runs the polls of one node."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        sharing: RosterSharing,
+        watermarks: Watermarks,
+        floor: RetryFloor,
+        view: Callable[[], ClusterView],
+    ) -> None:
+        self._roster = roster
+        self._sharing = sharing
+        self._watermarks = watermarks
+        self._floor = floor
+        self._view = view
+        self._paused_until_s = 0.0
+
+    def facts(self, poll: SponsorPoll, members: Mapping[bytes, NodeView]) -> SponsorFacts:
+        """Return the current facts of a poll that may need the answers of ``members``."""
+        me = self._view().me
+        return SponsorFacts(
+            partitions=poll.partitions,
+            region_size=poll.region_size,
+            others={node: seen.zone for node, seen in members.items() if node != me},
+            listings={node: self._roster.partitions_of(node) for node in self._roster.listings},
+            asked=frozenset(poll.asked),
+            answers=dict(poll.answers),
+        )
+
+    async def ask_listed(self, poll: SponsorPoll, members: Mapping[bytes, NodeView]) -> None:
+        """Ask the live, listed ``members``, until enough have answered or all have been asked."""
+        candidates = _live_in_order(self._view(), members)
+        await trio.sleep_until(self._paused_until_s)
+        if not self._roster.listings:
+            await self.ask(poll, candidates[:1])  # Its roster shows which nodes to ask.
+        while chosen := next_to_ask(self.facts(poll, members), candidates):
+            await self.ask(poll, chosen)
+        failures = len(poll.asked) - len(poll.answers)
+        self._paused_until_s = trio.current_time() + failures * FAILED_S
+
+    async def ask(self, poll: SponsorPoll, nodes: Sequence[bytes]) -> None:
+        """Ask ``nodes``, and add their answers to the poll. A node that fails counts as silent."""
+
+        async def ask_node(node: bytes) -> None:
+            with suppress(DynamoError):
+                reply = await self._sharing.exchange(node, poll.partitions)
+                poll.answers[node] = _answer_in(reply, self._view().me)
+                poll.replies.append(reply)
+
+        poll.asked.update(nodes)
+        await for_each(nodes, ask_node, at_once=ASKED_MAX)
+
+    async def inherit(self, poll: SponsorPoll) -> None:
+        """Store the sponsors' watermarks and retry floor. Raises `StorageError`."""
+        # After sorting, each node's highest watermark comes last, and so stays in the dict.
+        highest = dict(sorted(pair for reply in poll.replies for pair in reply.watermarks))
+        retry_floor = max((reply.retry_floor for reply in poll.replies), default=0)
+        is_removed = self._view().members.is_removed
+        commits = Commits()
+        self._watermarks.advance(highest.items(), commits.add(), is_removed=is_removed)
+        self._floor.raise_to(retry_floor, commits.add())
+        await commits.wait()
+
+
+def _live_in_order(view: ClusterView, members: Collection[bytes]) -> list[bytes]:
+    """Return the other live ``members``, in the order in which to ask them.
+
+    Token owners come first, because the other nodes are new, or in another region. The ids start
+    after this node's id, so that different nodes ask different sponsors.
+    """
+    owners = set(view.ring.nodes)
+    live = view.up.intersection(members) - {view.me}
+    return sorted(live, key=lambda node: (node not in owners, node < view.me, node))
+
+
+def _answer_in(reply: RosterShared, me: bytes) -> SponsorAnswer:
+    """Return the facts in a reply. Raises `ProtocolError` if the reply is malformed."""
+    return SponsorAnswer(
+        admitted=decode_mask(reply.admitted),
+        is_starting=reply.is_starting,
+        is_cleared=reply.is_cleared,
+        watermark=max((mark for node, mark in reply.watermarks if node == me), default=0),
+        progress=reply.progress,
+    )

@@ -1,0 +1,149 @@
+"""Asserts the safety conditions of a purge, just before anything is deleted.
+
+The numbers are those of docs/design/tombstones.md. P8 is asserted by each replica
+(`dynamo_py.replica.tombstones.safety`). These checks deliberately share no logic with the code that
+decides. They cover only facts that this node has already checked: a wrong answer from another node
+blocks the key or fails the round, and so never gets here.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Collection, Mapping
+
+from dynamo_py.causality import Record
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.purging.tombstones.round_runner import BatchPart
+from dynamo_py.purging.tombstones.transcript import NodeAnswers, Transcript
+from dynamo_py.replica.tombstones.collection_candidates import is_overgrown
+from dynamo_py.replica.tombstones.watermarks import Watermarks
+from dynamo_py.strong.floor import RetryFloor
+from dynamo_py.strong.receipts import floor_after_collection
+from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.peer.tombstones import CollectRow, ConfirmBatch
+
+# --- on the collector -----------------------------------------------------------------------------
+
+
+def assert_may_collect(view: ClusterView, transcript: Transcript, part: BatchPart) -> None:
+    """Check the rows that the last round is about to send, against the earlier rounds' messages.
+
+    ``view`` is the view with which the batch has started.
+    """
+    answers = {}
+    for node in view.holders(part.partition):
+        found = transcript.answers_of(node, part.partition)
+        assert found is not None, "P2: a participant has not answered all three rounds"
+        answers[node] = found
+    _assert_rounds_in_order(answers.values())
+    for each in answers.values():
+        _assert_agrees(view, part.partition, each)
+    retry_floor = min(each.confirmation.request.retry_floor for each in answers.values())
+    holders: set[bytes] = set()
+    for key, row in part.rows.items():
+        _assert_old_enough(row, part.candidates[key], part.records.get(key))
+        _assert_floor_covers(row, part.records.get(key), retry_floor)
+        holders |= _holders_of_same_record(view, part.partition, row, answers)
+    _assert_watermarks_sent(holders, answers)
+
+
+def _assert_rounds_in_order(answers: Collection[NodeAnswers]) -> None:
+    inspected_at = max(each.inspection.answered_at for each in answers)
+    barrier_from = min(each.barrier.sent_at for each in answers)
+    assert inspected_at < barrier_from, "P2: the barrier has started before all inspections ended"
+    barrier_until = max(each.barrier.answered_at for each in answers)
+    confirming_from = min(each.confirmation.sent_at for each in answers)
+    assert barrier_until < confirming_from, "P2: a confirmation has started before all barriers"
+
+
+def _assert_agrees(view: ClusterView, partition: int, answers: NodeAnswers) -> None:
+    """Check that a node has passed the barrier, and was asked to confirm its own inspection."""
+    inspection = answers.inspection.answer
+    confirm = answers.confirmation.request
+    members = view.members.digest ^ view.roster.digest
+    assert inspection.members == confirm.members == members, "P2: a participant knows other members"
+    is_same = (
+        confirm.boot == inspection.boot and confirm.number == answers.inspection.request.number
+    )
+    assert is_same, "P2: a participant has confirmed another inspection"
+    unflushed = dict(answers.barrier.answer.unflushed)
+    assert partition not in unflushed, "P2: a participant has not passed the barrier"
+    if view.members.has_neighbourhoods:
+        names_all = len(confirm.processes) == len(confirm.sequences)
+        assert names_all, "N6: the links of earlier processes have not been closed"
+
+
+def _holders_of_same_record(
+    view: ClusterView, partition: int, row: CollectRow, answers: Mapping[bytes, NodeAnswers]
+) -> set[bytes]:
+    """Check each participant's reports about one key, and return the nodes that have its record."""
+    holders = set()
+    has_value = False
+    for node, each in answers.items():
+        position = each.positions[partition, row.key]
+        state = each.inspection.answer.states[position]
+        assert state.digest in (0, row.digest), "P3: a participant has another record"
+        assert not state.obstacle, "P4: a participant has reported an obstacle"
+        is_changed = position in each.confirmation.answer.changed
+        assert not is_changed, "P5: a participant has stored the key since its inspection"
+        if state.digest:
+            holders.add(node)
+            has_value |= not state.is_gone
+    if has_value:
+        assert not row.is_dropped, "P3: a participant still sees a value in a purged record"
+        for placement in (view.placement, *view.remote.values()):
+            primaries = placement.preference_list(partition).primaries
+            assert holders.issuperset(primaries), "P3: a primary lacks a record that is trimmed"
+    return holders
+
+
+def _assert_watermarks_sent(holders: set[bytes], answers: Mapping[bytes, NodeAnswers]) -> None:
+    """Check only the watermarks of the ``holders``, so that the cost is not quadratic."""
+    for holder in holders:
+        watermark = (holder, answers[holder].inspection.answer.sequence)
+        for each in answers.values():
+            sent = each.confirmation.request.sequences  # They are sorted by node.
+            index = bisect_left(sent, watermark)
+            assert watermark in sent[index : index + 1], "P6: a participant lacks a watermark"
+
+
+def _assert_old_enough(row: CollectRow, old_digest: int, record: Record | None) -> None:
+    needs_no_age = not row.is_dropped and record is not None and is_overgrown(record)
+    assert needs_no_age or row.digest == old_digest, "P1: the record was not found old enough"
+
+
+def _assert_floor_covers(row: CollectRow, record: Record | None, retry_floor: int) -> None:
+    if is_strong(row.key):
+        assert record is not None, "P7: the receipts of a strong key are unknown"
+        needed = floor_after_collection(record, is_dropped=row.is_dropped)
+        assert needed <= retry_floor, "P7: the retry floor is below a receipt that is removed"
+
+
+# --- on a participant -----------------------------------------------------------------------------
+
+
+def assert_may_confirm(
+    view: ClusterView, asked: ConfirmBatch, watermarks: Watermarks, floor: RetryFloor
+) -> None:
+    """Check what this node promises with its confirmation, after which any replica may delete."""
+    for node, sequence in dict(asked.sequences).items():
+        if node in view.nodes:  # The watermarks of removed nodes are dropped.
+            assert watermarks.of(node) >= sequence, "P6: this node has not stored a watermark"
+    assert floor.value >= asked.retry_floor, "P7: this node has not stored the retry floor"
+
+
+# --- on a single node -----------------------------------------------------------------------------
+
+
+def assert_only_member(view: ClusterView) -> None:
+    """Check a purge, a trim or the folding of a CRDT for which no other node was asked."""
+    assert len(view.nodes) == 1, "P9: a node with other members has skipped the rounds"
+
+
+def assert_may_collect_alone(
+    row: CollectRow, record: Record, *, old_digest: int, has_hint: bool, retry_floor: int
+) -> None:
+    """Check a row that the only member is about to collect."""
+    _assert_old_enough(row, old_digest, record)
+    assert not has_hint, "P4: the only member has a hint for the key"
+    _assert_floor_covers(row, record, retry_floor)
