@@ -8,5 +8,8 @@ The steps follow Dhalion (Floratou et al., VLDB 2017). Only the first one does I
     condensing.py    merges the findings that many nodes of a large cluster have in common
     summary.py       writes the console's headline
 
+The rules decide by figures and typed reasons (`dynamo_py.wire.reasons`), and only quote a node's
+sentences.
+
 `stopping.py` uses the same measurements to decide whether a node can be stopped.
 """

@@ -35,8 +35,9 @@ def inputs_of(found: Situation, salt: bytes) -> dict[str, object]:
             case dict():
                 return {name: plain(each) for name, each in value.items()}
             case list() | tuple():
-                names, items = getattr(value, "_fields", None), list(map(plain, value))
-                return dict(zip(names, items, strict=True)) if names else items
+                items = [plain(each) for each in value]
+                field_names = getattr(value, "_fields", None)  # Only a named tuple has them.
+                return dict(zip(field_names, items, strict=True)) if field_names else items
         return value
 
     return {each.name: plain(getattr(found, each.name)) for each in dataclasses.fields(found)}

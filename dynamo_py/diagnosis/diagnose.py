@@ -19,8 +19,14 @@ from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import listed
 
 _RULES = (
-    *(disks.findings, members.findings, links.findings, progress.findings),
-    *(data.findings, clients.findings, security.findings, settings.findings),
+    disks.findings,
+    members.findings,
+    links.findings,
+    progress.findings,
+    data.findings,
+    clients.findings,
+    security.findings,
+    settings.findings,
 )
 _BAD_STORES = {Code.DAMAGE, Code.DISK_FAILED, Code.HUNG_DISK, Code.DISK_FULL}
 _BAD_LINKS = {Code.BROKEN_LINK, Code.LOSSY_LINK, Code.SLOW_LINK, Code.REGION_BEHIND}
@@ -43,16 +49,17 @@ _ORDER = {code: place for place, code in enumerate(Code)}
 def diagnose(found: Situation) -> list[Finding]:
     """Return the findings, worst first."""
     findings = [finding for rule in _RULES for finding in rule(found)]
-    explained = {code: _explained_nodes(codes, findings) for code, codes in _CAUSES.items()}
-    causes = sorted(
-        (each for each in findings if not _is_explained(each, explained.get(each.code))),
-        key=lambda each: (-each.severity, _ORDER[each.code]),
-    )
-    for place, cause in enumerate(causes):
-        if cause.code in _OUTAGES and (waiting := progress.waiting_work(found, cause.nodes)):
-            evidence = f"{cause.evidence}; this holds up {listed(waiting)}"
-            causes[place] = cause._replace(evidence=evidence)
-    return causes
+    explained = {symptom: _explained_nodes(codes, findings) for symptom, codes in _CAUSES.items()}
+    causes = [each for each in findings if not _is_explained(each, explained.get(each.code))]
+    causes.sort(key=lambda each: (-each.severity, _ORDER[each.code]))
+    return [_with_waiting_work(cause, found) for cause in causes]
+
+
+def _with_waiting_work(cause: Finding, found: Situation) -> Finding:
+    """Add the work that an outage holds up, because the findings about that work are hidden."""
+    if cause.code in _OUTAGES and (waiting := progress.waiting_work(found, cause.nodes)):
+        return cause._replace(evidence=f"{cause.evidence}; this holds up {listed(waiting)}")
+    return cause
 
 
 def _explained_nodes(codes: set[Code], findings: Sequence[Finding]) -> set[str] | None:

@@ -68,7 +68,7 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
     ``timeout_s`` applies to each request. Raises a `DynamoError` if no node answers.
     """
     status = await ask_for(requests, GetStatus(), timeout_s=timeout_s)
-    with suppress(*_UNANSWERED):
+    with suppress(*_UNANSWERED):  # The first request makes the nodes start to measure.
         await ask_for(requests, GetActivity(), timeout_s=timeout_s)
     watched_until_s = trio.current_time() + WATCH_S
     probe = partial(vitals_of_all, requests, status.nodes, timeout_s, PROBE_S)
@@ -84,15 +84,16 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
             for address in reporters:
                 with suppress(DynamoError):
                     return cast(M, await requests.ask_at(address, message, timeout_s=DIRECT_S))
-        reporters.clear()
+        reporters.clear()  # None has answered, so later requests do not wait for them again.
         return await ask_for(requests, message, timeout_s=timeout_s)
 
-    with suppress(*_UNANSWERED):
+    with suppress(*_UNANSWERED):  # The first status is several seconds old by now.
         status = await ask(GetStatus())
     if damaged := {node.name for node in status.nodes if node.is_damaged}:
         # The examination's own reads may have found the damage after the probes had ended.
         with suppress(*_UNANSWERED):
-            latest = {n.node: n for n in (await ask(GetVitals())).nodes if n.node in damaged}
+            reply = await ask(GetVitals())
+            latest = {each.node: each for each in reply.nodes if each.node in damaged}
             vitals = [latest.get(each.node, each) for each in vitals]
     return await situation_with(status, vitals, ask)
 
@@ -102,15 +103,17 @@ async def _with_second_opinion(
 ) -> list[NodeVitals]:
     """Probe again if a disk seems slow, because a busy machine can delay a few commits."""
     first = await probe()
-    commits_ms = {each.node: each.disk.commit_ms for each in first}
     if not any(each.disk.commit_ms >= SLOW_COMMIT_MS and not each.is_probing for each in first):
         return first
     await trio.sleep(SECOND_PROBE_S)
-    return [
-        each._replace(disk=each.disk._replace(commit_ms=min(ms, commits_ms.get(each.node, ms))))
-        for each in await probe()
-        for ms in [each.disk.commit_ms]
-    ]
+    first_ms = {each.node: each.disk.commit_ms for each in first}
+
+    def with_faster_commit(second: NodeVitals) -> NodeVitals:
+        second_ms = second.disk.commit_ms
+        commit_ms = min(first_ms.get(second.node, second_ms), second_ms)
+        return second._replace(disk=second.disk._replace(commit_ms=commit_ms))
+
+    return [with_faster_commit(each) for each in await probe()]
 
 
 async def situation_with(
@@ -129,7 +132,8 @@ async def situation_with(
     has_regions = len({node.region for node in status.nodes}) > 1
     regions = (await report(GetRegions(), Regions([]))).regions if has_regions else []
     found = Situation(status, regions=regions, vitals=vitals)
-    loss, has_hints = NO_LOSS, any(node.hints > 0 for node in status.nodes)
+    has_hints = any(node.hints > 0 for node in status.nodes)
+    loss = NO_LOSS
     if down := [node.name for node in found.local if found.is_down(node)]:
         with suppress(DynamoError):  # A node may just have been removed, or share its name.
             loss = await ask(GetLoss(down))
@@ -165,7 +169,8 @@ async def probed(ask: Callable[[GetVitals], Awaitable[Vitals]], wait_s: float) -
         asked = GetVitals(probe_age_ms=round((asked_s - started_s + DIRECT_S) * 1000))
         found = {each.node: each for each in (await ask(asked)).nodes}
         # A node that has fallen silent during its probe has no results.
-        latest = {name: each for name, each in latest.items() if not each.is_probing} | found
+        finished = {name: each for name, each in latest.items() if not each.is_probing}
+        latest = finished | found
     return [latest[name] for name in sorted(latest)]
 
 
@@ -177,7 +182,8 @@ async def _ask_all(
     # All nodes may run an older release, apart from those that hang.
     with suppress(*_UNANSWERED):
         found += (await ask_for(requests, asked, timeout_s=timeout_s)).nodes
-    own, answered = GetVitals(asked.probe_age_ms, is_local=True), {each.node for each in found}
+    answered = {each.node for each in found}
+    own = GetVitals(asked.probe_age_ms, is_local=True)
 
     async def ask_directly(address: str) -> None:
         with suppress(DynamoError):

@@ -90,13 +90,14 @@ class Situation:
         """The members that send no report, and that are down or answer no other member."""
         reports = self.vitals_of
         misses = Counter(name for each in reports.values() for name in each.unreachable)
-        needed = min(len(reports), MISSES_MIN) if is_large(self.nodes) else len(reports)
-        return [
-            node
-            for node in self.nodes
-            if node.name not in reports
-            and (node.state == "down" or (node.keys < 0 and misses[node.name] >= needed > 0))
-        ]
+        misses_needed = min(len(reports), MISSES_MIN) if is_large(self.nodes) else len(reports)
+
+        def answers_nobody(node: NodeStatus) -> bool:
+            has_sent_stats = node.keys >= 0
+            return bool(reports) and not has_sent_stats and misses[node.name] >= misses_needed
+
+        silent = [node for node in self.nodes if node.name not in reports]
+        return [node for node in silent if node.state == "down" or answers_nobody(node)]
 
     @cached_property
     def _down(self) -> frozenset[NodeStatus]:
@@ -119,4 +120,5 @@ class Situation:
     @property
     def copies(self) -> int:
         """The number of replicas per key, limited to the number of nodes that own tokens."""
-        return min(self.status.replicas, sum(node.tokens > 0 for node in self.local)) or 1
+        owners = sum(node.tokens > 0 for node in self.local)
+        return max(1, min(self.status.replicas, owners))

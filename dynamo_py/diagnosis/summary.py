@@ -60,13 +60,17 @@ def summarize(found: Situation) -> Summary:
     tasks = [each for each in findings if _is_task(each, found)]
     if is_large(found.nodes):
         tasks = condensed_findings(tasks, found.status_of)
-    moving = _moving(found)
-    is_calm = moving == NOTHING_MOVES and _replicas(found) == _fully_replicated(found)
-    tone = Tone.GOOD if is_calm and all(n.state == "up" for n in found.nodes) else Tone.BUSY
+    text = ", ".join((_nodes(found), _replicas(found), _moving(found)))
+    return Summary(_tone(found, tasks), text, [each.remedy for each in tasks], findings)
+
+
+def _tone(found: Situation, tasks: Sequence[Finding]) -> Tone:
+    """``tasks`` are sorted by urgency."""
     if tasks:
-        tone = Tone.DANGER if tasks[0].severity is Severity.CRITICAL else Tone.WARNING
-    text = ", ".join((_nodes(found), _replicas(found), moving))
-    return Summary(tone, text, [each.remedy for each in tasks], findings)
+        return Tone.DANGER if tasks[0].severity is Severity.CRITICAL else Tone.WARNING
+    is_calm = _moving(found) == NOTHING_MOVES and _replicas(found) == _fully_replicated(found)
+    are_all_up = all(node.state == "up" for node in found.nodes)
+    return Tone.GOOD if is_calm and are_all_up else Tone.BUSY
 
 
 def _is_task(finding: Finding, found: Situation) -> bool:
@@ -90,11 +94,9 @@ def _nodes(found: Situation) -> str:
     if down:
         since_s = min(map(outage_ms, down)) / 1000
         notes.append(f"{_names(down)} down" + (f" for {span(since_s)}" if since_s >= 1 else ""))
+    suspect = [node for node in nodes if node.state == "suspect" and not found.is_down(node)]
     for affected, condition in (
-        (
-            [n for n in nodes if n.state == "suspect" and not found.is_down(n)],
-            "just stopped responding",
-        ),
+        (suspect, "just stopped responding"),
         ([node for node in nodes if node.state == "drained"], "drained"),
         ([node for node in nodes if node.disk_full], "out of disk space"),
     ):
@@ -105,6 +107,7 @@ def _nodes(found: Situation) -> str:
 
 
 def _replicas(found: Situation) -> str:
+    """Describe the worst condition that any of the keys' replicas are in."""
     loss, copies = found.loss, found.copies
     keys = f"the keys in {found.region}" if found.region else "the keys"
     if loss.gone:
@@ -125,7 +128,8 @@ def _replicas(found: Situation) -> str:
     if differing:
         return f"replicas of {counted(differing, 'key')} differ and are being repaired"
     remote = {node.name for node in found.nodes} - {node.name for node in found.local}
-    if any(pair.problem for pair in found.sync.pairs) or set(found.sync.silent) - remote:
+    silent_here = set(found.sync.silent) - remote
+    if silent_here or any(pair.problem for pair in found.sync.pairs):
         return "replicas are still being compared"
     return _fully_replicated(found)
 
@@ -181,15 +185,17 @@ def left_to_move(found: Situation) -> tuple[int, float | None]:
     down. Partitions whose transfer has not started are assumed to have the average size.
     """
     transfers = found.transfers.transfers
-    held = sum(max(0, node.bytes) for node in found.local)
-    average = held / max(1, found.status.partitions * found.copies)
-    waiting = max(0, sum(count for _, count in found.transfers.left) - len(transfers))
-    left = sum(max(0, each.bytes_total - each.bytes) for each in transfers)
-    left += round(waiting * average)
+    stored_bytes = sum(max(0, node.bytes) for node in found.local)
+    replica_bytes = stored_bytes / max(1, found.status.partitions * found.copies)
+    tokens_left = sum(count for _, count in found.transfers.left)
+    not_started = max(0, tokens_left - len(transfers))
+    left_bytes = sum(max(0, each.bytes_total - each.bytes) for each in transfers)
+    left_bytes += round(not_started * replica_bytes)
     rate = sum(map(bytes_per_second, transfers))
     jobs = (job for node in found.nodes for job in node.jobs)
     is_blocked = any(job.waits_for for job in jobs if job.kind == "transfer")
-    return left, left / rate if rate and not is_blocked else None
+    left_s = left_bytes / rate if rate and not is_blocked else None
+    return left_bytes, left_s
 
 
 def bytes_per_second(each: TransferFigures) -> float:

@@ -23,7 +23,9 @@ def size(size_bytes: float) -> str:
 def span(seconds: float) -> str:
     """Format a duration in the largest suitable unit, such as ``4 min``."""
     for unit, length_s in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 1.5 * length_s or (seconds >= length_s and unit != "d"):
+        # Days start later, because "1 d" would be too coarse for 35 hours.
+        start_s = 1.5 * length_s if unit == "d" else length_s
+        if seconds >= start_s:
             return f"{round(seconds / length_s)} {unit}"
     return f"{round(seconds)} s"
 
@@ -35,17 +37,24 @@ def counted(count: int, noun: str, plural: str = "") -> str:
 
 def rate_and_time_left(per_s: float, noun: str, left_s: float | None) -> str:
     """Format the known parts of an estimate, such as ``, 40 keys/s, about 2 min left``."""
-    unit, length_s = ("s", 1) if per_s >= 5 else ("min", 60) if per_s >= 5 / 60 else ("h", 3600)
+    # Use the shortest unit in which the rate is at least 5, so that rounding changes little.
+    if per_s >= 5:
+        unit, length_s = "s", 1
+    elif per_s >= 5 / 60:
+        unit, length_s = "min", 60
+    else:
+        unit, length_s = "h", 3600
     rate = f", {counted(round(per_s * length_s), noun)}/{unit}" if per_s else ""
     return rate if left_s is None else f"{rate}, about {span(left_s)} left"
 
 
 def listed(names: Sequence[str]) -> str:
     """Format a list of names, such as ``n1``, ``n1 and n2`` or ``n1, n2, n3 and 4 more``."""
-    shown = list(names[:NAMED_MAX])
     if len(names) > NAMED_MAX:
-        return f"{', '.join(shown)} and {len(names) - NAMED_MAX} more"
-    return " and ".join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
+        return f"{', '.join(names[:NAMED_MAX])} and {len(names) - NAMED_MAX} more"
+    if len(names) > 1:
+        return f"{', '.join(names[:-1])} and {names[-1]}"
+    return names[0] if names else ""
 
 
 def share(part: int, whole: int) -> str:
@@ -93,4 +102,5 @@ def key_command(name: str, routing_key: bytes) -> str:
     """Format the command ``name`` for a key. A key that cannot be typed is replaced by KEY."""
     bucket, _, key = routing_key.decode(errors="surrogateescape").partition("\0")
     key = key if key.isprintable() and "`" not in key else "KEY"
-    return command(name, "--bucket", bucket, *["--"] * key.startswith("-"), key)
+    end_of_options = ["--"] if key.startswith("-") else []
+    return command(name, "--bucket", bucket, *end_of_options, key)

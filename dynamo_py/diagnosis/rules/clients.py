@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from dynamo_py.config import SIBLINGS_WARNING
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
@@ -42,6 +42,14 @@ NOISY_REQUESTS, NOISY_SCANS = 128, 16
 K = TypeVar("K", bound=Hashable)
 
 
+class _Attributed(NamedTuple):
+    """A finding about requests, with the client that sends most of them."""
+
+    finding: Finding
+    sender: str
+    """Empty if the client is not known."""
+
+
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about the clients' requests."""
     nodes = [each for each in found.activity if each.window_ms >= WINDOW_MS_MIN]
@@ -49,10 +57,11 @@ def findings(found: Situation) -> Iterator[Finding]:
     yield from contended.values()
     # The retries of transactions make a contended key hot, and a cache would not help.
     retried = {culprit for culprit, each in contended.items() if each.severity > Severity.NOTE}
-    hot = [(each, sender) for each, sender in _hot_keys(nodes) if each.culprit not in retried]
+    hot = [each for each in _hot_keys(nodes) if each.finding.culprit not in retried]
     specific = [*hot, *_tombstone_scans(nodes)]
-    yield from (finding for finding, _ in specific)
-    explained = {sender for finding, sender in specific if finding.severity > Severity.NOTE}
+    yield from (each.finding for each in specific)
+    # A client is not also called noisy if a finding already says what it does wrong.
+    explained = {each.sender for each in specific if each.finding.severity > Severity.NOTE}
     yield from (each for each in _noisy_client(nodes) if each.culprit not in explained)
 
 
@@ -67,12 +76,17 @@ def _rates(
     return dict(sorted(rates.items(), key=lambda each: -each[1]))
 
 
+def _highest(rates: dict[K, float]) -> list[tuple[K, float]]:
+    """Return the first `NAMED_MAX` entries of a result of `_rates`."""
+    return list(rates.items())[:NAMED_MAX]
+
+
 def _requests_per_s(nodes: Iterable[NodeActivity]) -> float:
     return sum(_rates(nodes, lambda node: [*node.gets, *node.puts]).values())
 
 
 def _contended_keys(nodes: list[NodeActivity]) -> Iterator[Finding]:
-    for key, rate in list(_rates(nodes, lambda node: node.conflict_keys).items())[:NAMED_MAX]:
+    for key, rate in _highest(_rates(nodes, lambda node: node.conflict_keys)):
         reporters = (node for node in nodes if key in dict(node.conflict_keys))
         total = sum(_rates(reporters, lambda node: node.commits).values())
         if rate >= max(NOTED_CONFLICTS_PER_S, NOTED_CONFLICT_SHARE * total):
@@ -87,11 +101,12 @@ def _contended_keys(nodes: list[NodeActivity]) -> Iterator[Finding]:
             )
 
 
-def _hot_keys(nodes: list[NodeActivity]) -> Iterator[tuple[Finding, str]]:
-    """Yield the hot keys and groups, each with its main client if that is known."""
+def _hot_keys(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
+    """Yield the hot keys, and then the hot groups that none of these keys explains."""
+    # Keys with many siblings and locks have their own findings.
     exploding = {key for node in nodes for key, n in node.siblings if n >= SIBLINGS_WARNING}
     explained = set()
-    for key, rate in list(_rates(nodes, lambda node: node.hot).items())[:NAMED_MAX]:
+    for key, rate in _highest(_rates(nodes, lambda node: node.hot)):
         total = _requests_per_s(node for node in nodes if key in dict(node.hot))
         is_hot = rate >= max(NOTED_KEY_PER_S, HOT_SHARE * total)
         if not is_hot or key in exploding or key.startswith(LOCK_PREFIX):
@@ -100,19 +115,23 @@ def _hot_keys(nodes: list[NodeActivity]) -> Iterator[tuple[Finding, str]]:
         senders = [each for node in nodes for each in node.hot_clients if each.key == key]
         main = max(senders, key=lambda each: each.figure, default=None)
         sender = client(main.user, main.host) if main else ""
-        evidence = _concentration(rate, total) + (sender and f", mostly from {sender}")
+        evidence = _concentration(rate, total)
+        if sender:
+            evidence += f", mostly from {sender}"
         remedy = (
             f"cache {shown_key(key)} in its clients, or spread it over several keys;"
             f" {key_command('explain', key)} shows its nodes"
         )
         severity = warning_if(rate >= HOT_KEY_PER_S)
-        yield Finding(Code.HOT_KEY, severity, f"key {shown_key(key)}", evidence, remedy), sender
-    for group, rate in list(_rates(nodes, lambda node: node.hot_groups).items())[:NAMED_MAX]:
+        finding = Finding(Code.HOT_KEY, severity, f"key {shown_key(key)}", evidence, remedy)
+        yield _Attributed(finding, sender)
+    for group, rate in _highest(_rates(nodes, lambda node: node.hot_groups)):
         total = _requests_per_s(node for node in nodes if group in dict(node.hot_groups))
         if group not in explained and rate >= max(HOT_GROUP_PER_S, HOT_GROUP_SHARE * total):
             culprit, evidence = f"group {shown_key(group)}", _concentration(rate, total)
             remedy = f"spread the keys of {shown_key(group)} {GROUP_ADVICE}"
-            yield Finding(Code.HOT_GROUP, Severity.WARNING, culprit, evidence, remedy), ""
+            finding = Finding(Code.HOT_GROUP, Severity.WARNING, culprit, evidence, remedy)
+            yield _Attributed(finding, sender="")
 
 
 def _concentration(rate: float, total: float) -> str:
@@ -125,13 +144,14 @@ def _foreground(node: NodeActivity) -> list[ClientLoad]:
     return [each for each in node.clients if not each.background and each.bucket != LOCKS]
 
 
-def _tombstone_scans(nodes: list[NodeActivity]) -> Iterator[tuple[Finding, str]]:
+def _tombstone_scans(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
     """Yield the buckets whose scans mostly skip tombstones, each with its main client."""
     by_bucket: defaultdict[str, list[ClientLoad]] = defaultdict(list)
     for load in (each for node in nodes for each in _foreground(node) if each.bucket):
         by_bucket[load.bucket].append(load)
     for bucket, loads in sorted(by_bucket.items()):
-        rows, skipped = sum(n.rows for n in loads), sum(n.tombstones for n in loads)
+        rows = sum(load.rows for load in loads)
+        skipped = sum(load.tombstones for load in loads)
         if skipped >= max(TOMBSTONES_MIN, TOMBSTONE_SHARE * rows):
             main = max(loads, key=lambda each: each.tombstones)
             sender, culprit = client(main.user, main.host), f"bucket {bucket}"
@@ -140,20 +160,25 @@ def _tombstone_scans(nodes: list[NodeActivity]) -> Iterator[tuple[Finding, str]]
                 f"make {sender} resume its scans of {bucket} after the last key that it has"
                 f" handled, or use the change feed: {command('changes', '--bucket', bucket)}"
             )
-            yield Finding(Code.TOMBSTONE_SCANS, Severity.WARNING, culprit, evidence, remedy), sender
+            finding = Finding(Code.TOMBSTONE_SCANS, Severity.WARNING, culprit, evidence, remedy)
+            yield _Attributed(finding, sender)
 
 
 def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:
-    busy_ms = _rates(nodes, lambda n: [(client(c.user, c.host), c.busy_ms) for c in _foreground(n)])
+    """Judge the busiest client, which is the only one that can have `NOISY_SHARE` of the load."""
+
+    def busy_times(node: NodeActivity) -> list[tuple[str, int]]:
+        return [(client(load.user, load.host), load.busy_ms) for load in _foreground(node)]
+
+    busy_ms = _rates(nodes, busy_times)
     if not busy_ms:
         return
     name = next(iter(busy_ms))
-
-    def own(node: NodeActivity) -> list[ClientLoad]:
-        return [each for each in _foreground(node) if client(each.user, each.host) == name]
-
-    main = max((each for node in nodes for each in own(node)), key=lambda each: each.busy_ms)
+    # By Little's law, a second of requests' time per second is one request in flight.
     in_flight = busy_ms[name] / 1000
+    loads = (load for node in nodes for load in _foreground(node))
+    its_loads = [load for load in loads if client(load.user, load.host) == name]
+    main = max(its_loads, key=lambda load: load.busy_ms)
     is_scanner = main.scans + main.rows > main.gets + main.puts + main.commits
     is_heavy = in_flight >= (NOISY_SCANS if is_scanner else NOISY_REQUESTS)
     if is_heavy and busy_ms[name] >= NOISY_SHARE * sum(busy_ms.values()):
@@ -163,7 +188,7 @@ def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:
         part = share(round(busy_ms[name]), round(sum(busy_ms.values())))
         yield Finding(
             Code.NOISY_CLIENT,
-            warning_if(len(busy_ms) > 1),
+            warning_if(len(busy_ms) > 1),  # The only client slows no other client down.
             name,
             f"it has {in_flight:,.0f} requests in flight ({part} of all), mostly {kind}{where}",
             f"make {name} send fewer {kind} concurrently; `dyn-cli top` shows the effect",

@@ -52,7 +52,7 @@ def _highest(lists: Iterable[list[KeyFigure]]) -> list[tuple[bytes, int]]:
     """Merge the replicas' figures, and return the keys with the highest ones."""
     highest: Counter[bytes] = Counter()
     for figures in lists:
-        highest |= Counter(dict(figures))
+        highest |= Counter(dict(figures))  # The union of counters keeps each key's maximum.
     return highest.most_common(NAMED_MAX)
 
 
@@ -89,13 +89,16 @@ def _large_groups(found: Situation) -> Iterator[Finding]:
 
 
 def _growing_buckets(found: Situation) -> Iterator[Finding]:
-    sizes, gains, hourly = Counter[str](), Counter[str](), Counter[str]()
+    sizes: Counter[str] = Counter()
+    gains: Counter[str] = Counter()
+    gains_per_hour: Counter[str] = Counter()
     for each in (bucket for node in found.activity for bucket in node.buckets):
         sizes[each.bucket] += each.bytes
         gains[each.bucket] += each.growth_bytes
-        hourly[each.bucket] += each.growth_bytes * 3_600_000 // max(1000, each.growth_ms)
-    for bucket, rate in hourly.most_common(NAMED_MAX):
-        if gains[bucket] >= GROWTH_BYTES_MIN and rate * DOUBLING_S_MAX >= sizes[bucket] * 3600:
+        gains_per_hour[each.bucket] += each.growth_bytes * 3_600_000 // max(1000, each.growth_ms)
+    for bucket, rate in gains_per_hour.most_common(NAMED_MAX):
+        doubles_soon = rate * DOUBLING_S_MAX >= sizes[bucket] * 3600
+        if gains[bucket] >= GROWTH_BYTES_MIN and doubles_soon:
             yield Finding(
                 Code.GROWING_BUCKET,
                 Severity.NOTE,
@@ -108,7 +111,7 @@ def _growing_buckets(found: Situation) -> Iterator[Finding]:
 
 def _stuck_locks(found: Situation) -> Iterator[Finding]:
     locks = [lock for each in found.activity for lock in each.locks if lock.waiters]
-    oldest: dict[bytes, HeldLock] = {}
+    oldest: dict[bytes, HeldLock] = {}  # Several nodes can report the same lock.
     for lock in sorted(locks, key=lambda each: -each.age_ms):
         oldest.setdefault(lock.key, lock)
     for place, lock in enumerate(oldest.values()):

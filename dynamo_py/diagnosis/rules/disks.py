@@ -25,11 +25,12 @@ URGENT_FULL_IN_S = 3600
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about each node's disk."""
     for node in found.nodes:
+        # The status has a few facts about a node that has sent no vitals.
         from_status = NodeVitals(
             node.name,
             0,
             disk=DiskVitals(is_full=node.disk_full),
-            damage=["the store is damaged"] * node.is_damaged,
+            damage=["the store is damaged"] if node.is_damaged else [],
         )
         vitals = found.vitals_of.get(node.name, from_status)
         for code, severity, evidence, remedy in (
@@ -60,7 +61,8 @@ def _damage(vitals: NodeVitals) -> _Symptoms:
 
 def _speed(vitals: NodeVitals) -> _Symptoms:
     name, disk = vitals.node, vitals.disk
-    commit_ms = max(disk.commit_ms, disk.wait_ms if disk.wait_ms >= STALLED_MS else 0)
+    stalled_ms = disk.wait_ms if disk.wait_ms >= STALLED_MS else 0
+    commit_ms = max(disk.commit_ms, stalled_ms)
     if disk.wait_ms >= HUNG_S * 1000:
         yield (
             Code.HUNG_DISK,
@@ -79,7 +81,8 @@ def _speed(vitals: NodeVitals) -> _Symptoms:
 
 def _space(vitals: NodeVitals, found: Situation) -> _Symptoms:
     name, disk = vitals.node, vitals.disk
-    total_bytes, left_s = disk.used_bytes + disk.free_bytes, disk.full_in_s
+    total_bytes = disk.used_bytes + disk.free_bytes
+    left_s = disk.full_in_s
     facts = [f"{name} rejects all writes except deletes"] if disk.is_full else []
     if total_bytes:
         used = share(disk.used_bytes, total_bytes)
@@ -89,11 +92,12 @@ def _space(vitals: NodeVitals, found: Situation) -> _Symptoms:
     if name in found.activity_of and (buckets := found.activity_of[name].buckets):
         facts.append(f"the largest bucket is {buckets[0].bucket}, with {size(buckets[0].bytes)}")
     is_soon_full = left_s is not None and left_s < FULL_IN_S_MIN
+    used_share_max = 0.5 if is_soon_full else USED_SHARE_MAX
     remedy = f"free up disk space on {name}"
     how = "`dyn-cli bucket list --all` shows the buckets"
     if disk.is_full:
         remedy = f"{remedy}, which can only accept deletes until then; {how}"
         yield Code.DISK_FULL, Severity.CRITICAL, "; ".join(facts), remedy
-    elif disk.used_bytes > total_bytes * (0.5 if is_soon_full else USED_SHARE_MAX):
+    elif disk.used_bytes > total_bytes * used_share_max:
         severity = critical_if(left_s is not None and left_s < URGENT_FULL_IN_S)
         yield Code.DISK_FILLING, severity, "; ".join(facts), f"{remedy}, or add nodes; {how}"

@@ -31,6 +31,8 @@ BAD_LINK_LAG_S_MAX = 10.0
 """The same for a region whose link is bad. A saturated link loses packets too."""
 BLAMED_MAX = 5
 """Maximum number of findings about links."""
+_WORST_FIRST = (Code.LOSSY_LINK, Code.BROKEN_LINK, Code.SLOW_LINK)
+"""Loss comes first, because a link that loses many packets may also fail to carry a ping."""
 
 Pair = tuple[str, ...]
 """The sorted names of a link's two nodes, or of their regions."""
@@ -46,6 +48,7 @@ def findings(found: Situation) -> Iterator[Finding]:
     faults = _faults(found)
     behind = list(_regions_behind(faults, found))
     yield from behind
+    # A region that is behind has the faults of its links to other regions as evidence.
     explained = {name for each in behind for name in each.nodes}
     faults = {
         pair: fault
@@ -56,9 +59,11 @@ def findings(found: Situation) -> Iterator[Finding]:
         yield from _network_partitions(faults, found)
     stranded = _without_majority(faults, found)
     for _ in range(BLAMED_MAX):
-        if faults:
-            culprit, pairs = _likeliest_culprit(faults, found)
-            yield _finding(culprit, {pair: faults.pop(pair) for pair in pairs}, stranded)
+        if not faults:
+            break
+        culprit, pairs = _likeliest_culprit(faults, found)
+        its_faults = {pair: faults.pop(pair) for pair in pairs}
+        yield _finding(culprit, its_faults, stranded)
 
 
 def _network_partitions(faults: dict[Pair, _Fault], found: Situation) -> Iterator[Finding]:
@@ -66,18 +71,29 @@ def _network_partitions(faults: dict[Pair, _Fault], found: Situation) -> Iterato
 
     A large cluster tests only some links, so the sides are found by following the working links.
     """
-    broken = {p for p in faults if faults[p].code is Code.BROKEN_LINK and _is_local(p, found)}
+    broken = _broken_local_links(faults, found)
     for (region,) in sorted({_regions_of(pair, found) for pair in broken}):
         members = {node.name for node in found.nodes if node.region == region}
         *smaller, largest = _sides(members, broken, found)
+        # A single node that is cut off is left to `_likeliest_culprit`, which blames its network.
         apart = {name for side in smaller if len(side) > 1 for name in side}
-        if cut := {p: faults.pop(p) for p in sorted(broken) if apart.intersection(p)}:
+        if cut := {pair: faults.pop(pair) for pair in sorted(broken) if apart.intersection(pair)}:
             culprit = f"network from {listed(sorted(apart))} to the other nodes"
-            yield _finding(culprit, cut, members if 2 * len(largest) <= len(members) else set())
+            has_majority = 2 * len(largest) > len(members)
+            yield _finding(culprit, cut, stranded=set() if has_majority else members)
+
+
+def _broken_local_links(faults: Mapping[Pair, _Fault], found: Situation) -> set[Pair]:
+    return {
+        pair
+        for pair, fault in faults.items()
+        if fault.code is Code.BROKEN_LINK and _is_local(pair, found)
+    }
 
 
 def _sides(members: set[str], broken: set[Pair], found: Situation) -> list[set[str]]:
     """Return the groups of ``members`` that working links connect, with the largest last."""
+    # Each node starts alone, and each working link merges two sides. Their nodes share one set.
     side_of = {name: {name} for name in members}
     for name in members & found.vitals_of.keys():
         for peer in members.intersection(link.peer for link in found.vitals_of[name].links):
@@ -92,16 +108,13 @@ def _sides(members: set[str], broken: set[Pair], found: Situation) -> list[set[s
 
 def _without_majority(faults: Mapping[Pair, _Fault], found: Situation) -> set[str]:
     """Return the running nodes of the regions in which no node reaches a majority."""
-    cut = Counter(
-        name
-        for pair, fault in faults.items()
-        if fault.code is Code.BROKEN_LINK and _is_local(pair, found)
-        for name in pair
-    )
+    broken_links = Counter(name for pair in _broken_local_links(faults, found) for name in pair)
     stranded: set[str] = set()
     for region, members in Counter(node.region for node in found.nodes).items():
         running = [n.name for n in found.nodes if n.region == region and not found.is_down(n)]
-        if all(cut[name] and 2 * (len(running) - cut[name]) <= members for name in running):
+        are_all_affected = all(broken_links[name] for name in running)
+        most_reached = max((len(running) - broken_links[name] for name in running), default=0)
+        if are_all_affected and 2 * most_reached <= members:
             stranded.update(running)
     return stranded
 
@@ -119,17 +132,18 @@ def _faults(found: Situation) -> dict[Pair, _Fault]:
     reports = found.vitals_of
     running = found.status_of.keys() - {node.name for node in found.down}
     running -= {name for name, each in reports.items() if each.uptime_ms < CONNECTING_MS}
-    seen: defaultdict[Pair, defaultdict[Code, list[str]]] = defaultdict(lambda: defaultdict(list))
+    seen: defaultdict[Pair, list[_Fault]] = defaultdict(list)
     for name in sorted(running & reports.keys()):
         for peer, fault in _faults_seen_by(name, found):
             if peer in running and peer != name:
-                seen[tuple(sorted((name, peer)))][fault.code].append(fault.evidence)
-    # Loss comes first, because a link that loses many packets may also fail to carry a ping.
-    order = (Code.LOSSY_LINK, Code.BROKEN_LINK, Code.SLOW_LINK)
-    return {
-        pair: next(_Fault(code, ", and ".join(texts[code])) for code in order if code in texts)
-        for pair, texts in sorted(seen.items())
-    }
+                seen[tuple(sorted((name, peer)))].append(fault)
+    return {pair: _worst(seen[pair]) for pair in sorted(seen)}
+
+
+def _worst(faults: list[_Fault]) -> _Fault:
+    """Return the worst of the faults that the two ends of a link report, with their evidence."""
+    code = min((each.code for each in faults), key=_WORST_FIRST.index)
+    return _Fault(code, ", and ".join(each.evidence for each in faults if each.code is code))
 
 
 def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]:
@@ -151,36 +165,45 @@ def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]
 
 def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple[str, list[Pair]]:
     """Return the culprit that explains the most faults, and the links of these faults."""
-    counts = Counter(name for pair in faults for name in pair)
-    name, count = counts.most_common(1)[0]
-    own = [pair for pair in faults if name in pair]
+    bad_links = Counter(name for pair in faults for name in pair)
+    suspect, suspect_count = bad_links.most_common(1)[0]
+    own = [pair for pair in faults if suspect in pair]
+
+    # More links between two regions are bad than one node can explain.
     regions = _regions_of(own[0], found)
-    alike = [pair for pair in faults if _regions_of(pair, found) == regions]
-    if len(regions) > 1 and len(alike) > count:
-        return f"link between regions {listed(regions)}", alike
-    if count == 1:
+    between_regions = [pair for pair in faults if _regions_of(pair, found) == regions]
+    if len(regions) > 1 and len(between_regions) > suspect_count:
+        return f"link between regions {listed(regions)}", between_regions
+
+    # No node has a second bad link.
+    if suspect_count == 1:
         return f"link between {listed(own[0])}", own
-    others = {each for pair in own for each in pair} - {name}
-    linked = Counter(each for pair in faults if others.intersection(pair) for each in pair)
-    side = {each for each in linked.keys() - others if linked[each] == count}
-    if len(side) > 1:  # These nodes all have bad links to the same other nodes.
-        culprit = f"network from {listed(sorted(side))} to {listed(sorted(others))}"
+
+    # Several nodes have bad links to all of the suspect's peers, so the network has two sides.
+    peers = {name for pair in own for name in pair} - {suspect}
+    links_of_peers = [pair for pair in faults if peers.intersection(pair)]
+    links_to_peers = Counter(name for pair in links_of_peers for name in pair if name not in peers)
+    side = {name for name, count in links_to_peers.items() if count == suspect_count}
+    if len(side) > 1:
+        culprit = f"network from {listed(sorted(side))} to {listed(sorted(peers))}"
         return culprit, [pair for pair in faults if side.intersection(pair)]
-    if all(counts[each] == count for each in others):  # No node is worse than the others.
-        pairs = [pair for pair in faults if others.intersection(pair)]
-        names = sorted({each for pair in pairs for each in pair})
-        return f"network between {listed(names)}", pairs
-    return f"network of {name}", own
+
+    # The suspect is no worse than its peers.
+    if all(bad_links[peer] == suspect_count for peer in peers):
+        names = sorted({name for pair in links_of_peers for name in pair})
+        return f"network between {listed(names)}", links_of_peers
+
+    return f"network of {suspect}", own
 
 
 def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) -> Finding:
+    """``stranded`` are the nodes of the regions in which no node reaches a majority."""
     codes = {each.code for each in faults.values()}
-    if Code.LOSSY_LINK in codes or Code.BROKEN_LINK not in codes:
-        code = Code.LOSSY_LINK if Code.LOSSY_LINK in codes else Code.SLOW_LINK
-        remedy = f"check the {culprit} for congestion and errors, with `mtr` and `ip -s link`"
-    else:
-        code = Code.BROKEN_LINK
+    code = min(codes, key=_WORST_FIRST.index)
+    if code is Code.BROKEN_LINK:
         remedy = f"repair the {culprit}, and test the peer ports both ways with `nc -vz HOST PORT`"
+    else:
+        remedy = f"check the {culprit} for congestion and errors, with `mtr` and `ip -s link`"
     evidence = [each.evidence for each in faults.values()]
     if len(evidence) > NAMED_MAX:
         evidence[NAMED_MAX:] = [f"{len(evidence)} links are affected"]
@@ -192,8 +215,9 @@ def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) ->
 
 def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator[Finding]:
     down = {node.name for node in found.down}
-    if any(2 * len(down.intersection(each.nodes)) >= len(each.nodes) > 0 for each in found.regions):
-        return  # The outage explains the lag in both directions.
+    for region in found.regions:
+        if region.nodes and 2 * len(down.intersection(region.nodes)) >= len(region.nodes):
+            return  # The region has lost its majority, which explains the lag in both directions.
     for region in found.regions:
         causes = [
             fault.evidence

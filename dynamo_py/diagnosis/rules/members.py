@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 from dynamo_py.config import PARTITIONS_MAX
-from dynamo_py.diagnosis.condensing import is_large
+from dynamo_py.diagnosis.condensing import LISTED_MAX
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import (
@@ -56,6 +56,11 @@ def findings(found: Situation) -> Iterator[Finding]:
     yield from _not_examined(found)
     yield from _too_few_partitions(found)
     yield from _own_warnings(found)
+    yield from _duplicate_names(found)
+    yield from _too_few_nodes(found)
+
+
+def _duplicate_names(found: Situation) -> Iterator[Finding]:
     for name, count in Counter(node.name for node in found.nodes).items():
         if count > 1:
             ids = listed([node.id for node in found.nodes if node.name == name])
@@ -63,6 +68,9 @@ def findings(found: Situation) -> Iterator[Finding]:
             remedy = f"run `dyn-cli cluster leave ID` for one of the nodes named {name}"
             culprit = nodes_named([name])
             yield Finding(Code.DUPLICATE_NAME, Severity.WARNING, culprit, evidence, remedy)
+
+
+def _too_few_nodes(found: Situation) -> Iterator[Finding]:
     # Each replica needs a node with a token, so more nodes do not help a very small ring.
     replicas = min(found.status.replicas, found.status.partitions)
     if (missing := replicas - found.copies) > 0:
@@ -78,11 +86,13 @@ def findings(found: Situation) -> Iterator[Finding]:
 def _too_few_partitions(found: Situation) -> Iterator[Finding]:
     """Judge the largest region, because each region has its own ring."""
     sizes = Counter(n.region for n in found.nodes if n.weight and n.membership != "leaving")
-    nodes, partitions = max(sizes.values(), default=0), found.status.partitions
-    needed = nodes * EVEN_TOKENS_MIN if is_large(range(nodes)) else nodes
+    nodes = max(sizes.values(), default=0)
+    partitions = found.status.partitions
+    needed = nodes * EVEN_TOKENS_MIN if nodes > LISTED_MAX else nodes
     if nodes <= found.copies or partitions >= min(needed, PARTITIONS_MAX):
         return
-    advised = min(PARTITIONS_MAX, 1 << (nodes * ADVISED_TOKENS - 1).bit_length())
+    next_power_of_two = 1 << (nodes * ADVISED_TOKENS - 1).bit_length()
+    advised = min(PARTITIONS_MAX, next_power_of_two)
     effect = "some nodes store nothing" if partitions < nodes else "their loads can differ widely"
     yield Finding(
         Code.TOO_FEW_PARTITIONS,
@@ -120,18 +130,22 @@ def _catching_up(lost: LostMajority, found: Situation) -> Finding:
 
 
 def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
-    names, loss, lost = tuple(node.name for node in down), found.loss, found.lost_majority(down)
-    evidence, remedy = _outage(down), f"start {listed(names)}"
+    """Report all nodes of the local region that are down, with the effect on the keys."""
+    names = tuple(node.name for node in down)
+    loss = found.loss
+    lost = found.lost_majority(down)
+    evidence = _outage(down)
     if loss.gone:
         evidence += f", so {share(loss.gone, loss.partitions)} of the keys have no replica"
     elif loss.newest and not lost:
         evidence += f", so {share(loss.newest, loss.partitions)} of the keys have no majority"
     if lost:
         evidence += f"; {_described(lost, found)}"
+    remedy = f"start {listed(names)}"
     has_majority = 2 * len(down) < len(found.local)
     if not has_majority:
         remedy += ", because a node that restarts will not serve until a majority is up"
-    elif not down[1:]:
+    elif len(down) == 1:
         remedy += removal_advice(down, found)
     elif lasting := [node for node in down if outage_ms(node) >= BRIEF_OUTAGE_MS]:
         # Removing several nodes can lose data, so each first gets time to restart.
@@ -145,7 +159,8 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
 
     The advice has to pass the checks in `dynamo_py.cluster.changes.staging.refuse_unsafe`.
     """
-    names, regions = {node.name for node in down}, {node.region for node in down}
+    names = {node.name for node in down}
+    regions = {node.region for node in down}
     members = [node for node in found.nodes if node.region in regions]
     running = [node for node in members if not found.is_down(node)]
     # A bootstrap that waits for a lost node never ends, and blocks every removal without --force.
@@ -156,18 +171,21 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
         if job.kind == "refill"
     )
     force = ["--force"] if is_awaited else []
-    name = "NODE" if down[1:] else down[0].name
-    has_others = len(members) - len(running) > 1
-    subject = down[0].name if has_others else "it"
-    when = "for each permanently lost node" if down[1:] else f"if {subject} is permanently lost"
-    if sum(node.tokens > 0 for node in running) < found.copies:
+    are_several_down = len(members) - len(running) > 1
+    if len(down) > 1:
+        name, when = "NODE", "for each permanently lost node"
+    else:
+        name = down[0].name
+        when = f"if {name if are_several_down else 'it'} is permanently lost"
+    remaining_owners = sum(node.tokens > 0 for node in running)
+    if remaining_owners < found.copies:  # A removal would leave too few nodes for the replicas.
         replace = command("cluster", "replace", name, "NEW", *force)
         advice = f"; if a node is permanently lost, start NEW with --stage and run {replace}"
     else:
         advice = f", or run {command('cluster', 'remove', name, *force)} {when}"
     if is_awaited:
         return f"{advice}; this gives up the writes that no other node has"
-    if has_others:
+    if are_several_down:
         return f"{advice}; while another node is down, this may need --force, and can lose writes"
     # Earlier releases do not report the nodes that a bootstrap waits for.
     older = [node for node in running if is_release_known_to_lack(node.release, LEVEL_WITH_VITALS)]
@@ -181,9 +199,11 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
 
 def _down_elsewhere(down: Sequence[NodeStatus], region: Region, found: Situation) -> Finding:
     """A node of another region that seems to be down may be behind a broken link."""
-    names, evidence = tuple(node.name for node in down), _outage(down)
+    names = tuple(node.name for node in down)
+    evidence = _outage(down)
     remedy = f"start {listed(names)}, or repair the link to region {region.name}"
-    lacks_majority, is_silent = 2 * len(down) >= len(region.nodes), len(down) == len(region.nodes)
+    lacks_majority = 2 * len(down) >= len(region.nodes)
+    is_silent = len(down) == len(region.nodes)
     if lost := found.lost_majority(down):
         evidence += f"; in region {region.name}, {_described(lost, found)}"
     if lacks_majority and region.is_home:
@@ -192,7 +212,8 @@ def _down_elsewhere(down: Sequence[NodeStatus], region: Region, found: Situation
         remedy += removal_advice(down, found)
     culprit = f"region {region.name}" if is_silent else nodes_named(names)
     # A region that is entirely silent may just be cut off, and still serve its own clients.
-    severity = critical_if(bool(lost) or (lacks_majority and (region.is_home or not is_silent)))
+    may_be_harmless = is_silent and not region.is_home
+    severity = critical_if(bool(lost) or (lacks_majority and not may_be_harmless))
     return Finding(Code.NODE_DOWN, severity, culprit, evidence, remedy, names)
 
 
@@ -252,7 +273,8 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
     if silent:
         culprit, evidence = nodes_named(silent), "no measurements have arrived in time"
         remedy = f"run `dyn-cli doctor` again, and check the load and the log of {listed(silent)}"
-        severity = warning_if(not (found.vitals or older))
+        # If no node has reported, and old releases do not explain that, nothing was examined.
+        severity = warning_if(not found.vitals and not older)
         yield Finding(Code.NOT_EXAMINED, severity, culprit, evidence, remedy, silent)
     elif found.unanswered:
         evidence = f"no node has answered {listed(found.unanswered)} in time"

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from typing import NamedTuple
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.rules.members import removal_advice
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import counted, listed, nodes_named, span
 from dynamo_py.ring import tokens_min
+from dynamo_py.wire.client.vitals import NodeVitals
 from dynamo_py.wire.reasons import sentences
 from dynamo_py.wire.reasons.kinds import Kind
 
@@ -19,6 +21,13 @@ STALLED_MS = 3_600_000
 PURGE_OVERDUE_S_MAX = 600
 DIFFERING_MS_MAX = 3_600_000
 """Maximum time for which two replicas may differ, as in the alert `DynamoReplicasDiffer`."""
+
+
+class _Change(NamedTuple):
+    """A membership change that is in progress."""
+
+    description: str
+    nodes: list[str]
 
 
 def findings(found: Situation) -> Iterator[Finding]:
@@ -33,7 +42,8 @@ def findings(found: Situation) -> Iterator[Finding]:
 
 def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
     """Describe the work that cannot finish during an outage of ``nodes``."""
-    work = [change] if (change := _change(found)[0]) else []
+    change = _change(found)
+    work = [change.description] if change else []
     everywhere = {each.node for each in found.waits if each.kind == Kind.ALL_PURGING_BLOCKED}
     if blocking := [name for name in nodes if name in everywhere]:
         work.append(f"all purging ({listed(blocking)} may have records of any partition)")
@@ -53,33 +63,41 @@ def _staged_changes(found: Situation) -> Iterator[Finding]:
         yield Finding(Code.CHANGE_STAGED, Severity.NOTE, "cluster", evidence, remedy)
 
 
-def _change(found: Situation) -> tuple[str, list[str]]:
-    """Describe the membership change that is in progress, if any, and name its nodes."""
+def _change(found: Situation) -> _Change | None:
+    """Return the membership change that is in progress, if any."""
     if leaving := [node.name for node in found.nodes if node.membership == "leaving"]:
-        return f"the leave of {listed(leaving)}", leaving
-    members = [node for node in found.local if node.membership == "member" and node.weight]
-    weight = sum(node.weight for node in members)
-    size = found.status.partitions
-    joining = [
-        n.name for n in members if n.tokens < tokens_min(size, n.weight, weight, len(members))
-    ]
+        return _Change(f"the leave of {listed(leaving)}", leaving)
+    joining = _short_of_tokens(found)
     if joining and (found.transfers.left or found.down):
-        return f"the join of {listed(joining)}", joining
-    return "the rebalancing" if found.transfers.left else "", []
+        return _Change(f"the join of {listed(joining)}", joining)
+    return _Change("the rebalancing", []) if found.transfers.left else None
+
+
+def _short_of_tokens(found: Situation) -> list[str]:
+    """Return the members that lack their share of the ring, as a node does that has just joined."""
+    members = [node for node in found.local if node.membership == "member" and node.weight]
+    total_weight = sum(node.weight for node in members)
+    partitions = found.status.partitions
+    return [
+        node.name
+        for node in members
+        if node.tokens < tokens_min(partitions, node.weight, total_weight, len(members))
+    ]
 
 
 def _stuck_change(found: Situation) -> Iterator[Finding]:
     if any(each.state == "copying" for each in found.transfers.transfers):
         return
-    blocked_ms = STALLED_MS if any(node.incomplete > 0 for node in found.nodes) else BLOCKED_MS
-    stuck = [
-        each
-        for each in found.vitals_of.values()
-        if each.stalled_ms >= (blocked_ms if each.obstacles else STALLED_MS)
-    ]
-    if stuck:
-        worst, (change, names) = max(stuck, key=lambda each: each.stalled_ms), _change(found)
-        change = change or "the copying of replicas"
+    is_any_bootstrapping = any(node.incomplete > 0 for node in found.nodes)
+
+    def is_stuck(vitals: NodeVitals) -> bool:
+        # Transfers wait for a bootstrap, so an obstacle is normal during one.
+        is_blocked = vitals.obstacles and not is_any_bootstrapping
+        return vitals.stalled_ms >= (BLOCKED_MS if is_blocked else STALLED_MS)
+
+    if stuck := list(filter(is_stuck, found.vitals_of.values())):
+        worst = max(stuck, key=lambda each: each.stalled_ms)
+        change, names = _change(found) or _Change("the copying of replicas", [])
         reasons = f": {'; '.join(worst.obstacles)}" if worst.obstacles else ""
         stalled = span(worst.stalled_ms / 1000)
         yield Finding(
@@ -117,12 +135,13 @@ def _purge_backlog(found: Situation) -> Iterator[Finding]:
         if min(each.purge_overdue_s, each.uptime_ms / 1000) > PURGE_OVERDUE_S_MAX
     ]
     if behind:
-        worst, names = max(behind, key=lambda each: each.purge_overdue_s), [n.node for n in behind]
+        worst = max(behind, key=lambda each: each.purge_overdue_s)
+        # Purging is expected to wait while members or regions change.
         is_filling = any(each.state == "filling" for each in found.regions)
         yield Finding(
             Code.PURGE_BACKLOG,
-            warning_if(not (_change(found)[0] or is_filling)),
-            nodes_named(names),
+            warning_if(_change(found) is None and not is_filling),
+            nodes_named([each.node for each in behind]),
             f"{worst.node} holds {counted(worst.purge_pending, 'deleted or expired key')}, and the"
             f" oldest should have been purged {span(worst.purge_overdue_s)} ago",
             "run `dyn-cli cluster status` to see what purging waits for, or add nodes if it names"
@@ -146,11 +165,13 @@ def _differing_replicas(found: Situation) -> Iterator[Finding]:
 def _backups(found: Situation) -> Iterator[Finding]:
     ages_s = [each.backup_age_s for each in found.vitals if each.backup_age_s is not None]
     limits_s = [each.backup_age_s_max for each in found.vitals if each.backup_age_s_max]
+    if not limits_s:
+        return  # No node expects backups.
     remedy = "run `dyn-cli backup DIR --keep 7` regularly"
-    if limits_s and not ages_s:
+    if not ages_s:
         evidence = "no complete backup has been recorded"
         yield Finding(Code.NO_BACKUP, Severity.NOTE, "cluster", evidence, remedy)
-    elif limits_s and min(ages_s) > min(limits_s):
+    elif min(ages_s) > min(limits_s):
         evidence = (
             f"the last complete backup ended {span(min(ages_s))} ago, and backup_age_s_max allows"
             f" {span(min(limits_s))}"

@@ -41,10 +41,12 @@ def exposure(names: list[str], concern: Concern) -> Finding:
 
 
 def _certificates(found: Situation) -> Iterator[Finding]:
+    """Yield one finding for each certificate, however many nodes report it."""
     alike: defaultdict[tuple[str, bool], dict[str, ExpiringCertificate]] = defaultdict(dict)
     for name, vitals in found.vitals_of.items():
         for each in vitals.certificates:
-            alike[each.subject, bool(each.file)][name] = each
+            is_of_node = bool(each.file)  # Otherwise a client has presented it.
+            alike[each.subject, is_of_node][name] = each
     for (subject, is_of_node), by_node in alike.items():
         first = min(by_node.values(), key=lambda each: each.left_s)
         culprit = nodes_named(list(by_node)) if is_of_node else f"user {subject}"

@@ -42,13 +42,16 @@ def findings(found: Situation) -> Iterator[Finding]:
 
 
 def _as_typed(value: object) -> str:
+    """Format a value as an operator would type it, so that 5 and 5.0 are also equal."""
     return value if isinstance(value, str) else json.dumps(value).removesuffix(".0")
 
 
 def _difference(name: str, by_node: Mapping[str, str]) -> Finding:
     """Blame the nodes that differ from the most common value, or in a tie from the default."""
-    counts, default = Counter(by_node.values()), _as_typed(SETTINGS[name].default)
-    usual = max(counts, key=lambda value: (counts[value], value in (default, "required")))
+    counts = Counter(by_node.values())
+    # A tie over security.mode must not end in the advice to weaken it.
+    preferred = (_as_typed(SETTINGS[name].default), "required")
+    usual = max(counts, key=lambda value: (counts[value], value in preferred))
     odd = [node for node, value in by_node.items() if value != usual]
     if SETTINGS[name].change.when == "now":
         change = command("config", "set", "NODE" if odd[1:] else odd[0], f"{name}={usual}")
