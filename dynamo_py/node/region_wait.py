@@ -11,7 +11,6 @@ from contextlib import suppress
 
 import trio
 
-from dynamo_py.cluster.joining.waiting_nodes import is_about_region
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import encoded_refusal
 from dynamo_py.runtime.environment import Connection, Listening
@@ -34,9 +33,9 @@ class RegionWait:
         self._accepting = trio.CancelScope()
         self._slots = trio.Semaphore(REJECTIONS_MAX)
 
-    def on_wait(self, reason: str) -> None:
-        """Handle the latest reason why no seed has admitted this node."""
-        if self._listening is not None and not self._has_started and is_about_region(reason):
+    def start(self) -> None:
+        """Start to reject clients. Safe to call more than once."""
+        if self._listening is not None and not self._has_started:
             self._has_started = True
             self._nursery.start_soon(self._accept, self._listening)
 

@@ -18,7 +18,9 @@ from dynamo_py.server.admin.cluster_status import spare_warning
 from dynamo_py.server.admin.metrics import metrics_of
 from dynamo_py.storage.directory import IN_MEMORY
 from dynamo_py.wire.bitmaps import bitmap_of, encode_bitmap
+from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.peer.membership import NodeFacts
+from dynamo_py.wire.reasons import sentences
 
 
 class NodeReports:
@@ -84,16 +86,14 @@ class NodeReports:
             if (names := sorted(map(view.name_of, nodes & down)))
         ]
 
-    def _all_warnings(self, damage: str) -> list[str]:
+    def _all_warnings(self, damage: str) -> list[Reason]:
         store, connections = self._copies.store, self._connections
         security = connections.security.warnings(connections.ports.addresses)
         storage = filter(None, [store.disk.why_broken, store.why_hung, damage])
         return [
-            *self.notes(),
+            *map(sentences.other, self.notes()),
             *self._background.neighbourhoods.warnings(),
-            *self._blocked_work(),
-            *security,
-            *storage,
+            *map(sentences.other, [*self._blocked_work(), *security, *storage]),
         ]
 
     def _out_of_sync(self) -> list[int]:
@@ -125,7 +125,7 @@ class NodeReports:
             self._in_sync_replicas.is_suspended,
             [(each.amount, each.detail) for each in giving],
             store.disk.is_full,
-            warnings,
+            [each.text for each in warnings],
             self._is_draining(),
             is_spare,
             self._background.step_preparation.stored_counts,
@@ -134,6 +134,7 @@ class NodeReports:
             jobs=self._background.jobs.sample(),
             out_of_sync=encode_bitmap(bitmap_of(self._out_of_sync())),
             giving_reasons=giving,
+            warning_reasons=warnings,
         )
 
     def metrics(self) -> dict[str, float]:

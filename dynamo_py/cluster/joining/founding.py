@@ -56,6 +56,8 @@ class FoundingContext(msgspec.Struct, frozen=True):
     """Starts accepting connections from other nodes. Safe to call more than once."""
     on_wait: Callable[[str], None]
     """Called with the reasons each time that a seed has not admitted this node."""
+    on_region_wait: Callable[[], None]
+    """Called each time that a seed has no region for this node."""
     seeds: Seeds
     """Resolves the seeds. `initial_cluster_state` sets the seeds to use on this object."""
 
@@ -216,6 +218,7 @@ async def _join(
         peers.seeds,
         lambda: _join_request(config, storage, peers.ports),
         on_wait=on_wait,
+        on_region_wait=peers.on_region_wait,
         is_own=is_own,
         is_founder=election.is_founder if is_new and config.expect else None,
     )

@@ -26,7 +26,14 @@ from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError, WrongState
+from dynamo_py.errors import (
+    DynamoError,
+    NodeUnavailable,
+    ProtocolError,
+    WrongState,
+    stated_cause,
+    with_cause,
+)
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.log import get_logger
@@ -37,6 +44,8 @@ from dynamo_py.wire.handshake import removed_error
 from dynamo_py.wire.levels import LEVEL_WITH_MACHINES, LEVEL_WITH_REGIONS, common_level, release_of
 from dynamo_py.wire.messages import Message, Welcome
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Readmission, Table
+from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.released import has_cause
 
 ANSWER_S = 10.0
 """Timeout for a seed's reply to a join request."""
@@ -124,6 +133,7 @@ async def ask_to_join(
     request: Callable[[], Join],
     *,
     on_wait: Callable[[Mapping[str, str]], None],
+    on_region_wait: Callable[[], None],
     is_own: Callable[[str], bool],
     is_founder: Callable[[], Awaitable[bool]] | None = None,
 ) -> Readmission | None:
@@ -133,6 +143,7 @@ async def ask_to_join(
       handshake may reveal this node's own address.
     - ``on_wait`` is called whenever there is a new reason to wait, with all reasons by seed. An
       empty key holds a reason that concerns all seeds.
+    - ``on_region_wait`` is also called if a seed has no region for this node.
     - ``is_own`` returns whether a seed is this node itself.
     - ``is_founder`` is called if no seed has a cluster. If it returns True, this node must found
       the cluster, and this function returns None.
@@ -156,6 +167,8 @@ async def ask_to_join(
                     raise
                 reasons[seed] = error.message
                 on_wait(reasons)
+                if has_cause(error, Cause.REGION_UNDECIDED):
+                    on_region_wait()
         try:
             if is_founder is not None and await is_founder():
                 return None
@@ -178,7 +191,7 @@ async def _ask_seed(links: Links, seed: str, request: Callable[[], Join]) -> Rea
             raise refusal from error
         if not error.retryable:
             raise
-        raise NodeUnavailable(error.message) from error
+        raise with_cause(NodeUnavailable(error.message), *stated_cause(error)) from error
     if isinstance(reply, Table):
         reply = Readmission(join.node, reply)
     if not isinstance(reply, Readmission):

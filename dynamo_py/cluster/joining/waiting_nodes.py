@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dynamo_py.cluster.maps.regions import RegionMap
-from dynamo_py.errors import NodeUnavailable
+from dynamo_py.errors import NodeUnavailable, with_cause
 from dynamo_py.wire.peer.membership import Join
+from dynamo_py.wire.reasons.kinds import Cause
 
 WAITING_S = 15.0
 """How long a node counts as waiting after its last request, if its connection stays open."""
 WAITING_MAX = 1024
 """Maximum number of waiting nodes that a seed remembers."""
-_UNKNOWN_REGION = "the cluster has no region"
-_SEVERAL_REGIONS = "the cluster has the regions"
 
 
 def region_to_join(regions: RegionMap, join: Join) -> str:
@@ -27,17 +26,12 @@ def region_to_join(regions: RegionMap, join: Join) -> str:
     if entry := regions.named(join.region):
         return entry.id
     problem = (
-        f"{_UNKNOWN_REGION} {join.region!r}, only {regions.names}: run `dyn-cli region add"
+        f"the cluster has no region {join.region!r}, only {regions.names}: run `dyn-cli region add"
         f" {join.region}` to create it, or restart this node with another --region"
         if join.region
-        else f"{_SEVERAL_REGIONS} {regions.names}: restart this node with --region"
+        else f"the cluster has the regions {regions.names}: restart this node with --region"
     )
-    raise NodeUnavailable(problem, outcome="not_applied")
-
-
-def is_about_region(reason: str) -> bool:
-    """Return whether a node's reason for waiting includes an error of `region_to_join`."""
-    return _UNKNOWN_REGION in reason or _SEVERAL_REGIONS in reason
+    raise with_cause(NodeUnavailable(problem, outcome="not_applied"), Cause.REGION_UNDECIDED)
 
 
 class WaitingNodes:

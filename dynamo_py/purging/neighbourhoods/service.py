@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -27,13 +27,13 @@ from dynamo_py.replica.roster.masks import Mask, mask_of, partitions_in
 from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.ring import NEIGHBOURS_MIN, PreferenceLists, partitions_near
+from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.levels import LEVEL_WITH_NEIGHBOURHOODS
 from dynamo_py.wire.peer.roster import ShareRoster
+from dynamo_py.wire.reasons import sentences
 
 ANSWERS_MAX = 256
 """Maximum number of `ShareRoster` requests that wait for the disk. More are rejected."""
-NAMED_MAX = 5
-"""Maximum number of nodes that a warning names."""
 
 log = get_logger(__name__)
 
@@ -59,10 +59,6 @@ def _near_partitions(view: ClusterView, target: tuple[bytes, ...]) -> _NearParti
         # One listing for the whole join is cheaper than one for each token.
         near |= partitions_near(PreferenceLists(replace(view.ring, owners=target)), view.me)
     return _NearPartitions(view.placement, target, mask_of(near))
-
-
-def _named(names: Collection[str]) -> str:
-    return ", ".join(sorted(names)[:NAMED_MAX]) + (" and others" if len(names) > NAMED_MAX else "")
 
 
 class NeighbourhoodService:
@@ -221,26 +217,23 @@ class NeighbourhoodService:
             return True
         return not self.stored.listed and self._sharing.is_shared
 
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[Reason]:
         """Return a warning for each task that waits for nodes that are down."""
         return [*self._entering_warnings(), *self._removal_warnings()]
 
-    def _removal_warnings(self) -> list[str]:
+    def _removal_warnings(self) -> list[Reason]:
         view, awaited = self._view(), self._removals.awaited()
         if not (down := {view.name_of(node) for each in awaited.values() for node in each}):
             return []
         removed = [entry.name for entry in view.members.entries if entry.node in awaited]
-        return [
-            f"cannot settle the removal of {_named(removed)} without {_named(down)}, so purging"
-            " waits in the partitions of the removed nodes: start or remove all dead nodes"
-        ]
+        return [sentences.removal_unsettled(removed, down)]
 
-    def _entering_warnings(self) -> list[str]:
+    def _entering_warnings(self) -> list[Reason]:
         view, count = self._view(), self._admissions.entering.bit_count()
         down = [view.name_of(n) for n in self._admissions.awaited if not view.is_up(n)]
         if not (count and down):
             return []
-        return [f"cannot store {count} of its partitions yet: start or remove {_named(down)}"]
+        return [sentences.not_admitted(count, down)]
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics by name."""

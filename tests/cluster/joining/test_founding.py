@@ -80,6 +80,7 @@ def start(directory, store, config=CONFIG, links=None):
         cast(Any, ports),
         accept=lambda: None,
         on_wait=lambda reason: None,
+        on_region_wait=lambda: None,
         seeds=Seeds((), as_given),
     )
     return initial_cluster_state(config, directory, store, peers, random.Random(1))

@@ -216,6 +216,7 @@ async def ask(
         Seeds(seeds, as_given),
         lambda: JOIN,
         on_wait=on_wait,
+        on_region_wait=lambda: None,
         is_own=lambda seed: False,
     )
 
