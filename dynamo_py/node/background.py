@@ -46,7 +46,7 @@ from dynamo_py.purging.tombstones.collector import TombstoneCollector
 from dynamo_py.recovery.bootstrap import Bootstrap
 from dynamo_py.recovery.discard import discard_all
 from dynamo_py.recovery.progress import OwnProgress
-from dynamo_py.recovery.rollback_detection import RollbackDetection
+from dynamo_py.recovery.rollback_detection import DirectoryState, RecoveryActions, RollbackDetection
 from dynamo_py.recovery.stored_reports import StoredReports
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
@@ -155,20 +155,20 @@ class Background:
             LocalData(copies, proposals, progress, self.receiver.partitions, is_trusted),
             target_owners=self.target_ring.latest,
             is_starting=lambda: in_sync_replicas.is_suspended,
-            is_cleared=lambda: self.rollback_detection.remote_check.passed.granted.is_set(),
+            is_cleared=lambda: self.rollback_detection.remote_check.passed.event.is_set(),
             wall_ms=self.context.clock.wall_ms,
         )
         self.rollback_detection: RollbackDetection = RollbackDetection(
-            progress,
-            in_sync_replicas,
+            DirectoryState(progress, in_sync_replicas, copies.watermarks),
             membership,
             peers,
-            watermarks=copies.watermarks,
-            sponsors=self.neighbourhoods.sponsors,
+            self.neighbourhoods.sponsors,
+            RecoveryActions(
+                restart_bootstrap=self._on_rollback,
+                discard=partial(discard_all, copies, proposals, membership.state.partitions),
+                follow_clocks=self._logs.follow_all_clocks,
+            ),
             save_reports=StoredReports(copies.store, membership).save,
-            restart_bootstrap=self._on_rollback,
-            follow_clocks=self._logs.follow_all_clocks,
-            discard=partial(discard_all, copies, proposals, membership.state.partitions),
         )
 
     def _construct_handovers(

@@ -12,7 +12,8 @@ four cases:
 
 The replica is in sync again when it has completed an anti-entropy exchange with each of its
 *sources*, their records are committed, and its new state is on disk. `dynamo_py.replica.voting`
-keeps the list of sources, `sources` decides which nodes are on it, and `copier` copies them.
+keeps the list of sources, `sources` decides which nodes are on it, and `dynamo_py.copying.copier`
+copies them.
 
 After a change of placement, the sources are all primaries from before and after the change. All of
 them are needed, because a single change can give a partition more than one new primary. A source
@@ -97,7 +98,9 @@ class Bootstrap:
     def on_placement(self, before: Placement) -> None:
         """Bootstrap the replicas that a new placement adds, and stop tracking those it removes."""
         view = self._view()
-        after, count_before, holders_before = view.placement, self._count, self._holders
+        after = view.placement
+        count_before = self._count
+        holders_before = self._holders
         self._count = view.regions[view.region].current
         self._holders = handover_placement(after, self._count)
         is_step_down = self._count != count_before and is_handing_over(self._count)
@@ -105,14 +108,20 @@ class Bootstrap:
         is_skipped = has_skipped(count_before, self._count)
         if self._count.replicas > count_before.replicas and not is_skipped:
             self._record_step_up(before, after)
-        if not (is_skipped or is_handing_over(self._count)):
-            return
-        for partition in sorted(after.partitions_of(view.me)):
+        if is_skipped or is_handing_over(self._count):
+            self._follow_step(holders_before, after, is_skipped=is_skipped)
+
+    def _follow_step(
+        self, holders_before: Placement, after: Placement, *, is_skipped: bool
+    ) -> None:
+        """Add sources after a missed step of N, or after a change during a handover."""
+        for partition in sorted(after.partitions_of(self._view().me)):
             was = holders_before.preference_list(partition).primaries
             if plan := rules.after_step(self._facts(partition, was), was, is_skipped=is_skipped):
                 self._follow(partition, plan)
 
     def _record_step_up(self, before: Placement, after: Placement) -> None:
+        """Remember the new replicas whose only change of primaries is the addition of this node."""
         if self._in_sync_replicas.is_suspended:
             return  # This node may have counted after this step already, and then lost its disk.
         me = self._view().me
@@ -123,9 +132,11 @@ class Bootstrap:
         }
 
     def _follow_primaries(self, before: Placement, after: Placement, *, is_step_down: bool) -> None:
+        """Drop or replan each replica whose primaries have changed."""
         view = self._view()
         for partition in sorted(before.partitions_of(view.me) | after.partitions_of(view.me)):
-            old, new = before.preference_list(partition), after.preference_list(partition)
+            old = before.preference_list(partition)
+            new = after.preference_list(partition)
             if old is new or old == new:
                 continue
             if view.me not in new.primaries:
@@ -143,9 +154,9 @@ class Bootstrap:
 
     def on_damage(self, partition: int) -> None:
         """Handle a lost record by bootstrapping its replica again from the other primaries."""
-        replicas, view = self._in_sync_replicas, self._view()
+        replicas = self._in_sync_replicas
         if not replicas.is_held(partition):
-            if view.remote:
+            if self._view().remote:  # The nodes that bootstrap from this one then refill too.
                 replicas.mark_lost([partition])
                 self._work.set()
         # A bootstrap restarts too, because the record may have come from a finished source. It does
@@ -227,15 +238,18 @@ class Bootstrap:
                 await for_each(stalled, self._bootstrap_from_majority, at_once=PARTITIONS_MAX)
             await self._refill.use_local_majorities()
             await self._refill.clear_losses()
-            if self._reachable_sources() or any(map(self._stand_ins, self._added_by_step)):
-                await self._pause()
-            elif self._refill.stalled() or self._refill.left_to_others():
-                with trio.move_on_after(STALLED_S):
-                    await self._work.wait()
-            else:
-                await self._work.wait()
+            await self._wait_for_work()
 
-    async def _pause(self) -> None:
+    async def _wait_for_work(self) -> None:
+        if self._reachable_sources() or any(map(self._stand_ins, self._added_by_step)):
+            await self._pause_before_retry()
+        elif self._refill.stalled() or self._refill.left_to_others():
+            with trio.move_on_after(STALLED_S):  # No event tells when another node gets in sync.
+                await self._work.wait()
+        else:
+            await self._work.wait()
+
+    async def _pause_before_retry(self) -> None:
         await trio.sleep(RETRY_S)
         replicas = self._in_sync_replicas
         if replicas.quarantined and replicas.quarantined.issuperset(replicas.incomplete()):
@@ -249,7 +263,8 @@ class Bootstrap:
 
     async def _bootstrap_from_majority(self, partition: int) -> None:
         """Finish a step up without the sources that are down, if the other ones are in sync."""
-        view, stand_ins = self._view(), self._stand_ins(partition)
+        view = self._view()
+        stand_ins = self._stand_ins(partition)
         # No key starts with this byte. Only the reply's `complete` flag is needed.
         probe = AskPromise(partition, view.placement.digest(partition), 0, view.me, b"\xff")
         fetched: list[int] = []
@@ -267,7 +282,9 @@ class Bootstrap:
                     return
                 # Fetch again, because the node may not have been in sync at the first exchange.
                 await self._copier.catch_up(node, [partition], record)
-            while len(fetched) == len(stand_ins) > 0 and self._stand_ins(partition):
+            has_copied_all = bool(stand_ins) and len(fetched) == len(stand_ins)
+            # Strike the dead sources off one by one, unless the situation changes meanwhile.
+            while has_copied_all and self._stand_ins(partition):
                 sources = self._in_sync_replicas.sources(partition)
                 await self._record_exchanged(sources[0], {partition: sources})
         except DynamoError as error:
@@ -303,6 +320,7 @@ class Bootstrap:
             for partition in self._in_sync_replicas.incomplete()
             if source in (sources := self._in_sync_replicas.sources(partition))
         }
+        # A quarantined replica exchanges records too, but must not finish its bootstrap.
         counted = wanted.keys() - self._in_sync_replicas.quarantined
         inherited = await self._established_on(source, counted)
 
@@ -320,8 +338,12 @@ class Bootstrap:
     async def _established_on(self, source: bytes, partitions: Set[int]) -> Set[int]:
         """Return the new replicas among ``partitions`` that copying ``source`` establishes."""
         replicas = self._in_sync_replicas
-        # A replica without another source gets in sync instead.
-        new = {p for p in partitions - replicas.established if set(replicas.sources(p)) - {source}}
+        new = {
+            partition
+            for partition in partitions - replicas.established
+            # A replica without another source gets in sync instead.
+            if any(node != source for node in replicas.sources(partition))
+        }
         if new:
             with suppress(DynamoError):
                 held = await replicas_on(self._peers, self._view(), source)

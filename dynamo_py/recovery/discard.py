@@ -1,10 +1,11 @@
-"""Discards the records and hints of a store that was rolled back past a tombstone collection.
+"""Discards the records and hints of a store that was rolled back past a purge.
 
 Such a store may hold deleted values whose tombstones have been purged everywhere, and no other node
-could distinguish those values from new writes (docs/design/tombstones.md). The discarded data is
-still on the other replicas.
+could distinguish those values from new writes (docs/design/tombstones.md).
 
-`rollback_detection` decides when to discard, and `last_replicas` decides which records to keep.
+`rollback_rules` decides when to discard, and `last_replica_rules` decides which records to keep.
+The assertions here check their result against the raw `Evidence`, and deliberately share no code
+with them. Their names, D1 to D4, are those of the safety conditions in docs/design/recovery.md.
 """
 
 from __future__ import annotations
@@ -17,33 +18,42 @@ import trio
 
 from dynamo_py.background.pages import Pages
 from dynamo_py.observability.log import get_logger
+from dynamo_py.recovery.last_replica_rules import UNREAD_MIN, HolderFacts, Kept
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.strong.proposals import Proposals
 
 PAGE_ROWS = 500
+"""Maximum number of rows that one commit deletes."""
 
 log = get_logger(__name__)
 
 
-class Kept(NamedTuple):
-    """The data that no other node can replace."""
+class Evidence(NamedTuple):
+    """The state of the node just before a discard, and the answers that justify the discard."""
 
-    partitions: Collection[int] = ()
-    """The partitions that retain their records and proposals."""
-    keys: Set[bytes] = frozenset()
-    """The routing keys in other partitions that retain their records."""
+    opened: int
+    """The progress of the store when it was opened."""
+    watermark: int
+    """The highest watermark that another node has recorded for this node."""
+    is_serving: bool
+    established: Set[int]
+    """The bootstrapping replicas that this node still counts as established."""
+    stored: Set[int]
+    """The partitions that had records when their holders were asked."""
+    holders: HolderFacts
 
 
 async def discard_all(
-    copies: StoredCopies, proposals: Proposals, partitions: int, kept: Kept
+    copies: StoredCopies, proposals: Proposals, partitions: int, kept: Kept, evidence: Evidence
 ) -> int:
-    """Delete all hints, and all records that are not ``kept``, even damaged ones.
+    """Delete all hints, and all records and proposals that are not ``kept``, even damaged ones.
 
-    Return their number after the commit. Raises `DynamoError` if the store rejects a deletion. In
-    that case some rows are already gone, and the next call deletes the rest.
+    Return the number of records and hints after the commit. Raises `DynamoError` if the store
+    rejects a deletion. In that case some rows are already gone, and the next call deletes the rest.
     """
+    _assert_may_discard(kept, evidence)
     whole = frozenset(kept.partitions)
     if whole or kept.keys:
         log.error(
@@ -55,12 +65,14 @@ async def discard_all(
             stored = copies.store.occupied(space, range(partitions))
             for partition in sorted({*stored, *proposals.partitions_in_use()}):
                 if partition not in whole:  # An acknowledged write may be only a proposal so far.
+                    _assert_replaceable(evidence, partition, keys=())
                     proposals.drop(partition)
                 if space is Space.HINTS:
-                    discarded += await _discard(copies, space, partition, frozenset())
+                    discarded += await _delete_rows(copies, space, partition, frozenset(), evidence)
                 elif partition not in whole:
-                    discarded += await _discard(copies, space, partition, kept.keys)
+                    discarded += await _delete_rows(copies, space, partition, kept.keys, evidence)
     finally:
+        # The deletions have bypassed everything that is derived from the rows.
         copies.index.parts.mark_stale()
         copies.due.rebuild()
         copies.trees.mark_all_dirty()
@@ -68,12 +80,60 @@ async def discard_all(
     return discarded
 
 
-async def _discard(copies: StoredCopies, space: Space, partition: int, kept: Set[bytes]) -> int:
-    store, discarded = copies.store, 0
+async def _delete_rows(
+    copies: StoredCopies, space: Space, partition: int, kept_keys: Set[bytes], evidence: Evidence
+) -> int:
+    """Delete a partition's rows, except for the intact rows of ``kept_keys``. Return how many."""
+    store = copies.store
+    discarded = 0
     read = partial(store.scan, space, partition, limit=PAGE_ROWS)
     async for page in Pages(trio.lowlevel.checkpoint, store.prefetch, read):
-        keys = [*(key for key, _ in page.rows if key not in kept), *page.damaged_keys]
+        intact_keys = [key for key, _ in page.rows if key not in kept_keys]
+        if space is Space.RECORDS:
+            _assert_replaceable(evidence, partition, intact_keys)
+        keys = [*intact_keys, *page.damaged_keys]
         discarded += len(keys)
         copies.trees.mark_dirty(partition)  # A crash must not leave a saved tree with these keys.
         await commit(store, [RowChange(space, partition, key, None) for key in keys])
     return discarded
+
+
+# --- the safety conditions ------------------------------------------------------------------------
+
+
+def _assert_may_discard(kept: Kept, evidence: Evidence) -> None:
+    """Check all conditions before the first row is deleted."""
+    assert evidence.watermark > evidence.opened, (
+        "D1: only a directory older than a purge is discarded"
+    )
+    assert not evidence.is_serving, "D2: a node discards data only before it serves requests"
+    assert not evidence.established, "D3: a discarded replica must not count as established"
+    in_use = {*evidence.stored, *evidence.holders.holders}
+    for partition in in_use.difference(kept.partitions):
+        missing = _missing_elsewhere(evidence.holders, partition) or frozenset()
+        _assert_replaceable(evidence, partition, missing - kept.keys)
+
+
+def _assert_replaceable(evidence: Evidence, partition: int, keys: Collection[bytes]) -> None:
+    """Check that another node has a replica of ``partition``, and that it includes ``keys``."""
+    if partition not in evidence.stored and partition not in evidence.holders.holders:
+        return  # This node had neither records nor a replica, so its holders were not asked.
+    missing = _missing_elsewhere(evidence.holders, partition)
+    assert missing is not None, f"D4: the last replica is never discarded (partition {partition})"
+    assert missing.isdisjoint(keys), (
+        f"D4: a record's last copy is never discarded (partition {partition})"
+    )
+
+
+def _missing_elsewhere(facts: HolderFacts, partition: int) -> frozenset[bytes] | None:
+    """Return the keys that no holder can read, or None if no holder has a usable replica."""
+    in_sync_count = 0
+    damaged_sets: list[frozenset[bytes]] = []
+    for node in facts.answers.keys() & facts.holders.get(partition, frozenset()):
+        in_sync_count += partition in facts.answers[node].in_sync
+        damaged = facts.unreadable.get((node, partition))
+        if damaged is not None and partition in facts.answers[node].established:
+            damaged_sets.append(frozenset(damaged))
+    if in_sync_count >= UNREAD_MIN:
+        return frozenset()
+    return frozenset.intersection(*damaged_sets) if damaged_sets else None

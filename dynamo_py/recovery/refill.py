@@ -27,7 +27,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.copying.remote_puller import is_remote
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.recovery.sources import Nodes, ReplicaFacts, for_refill
+from dynamo_py.recovery.sources import Nodes, ReplicaFacts, for_refill, overlap_every_majority
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.peer.membership import AskProgress, Progress
 
@@ -54,14 +54,15 @@ def remote_sources(view: ClusterView, partition: int) -> list[bytes]:
     One region is not enough, because it may have lost the partition too. If no region has a
     majority, return primaries to wait for.
     """
-    if not (lists := remote_primaries(view, partition)):
+    primaries_by_region = remote_primaries(view, partition)
+    if not primaries_by_region:
         return []
     sources = []
-    for primaries in lists:
+    for primaries in primaries_by_region:
         up = list(filter(view.is_up, primaries))
         if len(up) >= majority(len(primaries)):
             sources += up
-    return sources or list(lists[0])
+    return sources or list(primaries_by_region[0])
 
 
 def refilling(view: ClusterView, replicas: InSyncReplicas) -> list[int]:
@@ -73,11 +74,12 @@ def refilling(view: ClusterView, replicas: InSyncReplicas) -> list[int]:
     ]
 
 
-def overlap_every_majority(view: ClusterView, in_sync_count: int) -> bool:
-    """Return whether this many of a partition's primaries have every write between them."""
+def replicas_per_write(view: ClusterView) -> int:
+    """Return the number of primaries of which a majority has each acknowledged write."""
     # During a handover, a write may be only on a majority of the primaries before the step.
-    count = view.ring.replicas_in_force + is_handing_over(view.regions[view.region].current)
-    return count - in_sync_count < majority(count)
+    if is_handing_over(view.regions[view.region].current):
+        return view.ring.replicas_in_force + 1
+    return view.ring.replicas_in_force
 
 
 class Refill:
@@ -94,7 +96,8 @@ class Refill:
 
     def facts(self, partition: int, was: Nodes = (), handover: Nodes = ()) -> ReplicaFacts:
         """Return the facts about a replica, including the state of the former primaries ``was``."""
-        view, sources = self._view(), self._replicas.sources(partition)
+        view = self._view()
+        sources = self._replicas.sources(partition)
         primaries = view.preference_list(partition).primaries
         nodes = {*primaries, *sources, *was, *handover}
         return ReplicaFacts(
@@ -113,13 +116,17 @@ class Refill:
 
     def before_drop(self, partition: int) -> None:
         """Leave an unfinished refill to the nodes that will bootstrap from this former primary."""
-        view, sources = self._view(), self._replicas.sources(partition)
+        view = self._view()
+        sources = self._replicas.sources(partition)
+        # Such a source is remote, or was removed before this replica could copy it.
         if view.remote and any(node not in view.local_nodes for node in sources):
             self._replicas.mark_lost([partition])
 
     def update_sources(self) -> None:
         """Start a refill if a local source is lost, and restart it if `remote_sources` change."""
-        view, before, self._chosen = self._view(), self._chosen, {}
+        view = self._view()
+        chosen_before = self._chosen
+        self._chosen = {}
         if len(view.regions) == 1:
             return
         self._leavers.update(
@@ -129,7 +136,7 @@ class Refill:
             facts = self.facts(partition)
             if plan := for_refill(facts):
                 self._chosen[partition] = facts.remote
-                if facts.remote != before.get(partition):
+                if facts.remote != chosen_before.get(partition):
                     self._replicas.hold(partition, plan.sources)
 
     async def check_source(self, source: bytes) -> None:
@@ -144,7 +151,8 @@ class Refill:
             raise NodeUnavailable(f"{self._view().name_of(source)} is still starting")
         # A former primary does not refill, so its successors have to do that in its place.
         former = set(progress.lost) - self._view().placement.partitions_of(source)
-        for partition in sorted(former.union(progress.refilling) - self._chosen.keys()):
+        incomplete_on_source = former.union(progress.refilling)
+        for partition in sorted(incomplete_on_source - self._chosen.keys()):
             sources = self._replicas.sources(partition)
             if source in sources and (remote := remote_sources(self._view(), partition)):
                 self._replicas.hold(partition, (*sources, *remote))
@@ -166,7 +174,7 @@ class Refill:
         """Give each stalled replica local sources instead, if they overlap every majority."""
         view = self._view()
         for partition, nodes in (await self._in_sync_primaries(self.stalled())).items():
-            if overlap_every_majority(view, len(nodes)):
+            if overlap_every_majority(len(nodes), replicas_per_write(view)):
                 # Copy them again, because they may not have been in sync at the first exchange.
                 self._replicas.hold(partition, nodes)
 
@@ -181,20 +189,29 @@ class Refill:
 
     async def clear_losses(self) -> None:
         """Unmark each lost partition that no replica can still need from this node."""
-        found, view = await self._in_sync_primaries(self.left_to_others()), self._view()
-        if found and not is_handing_over(view.regions[view.region].current):
-            count = view.ring.replicas_in_force
-            self._replicas.clear_lost(p for p, nodes in found.items() if len(nodes) == count)
+        in_sync = await self._in_sync_primaries(self.left_to_others())
+        view = self._view()
+        if not in_sync or is_handing_over(view.regions[view.region].current):
+            return
+        primary_count = view.ring.replicas_in_force
+        self._replicas.clear_lost(
+            partition for partition, nodes in in_sync.items() if len(nodes) == primary_count
+        )
 
     async def _in_sync_primaries(self, partitions: Sequence[int]) -> dict[int, list[bytes]]:
         """Ask which other primaries are in sync. Return nothing if the ring changes meanwhile."""
+        if not partitions:
+            return {}
         view = self._view()
         in_sync: dict[int, list[bytes]] = {partition: [] for partition in partitions}
-        for node in sorted(view.local_up - {view.me}) if in_sync else ():
-            if shared := view.placement.partitions_of(node).intersection(in_sync):
-                with suppress(DynamoError):
-                    for partition in shared.intersection((await self._progress_of(node)).in_sync):
-                        in_sync[partition].append(node)
+        for node in sorted(view.local_up - {view.me}):
+            shared = view.placement.partitions_of(node).intersection(partitions)
+            if not shared:
+                continue
+            with suppress(DynamoError):
+                progress = await self._progress_of(node)
+                for partition in shared.intersection(progress.in_sync):
+                    in_sync[partition].append(node)
         return in_sync if self._view().placement is view.placement else {}
 
     async def _progress_of(self, node: bytes) -> Progress:

@@ -63,7 +63,9 @@ def after_change(
 
     ``is_confirmed`` says that a transfer has confirmed the replica for exactly this placement.
     """
-    now, sources, remote = facts.primaries, facts.sources, _remote_after_change(facts, was)
+    now = facts.primaries
+    sources = facts.sources
+    remote = _remote_after_change(facts, was)
     assert facts.me in now
     if facts.me not in was:
         # A sender that runs release 0.3 or earlier also confirms the replica of an additional
@@ -126,6 +128,11 @@ def stand_ins(facts: ReplicaFacts) -> list[bytes]:
     return up if len(up) >= majority(len(earlier)) else []
 
 
+def overlap_every_majority(in_sync_count: int, replica_count: int) -> bool:
+    """Return whether this many of a partition's replicas have every write between them."""
+    return replica_count - in_sync_count < majority(replica_count)
+
+
 def _wait_for(
     facts: ReplicaFacts, holders: Iterable[bytes], *, is_intact: bool = False
 ) -> SourcePlan:
@@ -138,6 +145,7 @@ def _wait_for(
 
 
 def _remote_after_change(facts: ReplicaFacts, was: Nodes) -> Nodes:
+    """Return the remote sources if this region may have lost a write, and otherwise none."""
     is_regained = facts.me not in was and facts.is_lost
     is_needed = is_regained or _has_lost_majority(facts, was) or _has_lost_source(facts, was)
     return facts.remote if is_needed else ()

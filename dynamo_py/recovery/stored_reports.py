@@ -27,10 +27,13 @@ class StoredReports:
     """Loads and saves `ProgressReports.stored`. A damaged row counts as empty."""
 
     def __init__(self, store: Committer, membership: Membership) -> None:
-        self._store, self._membership = store, membership
+        self._store = store
+        self._membership = membership
         self._stored = membership.reports.stored
         self._waiting: dict[bytes, int] = {}
-        self._is_saved, self._skips_left = True, 0
+        """The reports that had arrived by the last call of `save`, and are due at the next."""
+        self._is_saved = True
+        self._skips_left = 0
         decode = msgspec.msgpack.Decoder(dict[bytes, int]).decode
         self._stored.update(load_state(store, _KEY, decode, missing={}, damaged={}))
 
@@ -41,27 +44,41 @@ class StoredReports:
         their logs. Otherwise, a power failure under ``durability=interval`` would count as a
         rollback of every node, and leave no sponsors.
         """
-        membership, due = self._membership, self._waiting
-        local = filter(membership.view.local_nodes.__contains__, membership.reports.take_senders())
-        self._waiting = {node: membership.progress_of(node) for node in local}
-        for node, progress in due.items():
-            self._is_saved &= self._stored.pop(node, None) == progress
-            self._stored[node] = progress
-        is_skipped, self._skips_left = self._skips_left > 0, max(0, self._skips_left - 1)
-        if self._is_saved or is_skipped:
+        self._take_due_reports()
+        if self._skips_left > 0:
+            self._skips_left -= 1
+            return False
+        if self._is_saved:
             return False
         self._evict()
-        row, commits = msgspec.msgpack.encode(self._stored), Commits()
+        row = msgspec.msgpack.encode(self._stored)
+        commits = Commits()
         try:
             was_alone = self._store.submit_row(RowChange(Space.META, 0, _KEY, row), commits.add())
             await commits.wait()
         except DynamoError:
             return False
-        self._is_saved, self._skips_left = True, SKIPPED_SAVES
+        self._is_saved = True
+        self._skips_left = SKIPPED_SAVES
         return was_alone()
 
+    def _take_due_reports(self) -> None:
+        """Move the waiting reports to the stored ones, and let the newly arrived reports wait."""
+        membership = self._membership
+        due = self._waiting
+        senders = membership.reports.take_senders()
+        local = [node for node in senders if node in membership.view.local_nodes]
+        self._waiting = {node: membership.progress_of(node) for node in local}
+        for node, progress in due.items():
+            # Inserting the entry again keeps the entries in the order of their last report.
+            if self._stored.pop(node, None) != progress:
+                self._is_saved = False
+            self._stored[node] = progress
+
     def _evict(self) -> None:
+        """Drop the surplus reports: those of former partners first, and the oldest among them."""
         if len(self._stored) > STORED_MAX:
             partners = self._membership.regular_partners()
-            for node in sorted(self._stored, key=partners.__contains__)[:-STORED_MAX]:
+            partners_last = sorted(self._stored, key=lambda node: node in partners)
+            for node in partners_last[:-STORED_MAX]:
                 del self._stored[node]

@@ -17,7 +17,8 @@ from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, WrongState
-from dynamo_py.recovery.refill import overlap_every_majority
+from dynamo_py.recovery.refill import replicas_per_write
+from dynamo_py.recovery.sources import overlap_every_majority
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.scrub.damage import KnownDamage
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS, LEVEL_WITH_SCRUBS
@@ -43,6 +44,8 @@ class OtherReplicas:
     """The replies of the other primaries under one placement."""
 
     view: ClusterView
+    partitions: frozenset[int]
+    """The partitions whose primaries were asked."""
     states: dict[bytes, ReplicaStates]
     doubts: dict[int, str]
     """For some partitions, the reason why their new replicas do not count."""
@@ -53,15 +56,17 @@ class OtherReplicas:
 
     def complete(self, partition: int) -> list[bytes]:
         """Return the primaries whose replicas count."""
-        answered = filter(self.states.__contains__, self.primaries(partition))
-        if partition in self.doubts:
-            answered = filter(lambda node: partition not in self.states[node].waiting, answered)
+        answered = [node for node in self.primaries(partition) if node in self.states]
+        if partition in self.doubts:  # A replica that still waits for this node is a new one.
+            answered = [node for node in answered if partition not in self.states[node].waiting]
         return [node for node in answered if partition in self.states[node].complete]
 
     def have_every_write(self, partition: int) -> bool:
         """Return whether each write that a majority has stored is on a replica that counts."""
         count = len(self.complete(partition))
-        return count == len(self.primaries(partition)) or overlap_every_majority(self.view, count)
+        if count == len(self.primaries(partition)):
+            return True
+        return overlap_every_majority(count, replicas_per_write(self.view))
 
     def is_waiting(self, partition: int) -> bool:
         """Return whether a replica of the partition is waiting for this node."""
@@ -70,11 +75,14 @@ class OtherReplicas:
     def why_pending(self, partition: int) -> str:
         """Describe a replica that does not count but may do so later, or return ""."""
         for node in self.primaries(partition):
-            name, its = self.view.name_of(node), self.states.get(node)
-            if its is None:
+            name = self.view.name_of(node)
+            states = self.states.get(node)
+            if states is None:
                 problem = "does not answer" if self.view.is_up(node) else "is down"
                 return f"{name} {problem}: start it, or remove it if it is lost"
-            if not any(partition in each for each in (its.complete, its.waiting, its.damaged)):
+            if not any(
+                partition in each for each in (states.complete, states.waiting, states.damaged)
+            ):
                 return f"partition {partition} is not in sync on {name} yet"
         return ""
 
@@ -89,16 +97,20 @@ class OtherReplicas:
 
 async def ask_others(context: BackgroundContext, partitions: Iterable[int]) -> OtherReplicas:
     """Ask the other primaries of ``partitions``. Raises `WrongState` if the ring changes."""
-    view, states = context.view(), {}
-    nodes = {node for each in partitions for node in view.route(each).primaries} - {view.me}
+    view = context.view()
+    asked = frozenset(partitions)
+    states: dict[bytes, ReplicaStates] = {}
+    nodes = {node for each in asked for node in view.route(each).primaries} - {view.me}
     for node in filter(view.is_up, sorted(nodes)):
         with suppress(DynamoError):
             states[node] = await _states_of(context, view, node)
-    new = {p for each in states.values() for p in set(each.waiting).intersection(each.complete)}
-    doubts = await _doubts_about(context, view, new)
+    with_new_replica: set[int] = set()
+    for each in states.values():
+        with_new_replica |= set(each.waiting) & set(each.complete)
+    doubts = await _doubts_about(context, view, with_new_replica)
     if context.view().placement is not view.placement:
         raise WrongState("the ring is changing")
-    return OtherReplicas(view, states, doubts)
+    return OtherReplicas(view, asked, states, doubts)
 
 
 async def _doubts_about(
@@ -107,18 +119,23 @@ async def _doubts_about(
     """Ask each node that may be a former primary of ``partitions`` whether it has lost records."""
     doubts = {}
     for node in sorted(view.local_nodes.keys() - {view.me}):
-        if not (lost := partitions - view.placement.partitions_of(node)):
+        # Assume the worst unless the node answers, and has checked its own directory.
+        lost = partitions - view.placement.partitions_of(node)
+        if not lost:
             continue
-        name = f"{view.name_of(node)} is not available, and"
+        subject = f"{view.name_of(node)} is not available, and"
         with suppress(DynamoError):
             progress = await ask(context.peers, view, node, AskProgress(view.me))
             if not progress.is_starting:
-                name, lost = view.name_of(node), lost.intersection(progress.lost)
-        doubts.update({p: f"{name} may have lost records of partition {p} too" for p in lost})
+                subject = view.name_of(node)
+                lost = lost.intersection(progress.lost)
+        for partition in lost:
+            doubts[partition] = f"{subject} may have lost records of partition {partition} too"
     return doubts
 
 
 async def _states_of(context: BackgroundContext, view: ClusterView, node: bytes) -> ReplicaStates:
+    """Ask ``node`` for its replicas, with the best request that its release understands."""
     seen = view.nodes[node]
     if not seen.is_known_to_lack(LEVEL_WITH_SCRUBS):
         return await ask(context.peers, view, node, AskReplicaStates(view.me))

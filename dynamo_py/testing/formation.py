@@ -31,7 +31,7 @@ from dynamo_py.cluster.state import ClusterState, save
 from dynamo_py.cluster.view import Placement
 from dynamo_py.config import NodeConfig
 from dynamo_py.node.node import Node
-from dynamo_py.recovery.rollback_detection import REPORT_S
+from dynamo_py.recovery.reporter import REPORT_S
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.roster.masks import encode_mask, mask_of
 from dynamo_py.replica.roster.stored import roster_row

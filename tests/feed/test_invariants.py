@@ -33,7 +33,7 @@ async def test_a_node_notices_each_broken_invariant(sim, bucket):
             (background.bootstrap, "_damaged", {0}),
             (node.in_sync_replicas, "lost", frozenset({0})),
             (node.progress, "opened", future),
-            (detection, "_reported", future),
+            (detection._reporter, "reported", future),
         ]:
             node._check()
             with pytest.MonkeyPatch.context() as patch:

@@ -9,12 +9,14 @@ from typing import Any, cast
 import pytest
 
 from builders import NO_ERASER
+from discards import evidence
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import StorageError
 from dynamo_py.node.background import Background
 from dynamo_py.observability.unexpected_errors import raise_again
-from dynamo_py.recovery.discard import Kept, discard_all
+from dynamo_py.recovery.discard import discard_all
+from dynamo_py.recovery.last_replica_rules import Kept
 from dynamo_py.recovery.progress import OwnProgress
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.group_marker import GroupMarker
@@ -133,7 +135,8 @@ async def test_discard_deletes_all_records_and_hints_and_counts_again(world):
     hints = world.home.replica.hints
     before = world.trees.tree(0).root()
     assert hints.backlog(hints.targets()[0]).count == PARTITIONS
-    assert await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, Kept()) == 2 * PARTITIONS
+    discarded = await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, Kept(), evidence())
+    assert discarded == 2 * PARTITIONS
     assert world.held() == []
     assert world.home.committer.is_empty(Space.HINTS)
     while not hints.count_page(PARTITIONS):
@@ -151,7 +154,8 @@ async def test_discard_deletes_all_records_and_hints_and_counts_again(world):
 
 async def test_discard_keeps_copies_that_no_other_node_has(world, caplog):
     kept = Kept([2])
-    assert await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, kept) == 2 * PARTITIONS - 1
+    discarded = await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, kept, evidence())
+    assert discarded == 2 * PARTITIONS - 1
     assert world.held() == [2]
     assert world.home.committer.is_empty(Space.HINTS)
     assert "not discarded: no other node has a copy" in caplog.text
@@ -160,7 +164,7 @@ async def test_discard_keeps_copies_that_no_other_node_has(world, caplog):
 async def test_trees_and_hints_are_counted_again_after_a_failed_discard(world):
     world.home.committer.disk.refuse(StorageError("no room"))
     with pytest.raises(StorageError):
-        await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, Kept())
+        await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, Kept(), evidence())
     assert not world.trees.is_built(0)
     assert not world.home.replica.hints.is_counted
 

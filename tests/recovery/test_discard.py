@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
+from discards import copies_of, evidence
 from dynamo_py.errors import StorageError
-from dynamo_py.recovery.discard import PAGE_ROWS, Kept, discard_all
-from dynamo_py.replica.trees.trees import Trees
+from dynamo_py.recovery.discard import PAGE_ROWS, discard_all
+from dynamo_py.recovery.last_replica_rules import Kept
 from dynamo_py.storage.engine import RowChange, RowPage, Space
-from indexes import empty_index
 from proposals import NO_PROPOSALS
 
 PARTITIONS = 4
@@ -42,15 +41,8 @@ async def fill(home, space: Space, partition: int, keys: Iterable[bytes]) -> Non
 
 
 async def discard(home, kept, store=None, proposals=NO_PROPOSALS, keys=frozenset()) -> int:
-    trees = Trees(home.committer, on_damage=lambda partition: None, wall_ms=int)
-    copies = SimpleNamespace(
-        store=store or home.committer,
-        trees=trees,
-        replica=home.replica,
-        index=empty_index(home.committer),
-        due=SimpleNamespace(rebuild=lambda: None),
-    )
-    return await discard_all(cast(Any, copies), proposals, PARTITIONS, Kept(kept, keys))
+    copies = copies_of(home, store)
+    return await discard_all(copies, proposals, PARTITIONS, Kept(kept, keys), evidence())
 
 
 def is_empty(home) -> bool:

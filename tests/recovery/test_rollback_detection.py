@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 import trio
 from msgspec import structs
 
+from discards import copies_of
 from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.cluster.view import DOWN, UP, NodeView
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
-from dynamo_py.recovery.discard import Kept
+from dynamo_py.recovery.discard import discard_all
+from dynamo_py.recovery.member_answers import ASK_S, RETRY_S
 from dynamo_py.recovery.progress import OwnProgress
-from dynamo_py.recovery.rollback_detection import (
-    ASK_S,
-    REPORT_S,
-    REPORTS_PER_S_MAX,
-    RETRY_S,
-    STRAGGLERS_S,
-    RollbackDetection,
-)
+from dynamo_py.recovery.reporter import REPORT_S, REPORTS_PER_S_MAX
+from dynamo_py.recovery.rollback_detection import DirectoryState, RecoveryActions, RollbackDetection
+from dynamo_py.recovery.rollback_inquiry import SHORT_WAIT_S
+from dynamo_py.replica.commits import commit
 from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
 from dynamo_py.wire.peer.replicas import GetPage, Page
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
+from planted_bugs import with_planted_bugs
+from proposals import NO_PROPOSALS
 from single_steps import merge_one
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
@@ -58,6 +60,7 @@ class Members:
         self.asked_watermark: list[bytes] = []
         self.tables: dict[bytes, Any] = {}
         self.tables_received: list[Table] = []
+        self.damaged_keys: list[bytes] = []
         self.count = count
         self.see(*range(count))
 
@@ -102,7 +105,7 @@ class Members:
 
     def ask(self, view, node, message, *, wait_s, on_reply) -> None:
         if isinstance(message, GetPage):
-            on_reply(Page([], None, []))
+            on_reply(Page([], None, self.damaged_keys))
             return
         assert wait_s == ASK_S
         if isinstance(message, GetTable):
@@ -117,6 +120,11 @@ class Members:
             answer = self.recorded.get(node, Progress(0))
         if answer is not None:
             on_reply(answer)
+
+
+def detection_of(members, progress, replicas, actions):
+    directory = DirectoryState(progress, replicas, Watermarks(members.home.committer))
+    return RollbackDetection(directory, members, members, NoSponsors(), actions, pytest.fail)
 
 
 @pytest.fixture
@@ -141,7 +149,7 @@ def start(make_home, nursery, autojump_clock):
         stored: list[tuple[bytes, ...]] = []
         last_copies: list[int] = []
 
-        async def discard(kept: Kept) -> int:
+        async def discard(kept, evidence) -> int:
             await home.committer.drain()
             stored.append(InSyncReplicas(home.committer, 4).sources(0))
             last_copies.extend(kept.partitions)
@@ -152,18 +160,8 @@ def start(make_home, nursery, autojump_clock):
             in_sync_replicas.hold(0, [members.ids[1]])
 
         in_sync_replicas.hold(0, ())
-        rollback_detection = RollbackDetection(
-            progress,
-            in_sync_replicas,
-            cast(Any, members),
-            cast(Any, members),
-            watermarks=Watermarks(home.committer),
-            sponsors=NoSponsors(),
-            save_reports=pytest.fail,
-            restart_bootstrap=restart_bootstrap,
-            follow_clocks=trio.lowlevel.checkpoint,
-            discard=discard,
-        )
+        actions = RecoveryActions(restart_bootstrap, discard, trio.lowlevel.checkpoint)
+        rollback_detection = detection_of(members, progress, in_sync_replicas, actions)
         if runs:
             nursery.start_soon(rollback_detection.run)
         return SimpleNamespace(
@@ -172,6 +170,7 @@ def start(make_home, nursery, autojump_clock):
             in_sync_replicas=in_sync_replicas,
             rollback_detection=rollback_detection,
             progress=progress,
+            actions=actions,
             begun=begun,
             discarded=stored,
             kept=last_copies,
@@ -192,18 +191,7 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
     progress = OwnProgress(before.home.committer)
     before.members.count = 1
     before.members.see(0)
-    alone = RollbackDetection(
-        progress,
-        before.in_sync_replicas,
-        before.members,
-        before.members,
-        watermarks=Watermarks(before.home.committer),
-        sponsors=NoSponsors(),
-        save_reports=pytest.fail,
-        restart_bootstrap=lambda: None,
-        follow_clocks=trio.lowlevel.checkpoint,
-        discard=before.rollback_detection._discard,
-    )
+    alone = detection_of(before.members, progress, before.in_sync_replicas, before.actions)
     assert progress.is_unconfirmed
     async with trio.open_nursery() as nursery:
         nursery.start_soon(alone.run)
@@ -258,7 +246,7 @@ async def test_a_member_that_fails_to_answer_is_asked_again(start, autojump_cloc
 
 async def test_a_silent_member_is_asked_once_and_waited_for_a_while(start, autojump_clock):
     found = start(5, recorded={4: None})
-    await trio.sleep(STRAGGLERS_S - 0.5)
+    await trio.sleep(SHORT_WAIT_S - 0.5)
     assert not found.in_sync_replicas.is_voting(0), "it may be the one that knows"
     await trio.sleep(1)
     assert found.in_sync_replicas.is_voting(0)
@@ -271,7 +259,7 @@ async def test_wiped_or_starting_members_are_no_reason_to_ignore_one_that_seems_
 ):
     found = start(3, ups=(1,), recorded={2: RECORDED})
     found.members.recorded[found.members.ids[1]] = doubtful
-    await trio.sleep(STRAGGLERS_S / 2)
+    await trio.sleep(SHORT_WAIT_S / 2)
     found.members.see(1, 2)
     await found.rollback_detection.confirmed.wait()
     assert found.begun == [True]
@@ -339,7 +327,7 @@ async def test_a_majority_has_sent_its_table_before_anything_is_discarded(start,
     assert len(members.tables_received) == 1
     assert (found.begun, found.discarded) == ([], [])
     del members.tables[members.ids[2]]
-    await trio.sleep(STRAGGLERS_S + 1)
+    await trio.sleep(SHORT_WAIT_S + 1)
     assert len(members.tables_received) == 2
     assert found.discarded != []
 
@@ -423,19 +411,9 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
     for number in range(20):
         write(found, number)
         await trio.sleep(0.1)
-    again = RollbackDetection(
-        OwnProgress(found.home.committer),
-        found.in_sync_replicas,
-        cast(Any, found.members),
-        cast(Any, found.members),
-        watermarks=Watermarks(found.home.committer),
-        sponsors=NoSponsors(),
-        save_reports=pytest.fail,
-        restart_bootstrap=lambda: found.begun.append(True),
-        follow_clocks=trio.lowlevel.checkpoint,
-        discard=found.rollback_detection._discard,
-    )
-    opened = again._progress.opened
+    progress = OwnProgress(found.home.committer)
+    again = detection_of(found.members, progress, found.in_sync_replicas, found.actions)
+    opened = progress.opened
     found.members.watermarks = {found.members.ids[4]: Watermark(opened)}
     with trio.move_on_after(1):
         await again.run()
@@ -448,7 +426,7 @@ async def test_nothing_is_confirmed_until_all_is_discarded(start, autojump_clock
     found = start(3, watermarks={1: RECORDED}, runs=False)
     outcomes: list[DiskFull | None] = [DiskFull("no room"), None]
 
-    async def discard(kept: Kept) -> int:
+    async def discard(kept, evidence) -> int:
         assert found.in_sync_replicas.is_suspended
         await trio.lowlevel.checkpoint()
         error = outcomes.pop(0)
@@ -456,7 +434,7 @@ async def test_nothing_is_confirmed_until_all_is_discarded(start, autojump_clock
             raise error
         return DISCARDED
 
-    found.rollback_detection._discard = discard
+    found.rollback_detection._actions = found.actions._replace(discard=discard)
     with pytest.raises(StorageError):
         await found.rollback_detection.run()
     assert not found.in_sync_replicas.is_voting(0)
@@ -559,3 +537,29 @@ async def test_a_starting_holder_counts_only_once_it_has_kept_its_data(
     found.members.recorded[holder] = decision
     await found.rollback_detection.confirmed.wait()
     assert found.kept == kept
+
+
+async def records_after_the_check(found):
+    """Run the check with the real discard. Only partition 0 has a holder, which lacks one key."""
+    store = found.home.committer
+    records = [(0, b"damaged"), (0, b"intact"), (1, b"last")]
+    await commit(store, [RowChange(Space.RECORDS, at, key, b"v") for at, key in records])
+    found.members.damaged_keys = [b"damaged"]
+    discard = partial(discard_all, copies_of(found.home), NO_PROPOSALS, 4)
+    found.rollback_detection._actions = found.actions._replace(discard=discard)
+    with trio.move_on_after(1):
+        await found.rollback_detection.run()
+    assert found.rollback_detection.confirmed.is_set()
+    return [key for at, key in records if store.get(Space.RECORDS, at, key)]
+
+
+@with_planted_bugs
+async def test_a_short_rollback_deletes_nothing(start, autojump_clock):
+    found = start(3, recorded={2: RECORDED}, runs=False)
+    assert await records_after_the_check(found) == [b"damaged", b"intact", b"last"]
+
+
+@with_planted_bugs
+async def test_an_old_node_deletes_only_the_records_that_a_holder_can_read(start, autojump_clock):
+    found = start(3, watermarks={2: RECORDED}, runs=False)
+    assert await records_after_the_check(found) == [b"damaged", b"last"]

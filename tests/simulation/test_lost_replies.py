@@ -11,7 +11,7 @@ import trio
 from dynamo_py import DynamoError, NodeUnavailable, QuorumNotMet
 from dynamo_py.background.roll_call import RollCall
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.recovery.rollback_detection import RollbackDetection
+from dynamo_py.recovery import rollback_rules
 from dynamo_py.regions import relay
 from dynamo_py.regions.home.fencing import ReplicaFencing
 from dynamo_py.regions.lifecycle import RegionLifecycle
@@ -129,7 +129,7 @@ async def test_a_region_has_caught_up_only_if_a_majority_still_has_the_write(
     sim.host(lost).copy_disk()
     monkeypatch.setattr(RegionService, "send", skip)
     # A node that has not heard from both neighbours in time would refill from the other region.
-    monkeypatch.setattr(RollbackDetection, "_may_have_lost_majority", lambda self, at: False)
+    monkeypatch.setattr(rollback_rules, "may_have_lost_majority", lambda *facts: False)
     monkeypatch.setattr(relay, "_batches", lambda view, records: [])
     pulls = {"late": sim.nodes[late].regions._pulls, "failing": sim.nodes[failing].regions._pulls}
     release = delay(monkeypatch, Pulls, "_pull", **pulls)

@@ -301,8 +301,8 @@ async def test_a_directory_from_before_a_withdrawal_is_discarded(sim, at):
     await at.restart(k)
     await at.assert_stays_deleted()
     node = sim.nodes[k]
-    testimony = await node.background.neighbourhoods.sponsors.ask(node.view.region)
-    assert not testimony.watermark, "the check with a new region would stop the node"
+    answer = await node.background.neighbourhoods.sponsors.ask(node.view.region)
+    assert not answer.watermark, "the check with a new region would stop the node"
 
 
 @pytest.mark.long

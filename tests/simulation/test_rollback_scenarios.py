@@ -139,12 +139,14 @@ def test_stored_reports_cause_no_further_commits_and_a_start_asks_only_partners(
         assert [node.progress.now for node in sim.nodes.values()] == before
         sim.crash(1)
         await start(sim, [1])
-        assert numbers_of(sim, sim.nodes[1].background.rollback_detection._tries) == partners(sim)
+        assert numbers_of(
+            sim, sim.nodes[1].background.rollback_detection._answers._request_counts
+        ) == partners(sim)
         joiner = sim.add(is_staged=True)
         await until(
             lambda: joiner in sim.nodes and not sim.nodes[joiner].in_sync_replicas.is_suspended
         )
-        assert len(sim.nodes[joiner].background.rollback_detection._tries) <= 4
+        assert len(sim.nodes[joiner].background.rollback_detection._answers._request_counts) <= 4
 
     run(main)
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.purging.neighbourhoods import tally
 from dynamo_py.purging.neighbourhoods.polls import SponsorPoll, SponsorPolls
-from dynamo_py.recovery.testimony import Testimony
+from dynamo_py.recovery.sponsors import SponsorsAnswer
 from dynamo_py.replica.roster.masks import Mask
 from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.ring import NEIGHBOURS_MIN
@@ -56,21 +56,21 @@ class RosterSponsors:
         return self._stored.gate.is_active
 
     async def ask(
-        self, region: str, recorded: int = 0, keepers: Collection[bytes] = ()
-    ) -> Testimony:
+        self, region: str, recorded: int = 0, partners: Collection[bytes] = ()
+    ) -> SponsorsAnswer:
         """See `Sponsors.ask`."""
         poll = await self._poll(region, self._partitions)
         view = self._view()
         members = view.nodes_in(region)
         return tally.for_starting(
             self._polls.facts(poll, members),
-            self._directory(recorded, keepers),
+            self._directory(recorded, partners),
             is_own_region=region == view.region,
             is_large_region=len(members) > NEIGHBOURS_MIN,
         )
 
-    async def are_cleared(self) -> bool:
-        """See `Sponsors.are_cleared`."""
+    async def have_passed_remote_check(self) -> bool:
+        """See `Sponsors.have_passed_remote_check`."""
         if not self.are_needed or len(self._view().local_nodes) <= NEIGHBOURS_MIN:
             return False
         poll = await self._poll(self._view().region, lambda: self._partitions() | self._near())

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import NamedTuple
 
-from dynamo_py.recovery.testimony import Testimony
+from dynamo_py.recovery.sponsors import SponsorsAnswer
 from dynamo_py.replica.roster.masks import Mask
 
 SPONSORS = 3
@@ -125,7 +125,7 @@ def for_entering(facts: SponsorFacts) -> EntryDecision:
 
 def for_starting(
     facts: SponsorFacts, directory: DirectoryFacts, *, is_own_region: bool, is_large_region: bool
-) -> Testimony:
+) -> SponsorsAnswer:
     """Report what the sponsors in one region know about this node's directory.
 
     ``is_large_region`` says that the region has more members than one neighbourhood.
@@ -148,7 +148,7 @@ def for_starting(
     needs_no_history = directory.is_empty and not (is_own_region and directory.has_listing)
     may_skip_members = is_large_region and (directory.had_listing or needs_no_history)
     with_most_listed = _at_least(_capped(facts, LISTED_SUBSTITUTES), _listed_answers(facts))
-    return Testimony(
+    return SponsorsAnswer(
         watermark=watermark,
         progress=progress,
         awaited=sorted(_silent(facts, unknown)),

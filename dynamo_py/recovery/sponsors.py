@@ -1,4 +1,4 @@
-"""The interface through which rollback detection asks a node's neighbourhoods."""
+"""The interface through which rollback detection asks a node's sponsors."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol
 
 
-class Testimony(NamedTuple):
+class SponsorsAnswer(NamedTuple):
     """The knowledge of one region's sponsors about this node."""
 
     watermark: int = 0
     progress: int = 0
     awaited: Sequence[bytes] = ()
-    """The silent nodes that may be the only ones to know of a collection."""
+    """The silent nodes that may be the only ones to know of a purge."""
     is_conclusive: bool = False
     """Whether enough running nodes have answered that the other members need not be asked."""
     has_majorities: bool = False
@@ -21,24 +21,24 @@ class Testimony(NamedTuple):
 
 
 class Sponsors(Protocol):
-    """The nodes that know of the collections in this node's partitions."""
+    """The nodes that know of the purges in this node's partitions."""
 
     @property
     def are_needed(self) -> bool:
-        """Whether a majority of the members may have missed a collection."""
+        """Whether a majority of the members may have missed a purge."""
         ...
 
     async def ask(
-        self, region: str, recorded: int = 0, keepers: Collection[bytes] = ()
-    ) -> Testimony:
+        self, region: str, recorded: int = 0, partners: Collection[bytes] = ()
+    ) -> SponsorsAnswer:
         """Ask the live sponsors in a region once.
 
-        ``recorded`` is any progress reported so far, and ``keepers`` are the regular gossip
+        ``recorded`` is any progress reported so far, and ``partners`` are the regular gossip
         partners that have answered with a report.
         """
         ...
 
-    async def are_cleared(self) -> bool:
+    async def have_passed_remote_check(self) -> bool:
         """Return whether each partition of this node has a sponsor that passed `remote_check`."""
         ...
 

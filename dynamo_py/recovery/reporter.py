@@ -1,0 +1,71 @@
+"""Reports this node's progress to the other members, so that they can reveal a later rollback.
+
+Progress is reported at most once a second, so a rollback of only the last few seconds before the
+process ended may go undetected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.recovery.progress import OwnProgress
+from dynamo_py.recovery.sponsors import Sponsors
+
+REPORT_S = 1.0
+"""Minimum time between two reports of a node's progress."""
+REPORTS_PER_S_MAX = 10.0
+"""Maximum number of progress reports per second from all members together, in a cluster without
+neighbourhoods. There, every node receives every report, which takes about fifty bytes."""
+
+
+class ProgressReporter:
+    """Publishes this node's progress. Do not use it before the rollback check has finished."""
+
+    def __init__(
+        self,
+        progress: OwnProgress,
+        membership: Membership,
+        sponsors: Sponsors,
+        save_reports: Callable[[], Awaitable[bool]],
+    ) -> None:
+        """``save_reports`` is `StoredReports.save`."""
+        self._progress = progress
+        self._membership = membership
+        self._sponsors = sponsors
+        self._save_reports = save_reports
+        self.reported: int | None = None
+        """The highest progress that needs no further report, or None before the first report."""
+        self._has_reached_substitutes = False
+        """Whether the last report has also been sent to substitutes for silent partners."""
+
+    async def run(self) -> None:
+        """Report each change of the progress, until cancelled."""
+        while True:
+            self.report()
+            if self._sponsors.are_needed:
+                await self._protect_reports()
+            await trio.sleep(self._pause_s())
+
+    def report(self) -> None:
+        """Report the progress now, if it has changed."""
+        if self._progress.now != self.reported:
+            self.reported = self._progress.now
+            self._has_reached_substitutes = False
+            self._membership.publish_progress(self.reported)
+
+    async def _protect_reports(self) -> None:
+        """Keep a split from losing this node's report, and a crash from losing its partners'."""
+        if not self._has_reached_substitutes:
+            self._has_reached_substitutes = self._membership.send_progress_if_cut_off()
+        has_used_own_batch = await self._save_reports()
+        if has_used_own_batch and self.reported is not None:
+            # A report of that batch would make the partners write too, and so on forever.
+            self.reported = min(self.reported + 1, self._progress.now)
+
+    def _pause_s(self) -> float:
+        if self._sponsors.are_needed:  # Only the gossip partners receive a report.
+            return REPORT_S
+        return max(REPORT_S, len(self._membership.view.nodes) / REPORTS_PER_S_MAX)

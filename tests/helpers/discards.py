@@ -1,0 +1,28 @@
+"""The arguments of `discard_all`, for tests that have a store but no whole node."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from dynamo_py.recovery.discard import Evidence
+from dynamo_py.recovery.last_replica_rules import NO_HOLDERS
+from dynamo_py.replica.trees.trees import Trees
+from indexes import empty_index
+
+
+def evidence():
+    """Return the evidence of a node that is too old, and had no reason to ask any holder."""
+    return Evidence(
+        opened=0, watermark=1, is_serving=False, established=set(), stored=set(), holders=NO_HOLDERS
+    )
+
+
+def copies_of(home, store=None):
+    """Return a stand-in for the `StoredCopies` of ``home``."""
+    return SimpleNamespace(
+        store=store or home.committer,
+        trees=Trees(home.committer, on_damage=lambda partition: None, wall_ms=int),
+        replica=home.replica,
+        index=empty_index(home.committer),
+        due=SimpleNamespace(rebuild=lambda: None),
+    )
