@@ -36,7 +36,8 @@ from dynamo_py.upkeep.index_builder import IndexBuilder
 DESCRIBED_MAX = 10
 """Maximum number of parts that a report describes."""
 
-_INDEX, _CHANGE_LOG = StorePart(Space.META, ENTRIES), StorePart(Space.META, CHANGES)
+_INDEX = StorePart(Space.META, ENTRIES)
+_CHANGE_LOG = StorePart(Space.META, CHANGES)
 _TREES = StorePart(Space.META, TREES)
 _PROBLEMS = {
     Integrity.BAD_ROWS: "rows fail their checksums",
@@ -79,7 +80,8 @@ class KnownDamage:
         index_builder: IndexBuilder,
         view: Callable[[], ClusterView],
     ) -> None:
-        self._copies, self._replicas = copies, in_sync_replicas
+        self._copies = copies
+        self._replicas = in_sync_replicas
         self.on_replacing = copies.replica.on_replacing_damage
         """Called with the partition before a write or a merge replaces a damaged record."""
         self._index_builder = index_builder
@@ -97,6 +99,7 @@ class KnownDamage:
         self.quarantine_advice = ""
         """The reason why partitions stay in `quarantine`, with the next step, or ""."""
         self.is_all_distrusted = False
+        """Whether even the intact replicas do not count, because the store is being replaced."""
         self._unrepaired = frozenset[StorePart]()
         """The parts that are still damaged after their remedy, on the only replica."""
 
@@ -144,6 +147,7 @@ class KnownDamage:
         self._distrust()
 
     def _distrust(self) -> None:
+        """Take the unreliable replicas out of the quorums, and mark those that will stay so."""
         affected = {part: self._unreliable(part, verdict) for part, verdict in self.parts.items()}
         unreliable = frozenset[int]().union(*affected.values())
         # A node rebuilds its index and its change log without other replicas, so a retry can help.
@@ -157,14 +161,19 @@ class KnownDamage:
         """Return the partitions whose reads may be wrong without an error."""
         if part in (_INDEX, _CHANGE_LOG, WHOLE) and verdict is Integrity.DIFFERS:
             return range(self._view().ring.partitions)
-        if part.space in (Space.RECORDS, Space.META) and verdict is not Integrity.BAD_ROWS:
+        belongs_to_replica = part.space == Space.RECORDS or is_replica_state(part)
+        # A read notices a bad row itself, but not a row that is missing or unreachable.
+        if belongs_to_replica and verdict is not Integrity.BAD_ROWS:
             return range(max(0, part.partition), part.partition + 1)
         return range(0)
 
     def out_of_sync(self) -> frozenset[int]:
         """Return the partitions that cannot be in sync as long as the damage stays."""
-        stalled = frozenset(self._replicas.incomplete() if self.is_malformed else ())
-        return stalled.union(*(self._unreliable(*each) for each in self.parts.items()))
+        # A malformed store cannot finish any bootstrap.
+        partitions = set(self._replicas.incomplete() if self.is_malformed else ())
+        for part, verdict in self.parts.items():
+            partitions.update(self._unreliable(part, verdict))
+        return frozenset(partitions)
 
     def _has_other_replicas(self) -> bool:
         return len(self._view().route(0).primaries) > 1
@@ -182,7 +191,12 @@ class KnownDamage:
 
     def start_remedy(self, part: StorePart) -> bool:
         """Start to replace the rows of a damaged part. Return False if that is not possible."""
-        copies, partitions = self._copies, range(self._view().ring.partitions)
+        is_damaged = part in self.parts or WHOLE in self.parts
+        assert is_damaged, "S3: a remedy discards only the rows of a damaged part"
+        copies = self._copies
+        partitions = range(self._view().ring.partitions)
+        # If the part belongs to the due index, this is the partition whose keys it lists.
+        due_partition = FIRST_PARTITION - part.partition
         if part == WHOLE:
             if self.parts[part] is Integrity.MALFORMED or not self._has_other_replicas():
                 return False
@@ -196,8 +210,8 @@ class KnownDamage:
         elif part == _CHANGE_LOG:
             copies.change_log.clock.skip_lost_promises()
             copies.change_log.start_again()
-        elif part.space == Space.META and FIRST_PARTITION - part.partition in partitions:
-            copies.due.rebuild(FIRST_PARTITION - part.partition)
+        elif part.space == Space.META and due_partition in partitions:
+            copies.due.rebuild(due_partition)
         elif part.space == Space.RECORDS and part.partition in partitions:
             copies.trees.mark_dirty(part.partition)
             copies.on_damage(part.partition)
@@ -208,16 +222,25 @@ class KnownDamage:
             return False
         return True
 
+    def assert_may_forget(self, part: StorePart) -> None:
+        """Check that a scrub may erase the evidence that rows of ``part`` are missing."""
+        may_include_records = part == WHOLE or part.space == Space.RECORDS
+        is_only_replica = len(self._view().route(0).primaries) <= 1
+        assert not (may_include_records and is_only_replica), (
+            "S4: the only replica never forgets that it has lost records"
+        )
+
     def descriptions(self) -> list[str]:
         """Describe the damaged parts, starting with the worst."""
-        parts = sorted(self.parts.items(), key=lambda each: (-each[1], each[0] == WHOLE, each[0]))
-        lines = list(dict.fromkeys(description_of(*each) for each in parts))
+        # Among equally bad parts, `WHOLE` comes last because it says the least.
+        parts = sorted(self.parts, key=lambda part: (-self.parts[part], part == WHOLE, part))
+        texts = (description_of(part, self.parts[part]) for part in parts)
+        lines = list(dict.fromkeys(texts))  # Several parts can have the same description.
         if self.quarantine_advice:
             lines.insert(0, "some writes may exist only in the store that was set aside")
         if len(lines) > DESCRIBED_MAX:
-            lines[DESCRIBED_MAX - 1 :] = [
-                f"{len(lines) - DESCRIBED_MAX + 1} more parts are damaged"
-            ]
+            shown = lines[: DESCRIBED_MAX - 1]
+            return [*shown, f"{len(lines) - len(shown)} more parts are damaged"]
         return lines
 
     def advice(self) -> str:
@@ -237,4 +260,5 @@ class KnownDamage:
         if not self.exists:
             return ""
         first, *others = self.descriptions()
-        return f"the store is damaged: {first}{' and elsewhere' * bool(others)}; {self.advice()}"
+        elsewhere = " and elsewhere" if others else ""
+        return f"the store is damaged: {first}{elsewhere}; {self.advice()}"

@@ -49,8 +49,11 @@ class Quarantine:
         replicas: InSyncReplicas,
         offload: Offload,
     ) -> None:
-        self._storage, self._damage, self._replicas = storage, damage, replicas
-        self._context, self._offload = context, offload
+        self._context = context
+        self._storage = storage
+        self._damage = damage
+        self._replicas = replicas
+        self._offload = offload
         in_sync = set(replicas.held()).difference(replicas.incomplete())
         if storage.unchecked_store():
             replicas.quarantined.update(set(range(context.view().ring.partitions)) - in_sync)
@@ -70,22 +73,26 @@ class Quarantine:
             await self._offload(self._storage.mark_checked)
 
     async def _release(self) -> None:
-        left = self._replicas.quarantined
-        if not (kept := await self._offload(self._storage.unchecked_store)):
-            left.clear()
-        others = await ask_others(self._context, left)
-        left -= {partition for partition in left if others.have_every_write(partition)}
+        quarantined = self._replicas.quarantined
+        kept = await self._offload(self._storage.unchecked_store)
+        if not kept:  # An operator has accepted the loss by removing the damaged files.
+            quarantined.clear()
+        others = await ask_others(self._context, quarantined)
+        quarantined.difference_update([p for p in quarantined if others.have_every_write(p)])
         advice = self._advice(others, kept)
         if advice and advice != self._damage.quarantine_advice:
             log.warning("the damaged store cannot be replaced yet", reason=advice)
         self._damage.quarantine_advice = advice
 
     def _advice(self, others: OtherReplicas, kept: str) -> str:
-        replicas, pending = self._replicas, ""
+        """Return the reason for the quarantine, preferring one that needs an operator."""
+        replicas = self._replicas
+        pending = ""
         for partition in sorted(replicas.quarantined):
             if not (replicas.is_held(partition) or others.is_waiting(partition)):
                 continue
-            if not (pending := others.why_pending(partition)):
+            pending = others.why_pending(partition)
+            if not pending:
                 return (
                     f"{others.why_stuck(partition)}. On one node at a time, {salvage_advice(kept)}."
                     f" To continue without its data, move {kept}* elsewhere"

@@ -31,7 +31,7 @@ def readable_rows(store: RowStore, partition: int, low: bytes, high: bytes) -> I
                 yield from page.rows
                 start = page.next_start
         except DamagedStore:
-            continue
+            continue  # Read the rest from the other end.
         return
 
 
@@ -39,17 +39,21 @@ async def push_readable(
     context: BackgroundContext, store: RowStore, partition: int, peer: bytes
 ) -> None:
     """Return when ``peer`` has committed the records that differ. Raises `DynamoError`."""
-    peers, view = context.peers, context.view()
+    peers = context.peers
+    view = context.view()
     digest = view.placement.digest(partition)
 
     async def push(low: bytes, high: bytes, known: Row | None) -> None:
+        """Push the records in a range, except for the row ``known`` that the peer has."""
         for key, record in readable_rows(store, partition, low, high):
             if (key, record) != known:
                 puts = ReplicaPuts([ReplicaPut(partition, key, digest, record, is_repair=True)])
                 await wait_reply(send(peers, view, peer, puts, wait_s=ANSWER_S), ReplicaAcks)
 
     start: bytes | None = b""
-    low, known = b"", None
+    # Each range starts at one of the peer's rows, and ends before its next row.
+    low = b""
+    known: Row | None = None
     with peers.in_flight.work_on(partition):
         while start is not None:
             asked = GetPage(partition, digest, b"", start, PAGE_ROWS, bare=False, patient=True)
@@ -58,6 +62,7 @@ async def push_readable(
                 if number % PUSHES_MAX == 0:
                     await context.throttle.permit()
                 await push(low, key, known)
-                low, known = key, (key, record)
+                low = key
+                known = (key, record)
             start = page.next_start
         await push(low, ABOVE_ALL, known)

@@ -12,7 +12,8 @@ node that has lost its disk. In particular, it takes over the other primaries' P
 before it votes again.
 
 Two nodes with a common partition never both pass `_withdraw`, because each stops being in sync
-before it asks the other.
+before it asks the other. `_assert_may_set_aside` checks the safety conditions S1 and S2 of
+docs/design/recovery.md once more at the end.
 """
 
 from __future__ import annotations
@@ -41,8 +42,10 @@ OTHERS_MIN = 2
 """Minimum number of other replicas that each partition must have."""
 CHECK_S = 2.0
 """Interval at which the node looks for lasting damage, and for changed addresses of its peers."""
-REMEDY_S, REMEDY_BYTES_PER_S = 10.0, 200_000
-"""A remedy gets `REMEDY_S`, plus the time to process the whole store at this rate."""
+REMEDY_S = 10.0
+"""Minimum time that a remedy gets before its damage counts as lasting."""
+REMEDY_BYTES_PER_S = 200_000
+"""A remedy also gets the time to process the whole store at this rate."""
 START_S_MAX = 30.0
 """Time after which the damage is assumed to block the start, if the other replicas are in sync."""
 
@@ -64,8 +67,11 @@ class StoreReplacement:
         has_proposals: Callable[[int], bool],
         offload: Offload,
     ) -> None:
-        self._storage, self._store, self._offload = storage, store, offload
-        self._scrubber, self._damage = scrubber, scrubber.damage
+        self._storage = storage
+        self._store = store
+        self._offload = offload
+        self._scrubber = scrubber
+        self._damage = scrubber.damage
         self._replicas = in_sync_replicas
         self._context = context
         self._anti_entropy = anti_entropy
@@ -81,8 +87,10 @@ class StoreReplacement:
             view = self._view()
             has_others = len(view.route(0).primaries) > OTHERS_MIN
             self._damage.is_replaceable = has_others
-            if view.peer_addresses or not has_others:
-                await self._keep_peers(sorted(view.peer_addresses.values()) if has_others else [])
+            if not has_others:
+                await self._keep_peers([])  # Stored peers would allow a start to replace the store.
+            elif view.peer_addresses:
+                await self._keep_peers(sorted(view.peer_addresses.values()))
             try:
                 if has_others and self._damage.parts and await self._prepare():
                     return
@@ -108,9 +116,21 @@ class StoreReplacement:
         self._check_disk()
         await self._wait_started()
         await self._hand_over()
-        await self._withdraw()
+        others = await self._withdraw()
+        self._assert_may_set_aside(others)
         self.reason = reason
         return True
+
+    def _assert_may_set_aside(self, others: OtherReplicas) -> None:
+        """Check the last replies themselves, without the code that has evaluated them."""
+        assert not self._replicas.voting(), "S1: a store that is set aside counts in no quorum"
+        complete = {node: set(states.complete) for node, states in others.states.items()}
+        for partition in others.partitions:
+            primaries = set(others.view.route(partition).primaries) - {others.view.me}
+            having = [node for node in primaries if partition in complete.get(node, ())]
+            assert len(having) >= OTHERS_MIN, (
+                f"S2: a store is set aside only if two other replicas have partition {partition}"
+            )
 
     async def _is_lasting(self) -> bool:
         if self._damage.is_malformed:
@@ -133,13 +153,16 @@ class StoreReplacement:
         return list(filter(self._may_hold, range(self._view().ring.partitions)))
 
     def _may_hold(self, partition: int) -> bool:
-        if not (self._replicas.is_held(partition) or self._has_proposals(partition)):
-            with suppress(DamagedStore):
-                page = self._store.scan(Space.RECORDS, partition, b"", 1)
-                return bool(page.rows or page.damaged_keys or page.next_start)
-        return True
+        if self._replicas.is_held(partition) or self._has_proposals(partition):
+            return True
+        try:
+            page = self._store.scan(Space.RECORDS, partition, b"", 1)
+        except DamagedStore:
+            return True
+        return bool(page.rows or page.damaged_keys or page.next_start)
 
     async def _check_others(self) -> OtherReplicas:
+        """Raise `WrongState` unless the others can spare this store. Name a lasting cause first."""
         partitions = self._partitions()
         others = await ask_others(self._context, partitions)
         pending = ""
@@ -169,8 +192,9 @@ class StoreReplacement:
         if self._replicas.is_suspended:
             return  # The start cannot finish, and records that may be rolled back must not spread.
         # A store that takes no writes cannot remove the hints that it has delivered.
+        can_remove_hints = self._is_writable() and not self._has_damaged_hints()
         for target in self._context.replica.hints.targets():
-            if not view.is_up(target) or (self._is_writable() and not self._has_damaged_hints()):
+            if can_remove_hints or not view.is_up(target):
                 raise WrongState(f"it still has hints for {view.name_of(target)}")
         others = await self._check_others()
         for partition in self._partitions():
@@ -196,13 +220,14 @@ class StoreReplacement:
     def _has_damaged_hints(self) -> bool:
         return any(part.space == Space.HINTS for part in self._damage.parts)
 
-    async def _withdraw(self) -> None:
+    async def _withdraw(self) -> OtherReplicas:
+        """Leave all quorums, and hand over the last writes. Return the others' final replies."""
         self._damage.distrust_all(is_distrusted=True)
         try:
             await self._check_others()
             self._store.disk.freeze("the node is about to replace its damaged store")
             await self._hand_over()
-            await self._check_others()
+            return await self._check_others()
         except BaseException:
             self._store.disk.unfreeze()
             self._damage.distrust_all(is_distrusted=False)

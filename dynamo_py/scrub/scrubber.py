@@ -60,6 +60,11 @@ class _ScrubRetry(NamedTuple):
     backoff: Backoff
 
 
+def _whole_last(parts: Iterable[StorePart]) -> list[StorePart]:
+    """Return ``parts`` in order, followed by `WHOLE`, the check of the store's totals."""
+    return [*sorted(set(parts) - {WHOLE}), WHOLE]
+
+
 class Scrubber:
     """Scrubs one node's store. A store that is not in files has nothing to scrub."""
 
@@ -76,18 +81,24 @@ class Scrubber:
         self._tables = store.engine.scrub if isinstance(store.engine, ScrubbedEngine) else None
         self.has_files = self._tables is not None
         self.damage = damage
-        self._offload, self._permit, self._wall_ms = offload, permit, wall_ms
+        self._offload = offload
+        self._permit = permit
+        self._wall_ms = wall_ms
         self._states: dict[StorePart, PartState] = {}
         self._suspects: set[StorePart] = set()
         """The parts to scrub as soon as possible."""
         self._unremedied: set[StorePart] = set()
+        """The damaged parts whose remedy has yet to start."""
         self._retries: dict[StorePart, _ScrubRetry] = {}
         """The backoff of the parts with bad rows. A part without an entry is due."""
         self._first_run = wall_ms() + 1
         """The id of this process's first run. It differs from the ids of earlier processes."""
         self._requested = self._started = self._finished = self._first_run - 1
         """The ids of the latest runs that have reached each of these stages."""
-        self._rows_before = self._run_rows = self._run_rows_total = 0
+        self._rows_before = 0
+        """The number of rows that all scrubs had read when the latest run started."""
+        self._run_rows = 0
+        self._run_rows_total = 0
         self.rows_left = 0
         """The approximate number of rows that the running scrub still has to verify."""
         self._failure = ""
@@ -147,12 +158,13 @@ class Scrubber:
             run = self._requested = self._started + 1
             self._work.set()
         has_started = run <= self._started
+        is_finished = run <= self._finished or not self.has_files
         return NodeScrub(
             name,
             run,
-            run <= self._finished or not self.has_files,
-            self._run_rows * has_started,
-            self._run_rows_total * has_started,
+            is_finished,
+            self._run_rows if has_started else 0,
+            self._run_rows_total if has_started else 0,
             self.damage.descriptions(),
             [text for its_run, text in self.damage.repaired if its_run >= run],
             self.damage.advice(),
@@ -186,7 +198,7 @@ class Scrubber:
                     self._suspect(part)
             is_small = tables.size_in_rows <= STARTUP_ROWS_MAX
             parts = [part for part in self._states if is_small or is_replica_state(part)]
-            await self._scrub(tables, [*sorted({*parts} - {WHOLE}), WHOLE], is_throttled=False)
+            await self._scrub(tables, _whole_last(parts), is_throttled=False)
         self.on_commit_failure()
 
     async def run(self) -> None:
@@ -209,20 +221,26 @@ class Scrubber:
                 await self._scrub(tables, self._due(), may_yield=True)
                 await self._apply_remedies(tables)
             self._failure = ""
-            if not (self._unremedied or self._suspects or self._requested > self._finished):
+            if not self._has_urgent_work():
                 self._caught_up.set()
                 with trio.move_on_after(CHECK_S):
                     await self._work.wait()
+
+    def _has_urgent_work(self) -> bool:
+        return bool(self._suspects or self._unremedied) or self._requested > self._finished
 
     async def _load(self, tables: PartScrub) -> None:
         stored = await self._offload(tables.states)
         for part, state in stored.items():
             # The times in memory are newer if the disk has not accepted them.
-            if (known := self._states.setdefault(part, state)).rows != state.rows:
+            known = self._states.setdefault(part, state)
+            if known.rows != state.rows:
                 self._states[part] = known._replace(rows=state.rows)
 
     def _due(self) -> list[StorePart]:
-        now_ms, now_s = self._wall_ms(), trio.current_time()
+        """Return the parts to scrub now: the suspects first, and then the longest overdue."""
+        now_ms = self._wall_ms()
+        now_s = trio.current_time()
         waiting = {part for part, retry in self._retries.items() if now_s < retry.due_at}
         due = [
             part
@@ -236,10 +254,11 @@ class Scrubber:
     async def _scrub_all(self, tables: PartScrub) -> None:
         self._started = self._requested
         await self._load(tables)  # A checkpoint may have added parts before the latest request.
-        self._rows_before, self._run_rows = tables.rows_read, 0
+        self._rows_before = tables.rows_read
+        self._run_rows = 0
         self._run_rows_total = sum(max(0, state.rows) for state in self._states.values())
         await self._offload(tables.abandon)
-        await self._scrub(tables, [*sorted(self._states.keys() - {WHOLE}), WHOLE])
+        await self._scrub(tables, _whole_last(self._states))
         await self._apply_remedies(tables)
         self._finished = self._started
 
@@ -262,29 +281,35 @@ class Scrubber:
             self.rows_left = max(0, rows_end - tables.rows_read)
             if is_throttled:
                 await self._permit()
-            verdicts = await self._offload(
-                partial(tables.step, list(islice(queue, rows // PART_ROWS + 1)), rows)
-            )
+            # Each part costs at least `PART_ROWS`, so one step cannot get further than this.
+            next_parts = list(islice(queue, rows // PART_ROWS + 1))
+            verdicts = await self._offload(partial(tables.step, next_parts, rows))
             if self._started > self._finished:
                 self._run_rows = tables.rows_read - self._rows_before
-            await self._note(tables, [(queue.popleft(), verdict) for verdict in verdicts])
+            finished = [(queue.popleft(), verdict) for verdict in verdicts]
+            await self._record_verdicts(tables, finished)
             # Only between parts, because a stream of requests could otherwise starve a large part.
-            is_needed = self._suspects or self._unremedied or self._requested > self._finished
-            if may_yield and verdicts and is_needed:
+            if may_yield and verdicts and self._has_urgent_work():
                 self._suspects |= suspects.intersection(queue)
                 break
         self.rows_left = 0
 
-    async def _note(self, tables: PartScrub, verdicts: list[tuple[StorePart, Integrity]]) -> None:
-        now_ms, changed = self._wall_ms(), []
+    async def _record_verdicts(
+        self, tables: PartScrub, verdicts: list[tuple[StorePart, Integrity]]
+    ) -> None:
+        """Update the known damage, schedule remedies, and store the results that have changed."""
+        now_ms = self._wall_ms()
+        changed = []
         for part, verdict in verdicts:
             state = self._states.get(part, PartState(0, 0, Integrity.INTACT))
             is_old = abs(now_ms - state.scrubbed_ms) >= RECORDED_AGE_MS
             if part != WHOLE and (is_old or verdict is not state.verdict):
                 self._states[part] = PartState(state.rows, now_ms, verdict)
                 changed.append((part, verdict))
-            is_acceptable = verdict is Integrity.DIFFERS and not self.damage.is_malformed
-            if is_acceptable or (verdict and verdict is not self.damage.parts.get(part)):
+            is_new_damage = bool(verdict) and verdict is not self.damage.parts.get(part)
+            # Such a part differs until a remedy has adjusted its sums, so it gets another remedy.
+            can_adjust_sums = verdict is Integrity.DIFFERS and not self.damage.is_malformed
+            if is_new_damage or can_adjust_sums:
                 self._unremedied.add(part)
             self._set_verdict(tables, part, verdict)
             self._back_off(part, verdict)
@@ -292,7 +317,8 @@ class Scrubber:
             await self._offload(partial(tables.record, changed, now_ms))
 
     def _back_off(self, part: StorePart, verdict: Integrity) -> None:
-        now_s, retry = trio.current_time(), self._retries.get(part)
+        now_s = trio.current_time()
+        retry = self._retries.get(part)
         if verdict is not Integrity.BAD_ROWS:
             self._retries.pop(part, None)
         elif retry is None:  # The first remedy usually works, so the next check looks again.
@@ -310,20 +336,29 @@ class Scrubber:
             )
 
     async def _apply_remedies(self, tables: PartScrub) -> None:
-        parts, self._unremedied = sorted(self._unremedied & self.damage.parts.keys()), set()
+        """Start the pending remedies, and accept the new contents of the parts that differ."""
+        parts = sorted(self._unremedied & self.damage.parts.keys())
+        self._unremedied = set()
         remedied = [part for part in parts if self.damage.start_remedy(part)]
         differing = [part for part in remedied if self.damage.parts[part] is Integrity.DIFFERS]
-        if differing and not (
-            self.damage.is_malformed or await self._offload(tables.is_well_formed)
-        ):
+        if not differing:
+            return
+        # Check this before the first await, under the view in which the remedies have started.
+        for part in differing:
+            self.damage.assert_may_forget(part)
+        if not self.damage.is_malformed and not await self._offload(tables.is_well_formed):
             self._set_verdict(tables, WHOLE, Integrity.MALFORMED)
         # New rows might stay unreachable in a malformed file, so its sums are never adjusted.
-        if differing and not self.damage.is_malformed:
-            # The sums are the only evidence until a restart would resume the remedies.
-            await self._store.drain(durable=True)
-            for part in differing:
-                await self._offload(partial(tables.accept, part))
-            await self._scrub(tables, differing)
-            self._unremedied.difference_update(differing)  # Repeating a remedy at once cannot help.
+        if not self.damage.is_malformed:
+            await self._adjust_sums(tables, differing)
         for part in differing:
             self.damage.end_remedy(part)
+
+    async def _adjust_sums(self, tables: PartScrub, parts: list[StorePart]) -> None:
+        """Make the stored sums match ``parts``, whose remedies have started, and scrub again."""
+        # The sums are the only evidence until a restart would resume the remedies.
+        await self._store.drain(durable=True)
+        for part in parts:
+            await self._offload(partial(tables.accept, part))
+        await self._scrub(tables, parts)
+        self._unremedied.difference_update(parts)  # Repeating a remedy at once cannot help.

@@ -106,7 +106,7 @@ async def test_nodes_with_damaged_keys_replace_their_stores_in_turn(sim):
 
 @simulated
 async def test_a_store_is_replaced_even_if_the_start_never_finishes(sim):
-    async def fail(neighbours):
+    async def fail(local_peers):
         raise DamagedStore("a page is malformed")
 
     zero_a_page(host := sim.host(2))
@@ -328,7 +328,7 @@ async def test_a_write_during_the_handover_is_handed_over_too(sim):
             other.node.committer.engine.apply([RowChange(*address, None)])
             other.node.committer.save_memory(is_short=True)
             other.node.trees.mark_all_dirty()
-        await withdraw()
+        return await withdraw()
 
     replacement._withdraw = withdraw_after_a_write_that_only_this_node_has
     zero_a_page(host)
