@@ -182,18 +182,17 @@ class Membership:
         name: str,
         addresses: Addresses,
         seeds: tuple[str, ...],
-        remembered: Mapping[bytes, str] | None,
-        config: gossip.GossipConfig | None = None,
-        levels: Mapping[bytes, int] | None = None,
+        remembered: Mapping[bytes, str],
+        levels: Mapping[bytes, int],
     ) -> None:
         """``remembered`` and ``levels`` hold the members' last known peer addresses and levels."""
-        self._last_levels = dict(levels or {})
+        self._last_levels = dict(levels)
         self.state, self._links = state, links
         self._wall_ms, self._monotonic = environment.clock.wall_ms, environment.clock.monotonic
         self._payload_version = 0
         self._published: dict[int, bytes] = {}
         """The last payload that this process has published, by topic."""
-        self._remembered = {} if remembered is None else remembered
+        self._remembered = remembered
         self._handshake_addresses: dict[bytes, tuple[str, int]] = {}
         """For each node, the address from `record_address`, and the version of the addresses that
         the node had published at that time."""
@@ -206,7 +205,7 @@ class Membership:
         self.is_placing = False
         """Whether a new placement is still being announced to the other parts of this node."""
         self._changed = trio.Event()
-        config = config or gossip.GossipConfig()
+        config = gossip.GossipConfig()
         self._agent = gossip.Agent(
             cluster=state.cluster_id,
             me=gossip.Member(me, name, addresses.peer),

@@ -15,7 +15,7 @@ import msgspec
 
 from dynamo_py.client.routing.requests import Task
 from dynamo_py.client.scans.conditions import filters_of, find_message
-from dynamo_py.client.scans.finding import IndexScan
+from dynamo_py.client.scans.finding import IndexQuery, IndexScan
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
@@ -112,8 +112,7 @@ def finding_for(
     where = filters_of(written_where(query["where"].split(REPEATED) if "where" in query else ()))
     return IndexScan(
         _LocalRequester(node, request),
-        msgspec.structs.replace(asked, where=where),
-        codec=properties.codec,
+        IndexQuery(message=msgspec.structs.replace(asked, where=where), codec=properties.codec),
         show=show,
         limit=limit,
         cursor=query.get("cursor") or None,

@@ -17,18 +17,20 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.incoming_links import IncomingLinks
-from dynamo_py.net.links.link import Refusal, one_by_one
+from dynamo_py.net.links.link import LinkOwner, Refusal, one_by_one
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import (
     CONNECTIONS_MAX,
     HELD_BYTES_MAX,
     HELD_BYTES_MAX_SHORT,
+    HandshakeChecks,
     Listener,
 )
 from dynamo_py.net.links.trio_link import Handle, Link
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, files_max
@@ -87,25 +89,31 @@ class Connections:
         """The number that distinguishes this process from the node's other processes."""
         process = process_name(self.process)
         self.handshakes = Handshakes(config, storage, self.removal, self.ports, process)
-        self.links = Links(
-            self.environment,
-            hello=self.handshakes.hello,
-            timestamps=timestamps,
-            handle=one_by_one(_refuse_on_own_link),
-            on_made=self.handshakes.on_link_made,
-            on_lost=self.handshakes.on_link_lost,
-            on_refused=self.removal.on_refused,
-            node_at=self.handshakes.node_at,
-            # This probe is answered from memory, so it adds no work to an overloaded node.
-            probe=AskProgress(storage.node_id),
-            on_welcome=self.handshakes.on_welcome,
-            has_node_certificate=self.security.has_node_certificate,
-            on_unexpected=on_unexpected,
-            on_stale_ring=lambda: None,
-        )
+        self.links = self._outgoing_links(storage.node_id)
         self._listeners: dict[str, Listener] = {}
         self.http_server: HttpServer | None = None
         self._view: ClusterView | None = None
+
+    def _outgoing_links(self, me: bytes) -> Links:
+        owner = LinkOwner(
+            self.environment.clock.monotonic,
+            self.timestamps,
+            handle=one_by_one(_refuse_on_own_link),
+            # This probe is answered from memory, so it adds no work to an overloaded node.
+            probe=AskProgress(me),
+            on_unexpected=self._on_unexpected,
+        )
+        return Links(
+            self.environment,
+            owner,
+            hello=self.handshakes.hello,
+            on_welcome=self.handshakes.on_welcome,
+            node_at=self.handshakes.node_at,
+            has_node_certificate=self.security.has_node_certificate,
+            on_made=self.handshakes.on_link_made,
+            on_lost=self.handshakes.on_link_lost,
+            on_refused=self.removal.on_refused,
+        )
 
     def join(self, membership: Membership, second_cluster: SecondCluster) -> None:
         """Start acting as a member of a cluster."""
@@ -145,45 +153,54 @@ class Connections:
         if role in self._listeners:
             self._listeners[role].handle_new_links(handle)
         elif listening is not None:
-            if role != CLIENT:
-                mark_as_peer_port(listening)
-            is_for_clients, control = role == CLIENT, self.access_control
-            clients_max = self._config.server.client_connections_max
-            self._listeners[role] = Listener(
-                listening,
-                role=role,
-                identity=self.handshakes.identity,
-                monotonic=self.environment.clock.monotonic,
-                timestamps=self.timestamps,
-                handle=handle,
-                incoming_links=self.incoming_links,
-                is_removed=self.removal.is_removed,
-                on_hello=self.handshakes.on_hello,
-                check=self.security.check,
-                log_in=control.log_in if control is not None and is_for_clients else None,
-                connections_max=clients_max if is_for_clients else CONNECTIONS_MAX,
-                refusal=refusal,
-                on_unexpected=self._on_unexpected,
-            )
+            owner = self._owner_of_incoming_links(handle, refusal)
+            self._listeners[role] = self._listener_for(role, listening, owner)
             nursery.start_soon(self._listeners[role].run)
+
+    def _listener_for(self, role: str, listening: Listening, owner: LinkOwner) -> Listener:
+        log_in = None
+        if role == CLIENT:
+            connections_max = self._config.server.client_connections_max
+            if self.access_control is not None:
+                log_in = self.access_control.log_in
+        else:
+            connections_max = CONNECTIONS_MAX
+            mark_as_peer_port(listening)
+        checks = HandshakeChecks(
+            check_connection=self.security.check,
+            on_hello=self.handshakes.on_hello,
+            is_removed=self.removal.is_removed,
+            log_in=log_in,
+        )
+        return Listener(
+            listening,
+            owner,
+            checks,
+            role=role,
+            identity=self.handshakes.identity,
+            incoming_links=self.incoming_links,
+            connections_max=connections_max,
+        )
+
+    def _owner_of_incoming_links(
+        self, handle: Handle, refusal: Callable[[int], Refusal | None]
+    ) -> LinkOwner:
+        return LinkOwner(
+            self.environment.clock.monotonic,
+            self.timestamps,
+            handle=handle,
+            refusal=refusal,
+            on_unexpected=self._on_unexpected,
+        )
 
     async def serve(self, listening: Listening, handle: Handle) -> None:
         """Accept clients at ``listening`` without any security checks, until cancelled."""
-        listener = Listener(
-            listening,
-            role=CLIENT,
-            identity=self.handshakes.identity,
-            monotonic=self.environment.clock.monotonic,
-            timestamps=self.timestamps,
-            handle=recorder().handler(handle),
-            on_unexpected=self._on_unexpected,
-            is_removed=lambda node: False,
-            on_hello=lambda hello: None,
-            check=lambda connection, role: None,
-            log_in=None,
-            refusal=lambda held_up_ms: None,
+        owner = self._owner_of_incoming_links(recorder().handler(handle), refusal=ignore)
+        no_checks = HandshakeChecks(
+            check_connection=ignore, on_hello=ignore, is_removed=lambda node: False, log_in=None
         )
-        await listener.run()
+        identity = self.handshakes.identity
+        await Listener(listening, owner, no_checks, role=CLIENT, identity=identity).run()
 
     def bound_http(self, server: HttpServer) -> None:
         """Apply the memory limit and the certificate checks to the HTTP server's connections
@@ -194,7 +211,8 @@ class Connections:
 
     def on_view(self, view: ClusterView) -> None:
         """Close the connections of nodes and users that the new view shows as removed."""
-        before, self._view = self._view, view
+        before = self._view
+        self._view = view
         self.incoming_links.set_far(view.nodes.keys() - view.local_nodes)
         if before is not None and view.remote:
             self._close_dead_remote_links(before, view)
@@ -213,7 +231,8 @@ class Connections:
         After a cut, TCP may take minutes to retransmit. It would then deliver old gossip, whose
         clock readings could outvote the clocks of this region.
         """
-        if lost := (before.up - view.up).difference(view.local_nodes).intersection(view.nodes):
+        remote_members = view.nodes.keys() - view.local_nodes
+        if lost := remote_members & (before.up - view.up):
             self.incoming_links.close_if(lost.__contains__, NodeUnavailable("its node is down"))
             for node in sorted(lost):
                 self.links.probe(view.address_of(node))
@@ -239,7 +258,8 @@ class Connections:
 
     def configure(self, config: NodeConfig) -> None:
         """Apply new settings, and close the connections that they no longer allow."""
-        before, self._config = self._config, config
+        before = self._config
+        self._config = config
         if config.security != before.security:
             self.security.configure(config.security)
             self._timers.set(CLOSE_DELAY_S, self._close_refused)
@@ -287,12 +307,13 @@ class Connections:
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics for connections, certificates and authentication, by name."""
-        control = self.access_control
-        return {
-            **{n: f for each in self._listeners.values() for n, f in each.metrics().items()},
-            **self.security.metrics(),
-            **(control.authentication.metrics() if control is not None else {}),
-        }
+        metrics: dict[str, float] = {}
+        for listener in self._listeners.values():
+            metrics |= listener.metrics()
+        metrics |= self.security.metrics()
+        if self.access_control is not None:
+            metrics |= self.access_control.authentication.metrics()
+        return metrics
 
 
 def _check_files_max(nodes: int) -> None:

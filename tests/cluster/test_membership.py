@@ -120,7 +120,8 @@ class Cluster:
             name=f"n{k}",
             addresses=Addresses(address, f"client:{k}", "", self.level),
             seeds=() if k == 0 else ("host:0",),
-            remembered=remembered,
+            remembered=remembered or {},
+            levels={},
         )
         self.network.members[address] = membership
         self.scopes[f"n{k}"] = trio.CancelScope()

@@ -35,7 +35,7 @@ from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import CoordinatorDependencies
-from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.coordinator import Coordinator, RequestRouting
 from dynamo_py.coordinator.forwarding import Forwarding
 from dynamo_py.coordinator.home import HomeForwarding
 from dynamo_py.coordinator.planning import BatchPlanner
@@ -264,19 +264,22 @@ class World:
         def view() -> ClusterView:
             return self.view
 
+        routing = RequestRouting(
+            planner=BatchPlanner(strong, wall_ms=clock.wall_ms, latest_ms=clock.wall_ms),
+            forwarding=Forwarding(
+                cast(Any, self.links), self.peers.in_flight, view, clock.monotonic
+            ),
+            home=HomeForwarding(dependencies, view, config.server.client_requests_max),
+            strong=Mock(),
+        )
         self.coordinator = Coordinator(
             config,
             self.replica,
             cast(Any, partial(self.peers.own_copies, self.me)),
             dependencies,
             view,
-            planner=BatchPlanner(strong, wall_ms=clock.wall_ms, latest_ms=clock.wall_ms),
-            forwarding=Forwarding(
-                cast(Any, self.links), self.peers.in_flight, view, clock.monotonic
-            ),
-            home=HomeForwarding(dependencies, view, config.server.client_requests_max),
+            routing=routing,
             strong=strong,
-            strong_routing=Mock(),
             is_voting=lambda partition: True,
         )
 

@@ -106,7 +106,7 @@ async def test_cancelled_readers_fail_no_others_and_leave_nothing_behind(sim, bu
         assert await write(bucket, "ab") == second.seen
     await trio.sleep(12)
     for node in sim.nodes.values():
-        shared = node.requests._shared_sweeps
+        shared = node.requests._change_readers.following
         assert (len(shared), shared._queues, shared._resuming) == (0, {}, {})
 
 

@@ -5,6 +5,7 @@ The stand-ins accept everything, so a test of a check must pass the real check.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,8 +15,9 @@ from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cuts.gate import ReplyGate
+from dynamo_py.net.links.link import LinkOwner
 from dynamo_py.net.links.links import Links
-from dynamo_py.net.links.listener import Listener
+from dynamo_py.net.links.listener import HandshakeChecks, Listener
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.replica.replica import Replica
@@ -57,30 +59,36 @@ def build_context(**given: Any) -> BackgroundContext:
     return BackgroundContext(**stand_ins | {"throttle": Throttle()} | given)
 
 
-def build_links(*args: Any, **given: Any) -> Links:
+def _take(given: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    """Remove the arguments with these names from ``given``, and return them."""
+    return {name: given.pop(name) for name in names if name in given}
+
+
+def build_links(environment: Any, **given: Any) -> Links:
+    """Return links. ``given`` may include the fields of their `LinkOwner`."""
+    owner = LinkOwner(environment.clock.monotonic, **_take(given, LinkOwner._fields))
     stand_ins = {
         "on_made": ignore,
         "on_lost": ignore,
         "on_refused": ignore,
-        "on_stale_ring": ignore,
         "node_at": ignore,
         "on_welcome": ignore,
         "has_node_certificate": lambda connection: True,
-        "probe": None,
     }
-    return Links(*args, **stand_ins | given)
+    return Links(environment, owner, **stand_ins | given)
 
 
-def build_listener(*args: Any, **given: Any) -> Listener:
+def build_listener(listening: Any, **given: Any) -> Listener:
+    """Return a listener. ``given`` may include the fields of its owner and of its checks."""
+    owner = LinkOwner(**_take(given, LinkOwner._fields))
     stand_ins = {
-        "is_removed": lambda node: False,
+        "check_connection": ignore,
         "on_hello": ignore,
-        "check": ignore,
+        "is_removed": lambda node: False,
         "log_in": None,
-        "refusal": ignore,
-        "on_unexpected": raise_again,
     }
-    return Listener(*args, **stand_ins | given)
+    checks = HandshakeChecks(**stand_ins | _take(given, stand_ins))
+    return Listener(listening, owner, checks, **given)
 
 
 def build_replica(*args: Any, **given: Any) -> Replica:

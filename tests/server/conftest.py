@@ -18,9 +18,11 @@ from dynamo_py.feed.watches import WaitingReaders
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.server.clients.change_readers import ChangeReaders
 from dynamo_py.server.clients.client_requests import ClientRequests
 from dynamo_py.server.clients.jobs import ServingNode
 from dynamo_py.server.clients.lock_requests import LockRequests
+from dynamo_py.server.clients.tasks import TaskHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.wire.client.values import Copy, Fetched, Get, Put, Scan, Stored
 from dynamo_py.wire.codec import encode_body
@@ -154,28 +156,35 @@ class Door:
             not_serving=not_serving_yet,
             on_unexpected=raise_again,
             gate=build_gate(),
-            commits=cast(Any, None),
+            timers=Timers(trio.current_time),
+            in_flight=self.in_flight,
+        )
+        unused = cast(Any, None)
+        handlers = TaskHandlers(
+            commits=unused,
+            finder=unused,
+            feed=unused,
+            confirmations=unused,
+            administration=self._administer,
+        )
+        change_readers = ChangeReaders(
+            waiting=WaitingReaders(unused, unused, unused), following=SharedSweeps(unused)
+        )
+        locks = LockRequests(
+            LeaseAges(lambda: 0.0, lambda partition, key: None),
+            partition_of=lambda key: 0,
+            monotonic=trio.current_time,
         )
         self.requests = ClientRequests(
             node,
+            handlers,
+            change_readers,
+            locks,
             ring_digest=lambda: DIGEST,
-            administration=self._administer,
             requests_max=REQUESTS_MAX,
-            timers=Timers(trio.current_time),
-            locks=LockRequests(
-                LeaseAges(lambda: 0.0, lambda partition, key: None),
-                partition_of=lambda key: 0,
-                monotonic=trio.current_time,
-            ),
             on_latency=self.latencies.append,
-            in_flight=self.in_flight,
             activity=build_activity_meter(trio.current_time),
             access_control=None,
-            finder=cast(Any, None),
-            confirmations=cast(Any, None),
-            feed=cast(Any, None),
-            waiting_readers=WaitingReaders(*[cast(Any, None)] * 3),
-            shared_sweeps=SharedSweeps(cast(Any, None)),
         )
 
     async def _administer(self, message, deadline, user):

@@ -23,11 +23,10 @@ from dynamo_py.client.routing.requests import (
 )
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.net.links.link import NoTimestamps
+from dynamo_py.net.links.link import LinkOwner
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.observability.tracing import recorder
-from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.outside_trio import wrong_loop
@@ -71,17 +70,17 @@ class TrioRequests(RemoteRequests):
         `close`."""
         self._process = process_id()
         self._stale = trio.Event()
+        # The owner has no handler, because nodes send no requests to clients.
+        owner = LinkOwner(
+            environment.clock.monotonic, probe=GetRing(), on_stale_ring=self._on_stale_ring
+        )
         links = Links(
             environment,
+            owner,
             hello=self._hello,
             on_welcome=self._on_welcome,
-            timestamps=NoTimestamps(),
-            # Nodes send no requests to clients.
-            handle=ignore,
             on_lost=self._on_lost,
             on_refused=self._on_refused,
-            on_stale_ring=self._on_stale_ring,
-            probe=GetRing(),
             on_made=lambda address: None,
             node_at=lambda address: None,
             has_node_certificate=lambda connection: True,

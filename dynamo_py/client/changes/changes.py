@@ -76,7 +76,8 @@ class Changes(Generic[V_co]):
             return None
         key = text_or_bytes(found.key.partition(SEPARATOR)[2])
         fetched = self._decode(key, wire.Fetched(found.record, found.now_ms, [], False, 0))
-        return Change(*(*astuple(fetched), found.cursor))
+        fields = (*astuple(fetched), found.cursor)  # A `Change` is a `Fetched` with a cursor.
+        return Change(*fields)
 
     if not TYPE_CHECKING:
         __iter__ = __next__ = needs_async("async for change in bucket.changes():")

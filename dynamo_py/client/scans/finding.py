@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 from binascii import crc32
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -42,35 +43,46 @@ _decode = msgspec.msgpack.Decoder(_Cursor).decode
 log = get_logger(__name__)
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class IndexQuery:
+    """A query of a secondary index, with the information needed to interpret its results."""
+
+    message: Find
+    codec: str
+    """The codec in the bucket's properties."""
+    not_stored: str = ""
+    """The reason why the bucket's model stores no field for the index, or an empty string."""
+    resolved: ResolvedMatches | None = None
+    """Corrects the matches if the client has its own resolver."""
+
+
 class IndexScan(Scanned):
     """An iterator over the matches of an index query, sorted by the indexed field."""
 
     def __init__(
         self,
         requests: RequestSender,
-        asked: Find,
+        query: IndexQuery,
         *,
-        codec: str,
-        not_stored: str = "",
         show: Callable[[Found], Any] | None,
-        resolved: ResolvedMatches | None = None,
         refresh: Callable[[float], Awaitable[object]] | None = None,
         limit: int | None,
         cursor: str | None,
         timeout_s: float | None,
     ) -> None:
-        """``codec`` is the codec in the bucket's properties. See `Scanned` for most of the rest.
+        """See `Scanned` for most arguments.
 
-        ``not_stored`` says why the bucket's model stores no field for the index, if that is so.
-        ``resolved`` corrects the matches if the client has its own resolver. ``refresh`` fetches
-        the bucket's properties within a timeout, if the client has not learned of the index yet.
+        ``refresh`` fetches the bucket's properties within a timeout, if the client has not learned
+        of the index yet.
         """
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
-        self._asked, self._prefix = asked, asked.bucket
-        self._codec = codec
+        asked = query.message
+        self._asked = asked
+        self._prefix = asked.bucket
+        self._codec = query.codec
         self._is_filtered = bool(asked.where)
         self._refresh = refresh
-        self._not_stored = not_stored
+        self._not_stored = query.not_stored
         self._is_building = False
         self._has_matches = cursor is not None
         self.warning = ""
@@ -78,11 +90,11 @@ class IndexScan(Scanned):
         self._page_keys = PAGE_KEYS_FIRST if limit is None else min(limit + 1, PAGE_KEYS)
         self._start: bytes | None = b""
         """The position at which the next page starts, or None after the last page."""
-        self._resolved = resolved
+        self._resolved = query.resolved
         self._unread: list[bytes] = []
         """The postponed keys that the cursor names, until they have been read."""
         if cursor is not None:
-            self._asked, self._last, self._unread = _read_cursor(asked, codec, cursor)
+            self._asked, self._last, self._unread = _read_cursor(asked, query.codec, cursor)
             self._start = self._last
 
     @property

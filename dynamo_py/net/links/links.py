@@ -21,11 +21,10 @@ from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.destination import Destination
 from dynamo_py.net.links.handshake import Handshake, shake_hands
-from dynamo_py.net.links.link import LinkOwner, Timestamps
+from dynamo_py.net.links.link import LinkOwner
 from dynamo_py.net.links.on_demand import Queued
 from dynamo_py.net.links.outgoing_links import Cancel, Event, OutgoingLinks
-from dynamo_py.net.links.trio_link import Handle, Link
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import Connection, Environment
 from dynamo_py.wire.messages import Hello, Message, Welcome
 
@@ -41,19 +40,15 @@ class Links(OutgoingLinks[Link]):
     def __init__(
         self,
         environment: Environment,
+        owner: LinkOwner,
         *,
         hello: Callable[[str], Hello],
-        timestamps: Timestamps,
-        handle: Handle,
+        on_welcome: Callable[[str, Welcome], None],
+        node_at: Callable[[str], bytes | None],
+        has_node_certificate: Callable[[Connection], bool],
         on_made: Callable[[str], None],
         on_lost: Callable[[str], None],
         on_refused: Callable[[str, DynamoError], None],
-        on_stale_ring: Callable[[], None],
-        node_at: Callable[[str], bytes | None],
-        on_welcome: Callable[[str, Welcome], None],
-        has_node_certificate: Callable[[Connection], bool],
-        probe: Message | None,
-        on_unexpected: OnUnexpected = raise_again,
     ) -> None:
         """Create the links, without dialing yet.
 
@@ -64,16 +59,8 @@ class Links(OutgoingLinks[Link]):
         - ``has_node_certificate`` returns whether the other side of a connection has presented the
           certificate of a node of this cluster.
 
-        See `OutgoingLinks` and `LinkOwner` for the other arguments.
+        See `OutgoingLinks` for the other arguments.
         """
-        owner = LinkOwner(
-            environment.clock.monotonic,
-            timestamps,
-            handle,
-            probe=probe,
-            on_stale_ring=on_stale_ring,
-            on_unexpected=on_unexpected,
-        )
         super().__init__(
             owner,
             random.Random(environment.random.getrandbits(64)),

@@ -10,6 +10,7 @@ Two limits keep unauthenticated connections from using up the resources that cli
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 import trio
@@ -23,11 +24,10 @@ from dynamo_py.net.links.handshake import (
     encoded_refusal,
 )
 from dynamo_py.net.links.incoming_links import IncomingLinks
-from dynamo_py.net.links.link import LinkOwner, Refusal, Timestamps
+from dynamo_py.net.links.link import LinkOwner
 from dynamo_py.net.links.trio_link import Handle, Link
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Connection, Listening
 from dynamo_py.runtime.loop.event_loop import event_loop
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
@@ -47,53 +47,50 @@ HELD_BYTES_MAX_SHORT = 64 * 1024 * 1024
 log = get_logger(__name__)
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class HandshakeChecks:
+    """The checks that decide who may connect to a port."""
+
+    check_connection: Callable[[Connection, str], None]
+    """Called with each connection and the port's role. It raises an error to reject the caller."""
+    on_hello: Callable[[Hello], None]
+    """Called next, before the handshake is answered. It may also raise an error."""
+    is_removed: Callable[[bytes], bool]
+    """Returns whether a node id has been removed from the cluster. Such a node is rejected."""
+    log_in: LogIn | None
+    """See `answer_handshake`."""
+
+
 class Listener:
     """One listening port of a node, for clients or for peers. `run` accepts its connections."""
 
     def __init__(
         self,
         listening: Listening,
+        owner: LinkOwner,
+        checks: HandshakeChecks,
         *,
         role: str,
         identity: Callable[[], Identity],
-        monotonic: Callable[[], float],
-        timestamps: Timestamps,
-        handle: Handle,
         incoming_links: IncomingLinks | None = None,
-        is_removed: Callable[[bytes], bool],
-        on_hello: Callable[[Hello], None],
-        check: Callable[[Connection, str], None],
         connections_max: int = CONNECTIONS_MAX,
-        log_in: LogIn | None,
-        refusal: Callable[[int], Refusal | None],
-        on_unexpected: OnUnexpected,
     ) -> None:
         """Create the listener, without accepting connections yet.
 
-        - ``handle`` is called with the incoming requests, and must not block.
+        - ``owner`` is given to each link. Its ``sheds_load`` is ignored, because the links of a
+          client port always shed load, and other links never do.
         - ``identity`` is called for each handshake, because a node may learn its cluster's id after
           it has started to listen.
         - ``incoming_links`` records the links that other nodes open.
-        - ``is_removed`` returns whether a node id has been removed from the cluster. Such nodes are
-          rejected.
-        - ``check`` is called with each connection, and then ``on_hello`` with its `Hello`, before
-          the handshake is answered. Either may raise an error to reject the connection.
-
-        See `answer_handshake` for ``log_in``, and `LinkOwner` for ``refusal``.
         """
-        self._log_in = log_in
         self._listening = listening
         self._role = role
         self._identity = identity
-        self._monotonic = monotonic
-        self._owner = LinkOwner(
-            monotonic, timestamps, handle, refusal, role == CLIENT, on_unexpected=on_unexpected
-        )
+        self._owner = owner._replace(sheds_load=role == CLIENT)
+        self._monotonic = owner.monotonic
+        self._on_unexpected = owner.on_unexpected
+        self._checks = checks
         self._incoming_links = incoming_links or IncomingLinks()
-        self._is_removed = is_removed
-        self._on_hello = on_hello
-        self._on_unexpected = on_unexpected
-        self._check_connection = check
         self.connections_max = connections_max
         """Maximum number of established connections. Lowering it does not close any of them."""
         self._handshakes: dict[Connection, trio.CancelScope] = {}
@@ -146,11 +143,10 @@ class Listener:
             link.close(reason)
 
     def close_refused(self) -> None:
-        """Run the ``check`` callback again for every link, and close the links that it now
-        rejects."""
+        """Check the connection of every link again, and close the links that are now rejected."""
         for link in list(self._links):
             try:
-                self._check_connection(link.connection, self._role)
+                self._checks.check_connection(link.connection, self._role)
             except DynamoError as error:
                 log.info("connection closed", remote=link.connection.remote, reason=error.message)
                 link.close(NodeUnavailable(error.message))
@@ -187,7 +183,7 @@ class Listener:
         try:
             arrived = connection.receive_now(HANDSHAKE_BYTES_MAX)
             if arrived and FirstMessage(connection.remote, self._monotonic).feed(arrived):
-                self._check_connection(connection, self._role)
+                self._checks.check_connection(connection, self._role)
         except Exception as error:
             if isinstance(error, DynamoError) and not isinstance(error, HandshakeRefused):
                 connection.send_now(encoded_refusal(error))
@@ -237,9 +233,9 @@ class Listener:
             identity,
             expected_role=self._role,
             monotonic=self._monotonic,
-            is_removed=self._is_removed,
+            is_removed=self._checks.is_removed,
             on_hello=partial(self._admit, connection),
-            log_in=self._log_in,
+            log_in=self._checks.log_in,
             arrived=arrived,
         )
         # If this node got its cluster id during the handshake, the caller must be checked again.
@@ -253,8 +249,8 @@ class Listener:
                 f"node {self._identity().name} serves {self.connections_max} connections at this"
                 f" port, the most that it may{setting}: ask another node"
             )
-        self._check_connection(connection, self._role)
-        self._on_hello(hello)
+        self._checks.check_connection(connection, self._role)
+        self._checks.on_hello(hello)
         self._admitted.add(connection)
         self._handshakes.pop(connection, None)
 
@@ -273,7 +269,7 @@ class Listener:
     async def _run_link(self, connection: Connection, caller: Caller, incoming: Incoming) -> None:
         link = Link(connection, incoming, self._owner, caller.login)
         if caller.node is not None:
-            if self._is_removed(caller.node):  # The node was removed during the handshake.
+            if self._checks.is_removed(caller.node):  # The node was removed during the handshake.
                 raise removed_error(self._identity().cluster, caller.name)
             self._incoming_links.add(link, caller.node)
         self._links.add(link)

@@ -8,25 +8,17 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests
-from dynamo_py.cuts.coordinator import CutCoordinator
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.net.links.links import Links
-from dynamo_py.runtime.environment import Offload
+from dynamo_py.runtime.environment import Clock
 from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.server.admin.all_members import ask_members, report_of_all, stats_of_all
-from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.server.admin.cluster_status import ClusterStatus
-from dynamo_py.server.admin.config_requests import ConfigRequests
 from dynamo_py.server.admin.draining import Draining
 from dynamo_py.server.admin.explaining import explain
-from dynamo_py.server.admin.fencing_requests import FencingRequests
-from dynamo_py.server.admin.key_counting import KeyCounting
-from dynamo_py.server.admin.member_requests import MemberRequests
-from dynamo_py.server.admin.region_requests import RegionRequests
-from dynamo_py.server.admin.user_requests import UserRequests
 from dynamo_py.server.dispatch import OF_CLIENTS, ClientHandlers, one_table
 from dynamo_py.wire.client.activity import GetActivity
-from dynamo_py.wire.client.buckets import CountKeys, SetBucket
+from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.client.changes import ExpireCursors
 from dynamo_py.wire.client.cluster import (
     Explain,
@@ -65,27 +57,26 @@ class Administration:
         membership: Membership,
         links: Links,
         peers: Peers,
+        clock: Clock,
         *,
+        handlers: ClientHandlers,
         hints: Callable[[], HintFigures],
         slow: SlowRequests,
-        wall_ms: Callable[[], int],
-        monotonic: Callable[[], float],
-        offload: Offload,
-        is_serving: Callable[[], bool],
-        config: ConfigRequests,
-        cuts: CutCoordinator,
         on_drained: Callable[[], Awaitable[None]],
         access_control: AccessControl | None,
     ) -> None:
-        """``hints`` returns a report of the hints that this node stores."""
+        """``handlers`` must answer all administrative requests that this class does not.
+
+        ``hints`` returns a report of the hints that this node stores.
+        """
         self._membership = membership
         self._links = links
         self._peers = peers
         self._slow = slow
-        self._wall_ms = wall_ms
-        self._monotonic = monotonic
+        self._wall_ms = clock.wall_ms
+        self._monotonic = clock.monotonic
         self._access_control = access_control
-        self._status = ClusterStatus(membership, peers, monotonic=monotonic)
+        self._status = ClusterStatus(membership, peers, monotonic=clock.monotonic)
         self.draining = Draining(
             lambda: membership.view,
             stats=lambda view: stats_of_all(peers, view),
@@ -102,21 +93,8 @@ class Administration:
             Explain: self._explain,
             DrainNode: self._drain,
             **dict.fromkeys((ExpireCursors, RecordBackup), self._tell_all),
-            CountKeys: KeyCounting(lambda: membership.view, peers, wall_ms=wall_ms).count,
         }
-        self._handlers = one_table(
-            own,
-            config.handlers,
-            cuts.handlers,
-            BucketRequests(membership, peers, wall_ms).handlers,
-            FencingRequests(lambda: membership.view, peers).handlers,
-            UserRequests(membership, access_control).handlers,
-            MemberRequests(
-                membership, peers, offload, monotonic=monotonic, is_serving=is_serving
-            ).handlers,
-            RegionRequests(membership, links, peers, offload, is_serving=is_serving).handlers,
-            of=OF_CLIENTS - {*ABOUT_KEYS},
-        )
+        self._handlers = one_table(own, handlers, of=OF_CLIENTS - set(ABOUT_KEYS))
 
     async def answer(self, message: Message, deadline: float, user: str | None = None) -> Message:
         """Handle a client request that is not about keys, and return the reply.
@@ -181,7 +159,8 @@ class Administration:
         )
 
     async def _explain(self, asked: Explain) -> Explanation:
-        view, trail = self._membership.view, self._slow.find(asked.key)
+        view = self._membership.view
+        trail = self._slow.find(asked.key)
         slow = [] if trail is None else trail.lines(view.name_of)
         return await explain(self._peers, view, asked.key, slow, self._wall_ms())
 

@@ -16,10 +16,10 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Phases
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.client_loads import Client
 from dynamo_py.server.clients.upload_quota import UploadQuota
-from dynamo_py.strong.transactions.commits import CommitCoordinator
 from dynamo_py.wire.client.values import Put
 from dynamo_py.wire.key_requests import AGED
 from dynamo_py.wire.messages import Message
@@ -38,7 +38,8 @@ class ServingNode(NamedTuple):
     """Returns the error for such a request while the node is not ready."""
     on_unexpected: OnUnexpected
     gate: ReplyGate
-    commits: CommitCoordinator
+    timers: Timers
+    in_flight: InFlight
 
 
 class ClientJob(msgspec.Struct, gc=False):

@@ -98,7 +98,13 @@ def _step(
     kind: StepKind, part: CommitPart, write_id: bytes, related: tuple[bytes, ...], node: bytes
 ) -> CommitStep:
     return CommitStep(
-        *(part.key, part.value, part.context or b"", write_id, 0, _MAJORITY, 0),
+        key=part.key,
+        value=part.value,
+        context=part.context or b"",
+        write_id=write_id,
+        attempt=0,
+        quorum=_MAJORITY,
+        ring=0,
         ttl_ms=part.ttl_ms,
         fields=part.fields,
         replaces_all=part.context is None,

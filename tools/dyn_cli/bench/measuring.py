@@ -13,7 +13,7 @@ import trio
 
 from dyn_cli.bench.loading import count_inserted, prepare_records, scan_starts
 from dyn_cli.bench.loops import OperationLatencies, OperationRecorder, closed_loop, open_loop
-from dyn_cli.bench.operations import StoreWork
+from dyn_cli.bench.operations import Dataset, StoreWork
 from dyn_cli.bench.plans import LoadPlan
 from dyn_cli.bench.records import Contexts, Inserted, Values
 from dyn_cli.bench.results import ResultRow, latency_of
@@ -114,15 +114,14 @@ async def work_of(plan: LoadPlan, buckets: Sequence[Bucket], *, prepares: bool) 
     count = plan.records
     if plan.workload.has(OperationKind.INSERT):
         count = await count_inserted(bucket, count, timeout_s=timeout_s)
-    has_scans, inserted = plan.workload.has(OperationKind.SCAN), Inserted(count)
+    inserted = Inserted(count)
+    chooser = plan.chooser(inserted, generator)
+    cursors = await scan_starts(bucket) if plan.workload.has(OperationKind.SCAN) else [None]
     return StoreWork(
         buckets,
+        Dataset(values=values, inserted=inserted, contexts=contexts, cursors=cursors),
         workload=plan.workload,
-        chooser=plan.chooser(inserted, generator),
-        values=values,
-        inserted=inserted,
-        contexts=contexts,
-        cursors=await scan_starts(bucket) if has_scans else [None],
+        chooser=chooser,
         generator=generator,
         overlaps=plan.may_overlap,
         timeout_s=timeout_s,

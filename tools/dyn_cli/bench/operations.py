@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Coroutine, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from dyn_cli.bench.records import Contexts, Inserted, Values, key_of
@@ -23,36 +24,41 @@ DRAWS_MAX = 16
 """Maximum number of random draws to find a record that is not currently being written."""
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Dataset:
+    """The benchmark's knowledge of the records that a workload reads and writes."""
+
+    values: Values
+    inserted: Inserted
+    contexts: Contexts
+    cursors: Sequence[str | None]
+    """The positions at which scans start. Each scan picks one randomly."""
+
+
 class StoreWork:
     """Implements `loops.Work` for the store. Worker k uses ``buckets[k % len(buckets)]``."""
 
     def __init__(
         self,
         buckets: Sequence[Bucket],
+        dataset: Dataset,
         *,
         workload: OperationMix,
         chooser: Chooser,
-        values: Values,
-        inserted: Inserted,
-        contexts: Contexts,
-        cursors: Sequence[str | None],
         generator: random.Random,
         overlaps: bool,
         timeout_s: float,
     ) -> None:
-        """Set up a workload. Each scan starts at a cursor picked randomly from ``cursors``.
-
-        ``overlaps`` allows concurrent writes to the same record.
-        """
+        """``overlaps`` allows concurrent writes to the same record."""
         self._buckets = buckets
         self.draw = mix(workload, generator)
         """A function that picks the kind of the next operation."""
         self._overwrites = workload.overwrites
         self._chooser = chooser
-        self._values = values
-        self._inserted = inserted
-        self._contexts = contexts
-        self._cursors = cursors
+        self._values = dataset.values
+        self._inserted = dataset.inserted
+        self._contexts = dataset.contexts
+        self._cursors = dataset.cursors
         self._generator = generator
         self._overlaps = overlaps
         self._timeout_s = timeout_s

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dyn_cli.bench.loops import OperationRecorder, closed_loop
-from dyn_cli.bench.operations import SCAN_KEYS_MAX, StoreWork
+from dyn_cli.bench.operations import SCAN_KEYS_MAX, Dataset, StoreWork
 from dyn_cli.bench.records import Contexts, Inserted, Values, key_of
 from dyn_cli.bench.workloads import WORKLOADS, OperationKind, uniform
 from dynamo_py.errors import NodeUnavailable
@@ -18,14 +18,18 @@ RECORDS = 100
 
 def work_on(bucket, *, workload="put", records=RECORDS, overlaps=False, cursors=(None,)):
     generator = random.Random(1)
-    return StoreWork(
-        [bucket],
-        workload=WORKLOADS[workload],
-        chooser=uniform(records, generator),
+    chooser = uniform(records, generator)
+    dataset = Dataset(
         values=Values(100, generator),
         inserted=Inserted(records),
         contexts=Contexts(),
         cursors=cursors,
+    )
+    return StoreWork(
+        [bucket],
+        dataset,
+        workload=WORKLOADS[workload],
+        chooser=chooser,
         generator=generator,
         overlaps=overlaps,
         timeout_s=5,
