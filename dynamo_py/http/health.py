@@ -76,7 +76,9 @@ class Health(Resource):
         ]
         lost = [each._asdict() for each in status.lost_majorities]
         nested = {"nodes": nodes, "lost_majorities": lost}
-        return json_response(msgspec.structs.asdict(status) | nested)
+        document = msgspec.structs.asdict(status) | nested
+        del document["wait_reasons"], document["warning_reasons"]  # They only repeat the lines.
+        return json_response(document)
 
     @route("GET", "/metrics", {200: PAGE})
     async def get_metrics(self, request: HttpRequest) -> HttpResponse:
