@@ -18,11 +18,37 @@ settings.register_profile("explore", max_examples=2_000, deadline=None, print_bl
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
 
 
-def pytest_collection_finish() -> None:
-    """Let garbage collections skip what was imported, which takes a tenth of all time."""
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the garbage collector from scanning the imported modules and the list of tests."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(20_000, 20, 20)
+        gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def collect_garbage_of_test(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Make a test fail if it leaks a socket, a file or a coroutine in a reference cycle.
+
+    The warning about a leak is an error. Without this collection, the error would be reported for
+    the unrelated test that happens to be running when Python finds the cycle.
+    """
+    yield
+    request.node.funcargs.clear()  # Otherwise, pytest keeps the fixtures' values until later.
+    gc.collect()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def collect_garbage_of_module() -> Iterator[None]:
+    """Do the same for a module's fixtures, and let later collections skip the survivors."""
+    yield
     gc.collect()
     gc.freeze()
-    gc.set_threshold(20_000, 20, 20)
 
 
 @pytest.fixture(autouse=True)
