@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import math
 import os
 import random
 import subprocess
@@ -31,7 +32,9 @@ ROWS = 60
 
 @pytest.fixture(autouse=True)
 def small_windows(monkeypatch):
+    """Make windows of exactly ten rows. A slow node or disk must not end a window early."""
     monkeypatch.setattr(importing, "WINDOW_ROWS", 10)
+    monkeypatch.setattr(importing, "WINDOW_S", math.inf)
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import resource
@@ -11,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from dyn_cli.framework.failures import ExitStatus
+from dynamo_py.backup import taking
 from dynamo_py.backup.format import MANIFEST, document
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest
@@ -82,7 +84,9 @@ def test_a_damaged_manifest_and_a_newer_format_are_named(backup, dyn_cli):
 
 
 @pytest.mark.slow
-def test_a_disk_that_is_full_is_named_and_the_same_command_goes_on(dyn_cli, store):
+def test_a_disk_that_is_full_is_named_and_the_same_command_goes_on(dyn_cli, store, monkeypatch):
+    # On a busy machine, each file could otherwise be closed before it reaches the limit.
+    monkeypatch.setattr(taking, "FILE_S", math.inf)
     store.bucket("carts").overwrite_many(KEYS)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (200_000, limits[1]))
