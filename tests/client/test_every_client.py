@@ -17,6 +17,7 @@ from dynamo_py.errors import (
     SiblingsFound,
     WrongState,
 )
+from ports import address_for_restarts
 
 PLENTY_S = 60.0
 
@@ -298,8 +299,8 @@ def test_a_node_that_was_restarted_is_found_again(run, tmp_path):
             node = start(address)
             assert (await bucket.get("alice", timeout=PLENTY_S)).one() == value
 
-    node = start("127.0.0.1:0")
-    address = node.addresses["client"]
+    address = address_for_restarts()
+    node = start(address)
     try:
         run(main, address)
     finally:

@@ -20,12 +20,15 @@ from pathlib import Path
 import pytest
 
 from certificates import new_authority, write_node
+from dyn_cli.dev.state import PORT_STEP
 from dyn_cli.main import run
 from dynamo_py.coordinator import slow_requests
 from dynamo_py.errors import DynamoError, StorageError, WrongState
 from dynamo_py.http.protocol import connection
+from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.security import node_security
 from dynamo_py.sync import EmbeddedNode, open_node
+from ports import address_for_restarts, free_ports
 
 PAGE = (Path(__file__).parents[2] / "docs/operate/troubleshooting.md").read_text(encoding="utf-8")
 WAIT_S = 30.0
@@ -47,27 +50,33 @@ def wait_for(condition: Callable[[], bool]) -> None:
         time.sleep(0.02)
 
 
+def addresses_from(port: int) -> dict[str, str]:
+    return {role: f"127.0.0.1:{port + k}" for k, role in enumerate(("client", "peer", "http"))}
+
+
 class Nodes:
     """Nodes of one cluster, each of which keeps its addresses. The first one founds it."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._directory = directory
         self._monkeypatch = monkeypatch
-        self._addresses: dict[str, dict[str, str]] = {}
+        # With port 0, another process could get the ports of a node while it is stopped.
+        base = free_ports(nodes=2)
+        self._addresses = {"n1": addresses_from(base), "n2": addresses_from(base + PORT_STEP)}
         self.running: dict[str, EmbeddedNode] = {}
 
     def start(self, name: str, **fields: object) -> EmbeddedNode:
         """Start a node; commands ask it from now on."""
-        before = self._addresses.get(name, {})
+        addresses = self._addresses[name]
         given = {
             "partitions": 4,
-            "listen": before.get("client", "127.0.0.1:0"),
-            "peer_listen": before.get("peer", "127.0.0.1:0"),
-            "http_listen": before.get("http", "127.0.0.1:0"),
+            "listen": addresses["client"],
+            "peer_listen": addresses["peer"],
+            "http_listen": addresses["http"],
             **fields,
         }
         node = open_node(data_dir=self._directory / name, **given)
-        self.running[name], self._addresses[name] = node, node.addresses
+        self.running[name] = node
         self._monkeypatch.setenv("DYN_NODES", node.addresses["client"])
         return node
 
@@ -162,10 +171,12 @@ def test_a_node_starts_once_what_keeps_it_from_starting_is_gone(tmp_path):
     data = tmp_path / "data"
     with open_node(data_dir=data, partitions=4), pytest.raises(WrongState, match="is in use by pr"):
         open_node(data_dir=data)
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
-        with pytest.raises(WrongState, match="cannot listen on"):
-            open_node(data_dir=data, listen=address)
+    address = address_for_restarts()
+    with (
+        socket.create_server(split_address(address)),
+        pytest.raises(WrongState, match="cannot listen on"),
+    ):
+        open_node(data_dir=data, listen=address)
     with pytest.raises(WrongState, match="belongs to the cluster"):
         open_node(data_dir=data, cluster="other")
     with open_node(data_dir=data, listen=address, peer_listen="127.0.0.1:0") as node:

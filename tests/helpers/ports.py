@@ -20,3 +20,11 @@ def free_ports(nodes: int) -> int:
     first = FIRST_PORT + worker % WORKERS_MAX * share
     # Several runs of the tests at once begin at different places.
     return free_base_port(nodes, first=first + os.getpid() * 100 % (share // 2))
+
+
+def address_for_restarts() -> str:
+    """An address at which a node can listen again after it has stopped.
+
+    With port 0, the kernel could give the node's port to another process in the meantime.
+    """
+    return f"127.0.0.1:{free_ports(1)}"

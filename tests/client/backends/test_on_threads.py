@@ -20,7 +20,7 @@ from dynamo_py.client.routing.requests import REFRESH_S
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
-from ports import free_ports
+from ports import address_for_restarts
 
 FOUND = Fetched(None, 0, ["n1"], False, 1)
 STORED = Stored(b"", ["n1"], [], False, 1, 1)
@@ -185,7 +185,7 @@ def test_once_connected_no_thread_is_left_that_a_fork_could_meet(cluster, monkey
 
 @pytest.mark.slow
 async def test_a_forked_client_rejects_another_cluster_at_the_same_address(tmp_path, monkeypatch):
-    address = f"127.0.0.1:{free_ports(1)}"
+    address = address_for_restarts()
     async with open_node(tmp_path / "first", listen=address):
         store = await trio.to_thread.run_sync(sync.connect, address)
     monkeypatch.setattr(on_threads, "process_id", lambda: -1)

@@ -18,6 +18,7 @@ from dynamo_py.client.arguments import access_of
 from dynamo_py.client.routing.distances import Distances
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import ScanPage
+from ports import address_for_restarts
 
 
 @dataclass
@@ -114,10 +115,12 @@ def test_the_number_of_parts_is_a_positive_integer(store, count):
 
 
 def test_a_part_rejects_another_cluster_at_the_same_address(tmp_path):
-    with sync.open_node(tmp_path / "a", partitions=4, listen="127.0.0.1:0") as node:
-        address = node.addresses["client"]
-        with sync.connect(address) as store:
-            parts = store.bucket("b").parts(1)
+    address = address_for_restarts()
+    with (
+        sync.open_node(tmp_path / "a", partitions=4, listen=address),
+        sync.connect(address) as store,
+    ):
+        parts = store.bucket("b").parts(1)
     with (
         sync.open_node(tmp_path / "b", partitions=4, listen=address),
         pytest.raises(NodeUnavailable, match="cluster"),
