@@ -47,21 +47,23 @@ CLIENT_TESTS := tests/client tests/caches tests/celery_backend tests/http \
 	tests/testing/test_virtual_time.py \
 	--ignore=tests/http/console/test_page.py --ignore=tests/client/typing/test_type_checkers.py
 
+COMPILED := $(VENV)/compiled
 ASYNC_CHECKED := $(VENV)/async-checked
 ASYNC_SOURCES := $(shell grep -rl 'async ' --include='*.py' dynamo_py ring gossip tools)
 
-# One process more than there are cores, because some tests wait for nodes to start, but at most
-# four. On two cores, a fourth process would cost a third more CPU time.
-TEST_PROCESSES := $(shell n=$$(nproc 2>/dev/null || echo 1); echo $$((n < 3 ? n + 1 : 4)))
-PYTEST_OPTIONS := --quiet --numprocesses=$(TEST_PROCESSES) --dist=worksteal
-PYTEST := $(BIN)/python -m pytest $(PYTEST_OPTIONS)
+# The number of cores plus $(1), because some tests wait for nodes, but at most four. Each process
+# collects all tests, so a second extra process is worth its cost only for the long tests.
+processes = $(shell n=$$(($$(nproc 2>/dev/null || echo 1) + $(1))); echo $$((n < 4 ? n : 4)))
+PYTEST := -m pytest --quiet --dist=worksteal
+QUICK_PYTEST = $(PYTEST) --numprocesses=$(call processes,1) --in-memory
+LONG_PYTEST = $(PYTEST) --numprocesses=$(call processes,2)
 
 # To choose the interpreter yourself, run `make PYTHON=/path/to/python3 test`.
 PYTHON = $(shell tools/fastest-python)
 
 .PHONY: bench bench-analysis bench-backups bench-compare bench-partitions bench-peers bench-regions \
 	help demo shop test test-all test-rest test-long tests check lint ruff types \
-	imports compiled up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
+	imports up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
 	test-lowest-client install-tests install-pythons install-client install-long \
 	compiled-clients compiled-client compiled-lowest-client
 
@@ -75,7 +77,7 @@ shop: $(RUN_READY) ## serve the cart as a web page: split the network and watch 
 	@$(BIN)/shopping-cart web
 
 test: ## run `make check` and the quick tests (about five minutes)
-	@$(MAKE) --jobs=2 --output-sync check compiled
+	@$(MAKE) --jobs=2 --output-sync check $(COMPILED)
 	@$(MAKE) tests
 
 test-all: ## run every check and every test (about 45 minutes)
@@ -93,7 +95,7 @@ test-rest: $(BIN)/python
 	@$(MAKE) --jobs=1 $(EACH_PYTHON_ONCE) test-long test-pythons test-lowest
 
 test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) $(ANALYSIS_READY) ## run the slow and the long tests: real nodes, the manual, more simulations
-	@$(PYTEST) -m "slow or long"
+	@$(BIN)/python $(LONG_PYTEST) -m "slow or long"
 
 test-lowest: $(BIN)/python ## test the client with the lowest allowed dependency versions
 	+@$(call with-lowest,test-lowest-client)
@@ -102,10 +104,10 @@ test-pythons: ## test the client with every installed Python from 3.11 on
 	+@$(call with-each-python,test-client)
 
 test-client: $(TEST_READY)
-	@$(PYTEST) $(CLIENT_TESTS)
+	@$(BIN)/python $(QUICK_PYTEST) $(CLIENT_TESTS)
 
 test-lowest-client: $(LOWEST_READY)
-	@$(LOWEST)/bin/python -m pytest $(PYTEST_OPTIONS) $(CLIENT_TESTS)
+	@$(LOWEST)/bin/python $(QUICK_PYTEST) $(CLIENT_TESTS)
 
 install-pythons:
 	+@$(call with-each-python,install-client)
@@ -204,9 +206,11 @@ types: $(TEST_READY)
 imports: $(TEST_READY)
 	@$(BIN)/lint-imports --no-logo
 
-# Compiles the tests once. Otherwise, every test process would compile all of them.
-compiled: $(TEST_READY)
+# Compiles the tests once after an installation. Otherwise, every test process would compile all of
+# them. Later runs compile only the files that have changed.
+$(COMPILED): $(TEST_READY)
 	@$(call collect,$(VENV))
+	@touch $@
 
 compiled-client: $(TEST_READY)
 	@$(call collect,$(VENV),$(CLIENT_TESTS))
@@ -218,7 +222,7 @@ collect = found=$$($(1)/bin/python -m pytest -qq --collect-only $(2) 2>&1) \
 	|| { echo "$$found"; exit 1; }
 
 tests: $(TEST_READY)
-	@$(PYTEST) -m "not (slow or long)"
+	@$(BIN)/python $(QUICK_PYTEST) -m "not (slow or long)"
 
 # Recreates the environment if it is incomplete, or if its Python interpreter no longer exists.
 $(BIN)/python:
