@@ -299,7 +299,7 @@ class Membership:
         others = [node for node in self.view.local_nodes if node != self._me]
         return gossip.choose_partners(self._me, others, GOSSIP_PARTNERS)
 
-    def progress_keepers(self) -> set[bytes]:
+    def report_receivers(self) -> set[bytes]:
         """Return the members of this region that receive this node's progress directly.
 
         This includes the likely partners of which a starting node has no gossip record yet.

@@ -2,7 +2,7 @@
 
 A report normally reaches the sender's gossip partners. During a network split it reaches other
 members instead, and the partners cannot know which. But they have seen each of those members fail,
-so they can name these *absentees* when the sender next starts (docs/design/recovery.md).
+so they can name those members when the sender next starts (docs/design/recovery.md).
 """
 
 from __future__ import annotations

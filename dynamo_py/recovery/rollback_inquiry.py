@@ -77,9 +77,9 @@ class RollbackInquiry:
     async def _ask_receivers(self) -> bool:
         """Ask the receivers of this node's reports. Return False if some of them are unknown."""
         membership = self._membership
-        await self._wait_briefly_for(membership.progress_keepers)
+        await self._wait_briefly_for(membership.report_receivers)
         others = rules.other_receivers(
-            self._facts(), membership.progress_keepers(), membership.regular_partners()
+            self._facts(), membership.report_receivers(), membership.regular_partners()
         )
         if others is None:
             return False

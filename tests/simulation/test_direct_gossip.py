@@ -32,14 +32,14 @@ async def commit_and_report(sim) -> int:
 
 def test_progress_reaches_only_partners_until_its_node_fails(sim):
     async def main(sim):
-        me, keepers = sim.nodes[1].view.me, sim.nodes[1].membership.progress_keepers()
+        me, receivers = sim.nodes[1].view.me, sim.nodes[1].membership.report_receivers()
         progress = await commit_and_report(sim)
 
         def informed():
             nodes = sim.nodes.values()
             return {n.view.me for n in nodes if n.membership.progress_of(me) == progress}
 
-        assert set() < informed() <= keepers
+        assert set() < informed() <= receivers
         sim.crash(1)
         await trio.sleep(3)
         assert len(informed()) == 13
@@ -73,7 +73,7 @@ def test_an_unannounced_change_is_noticed_by_a_poll_and_spreads_and_is_purged(si
 
     async def main(sim):
         one, *others = members = [node.membership for node in sim.nodes.values()]
-        far = next(each for each in others if each.view.me not in one.progress_keepers())
+        far = next(each for each in others if each.view.me not in one.report_receivers())
         gossiped = one._agent.members()
         assert all(await one.agreement())
         far.state.merge((), (), [BucketEntry("b", 1, BucketProperties())])

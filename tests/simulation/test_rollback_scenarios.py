@@ -60,7 +60,7 @@ def numbers_of(sim, ids):
 
 def partners(sim):
     """Return the partners of node 1. In a small cluster, return as many as leave a majority."""
-    found = numbers_of(sim, sim.nodes[1].membership.progress_keepers())
+    found = numbers_of(sim, sim.nodes[1].membership.report_receivers())
     return found[: len(sim.nodes) // 2]
 
 
