@@ -7,7 +7,8 @@ from unittest.mock import AsyncMock, Mock
 
 from builders import build_context
 from dynamo_py.copying.copier import PartitionCopier
-from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome, RootComparison
+from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome
+from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
 
 
 async def steps_of(copy) -> str:

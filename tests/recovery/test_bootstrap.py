@@ -12,7 +12,7 @@ from builders import build_context
 from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
 from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.recovery.bootstrap import RETRY_S, Bootstrap
-from dynamo_py.repair.anti_entropy.exchange import RootComparison
+from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
 from dynamo_py.replica.voting import InSyncReplicas
 from feeds import NO_LOGS
 from proposals import NO_PROPOSALS

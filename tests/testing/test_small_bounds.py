@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_py.coordinator import put
-from dynamo_py.repair.anti_entropy import exchange
+from dynamo_py.repair.anti_entropy import tree_comparison
 from dynamo_py.storage import pending
 from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.small_bounds import small_bounds
@@ -13,7 +13,7 @@ from dynamo_py.testing.standard import run_standard
 
 
 def bounds() -> tuple[int, ...]:
-    return put.BATCH_BYTES_MAX, exchange.LARGE_VALUE_BYTES, pending.BATCH_BYTES_MAX
+    return put.BATCH_BYTES_MAX, tree_comparison.LARGE_VALUE_BYTES, pending.BATCH_BYTES_MAX
 
 
 def test_they_reach_modules_that_import_a_bound_but_not_another_of_its_name():
@@ -26,13 +26,13 @@ def test_they_reach_modules_that_import_a_bound_but_not_another_of_its_name():
 @pytest.mark.slow
 def test_copies_of_a_short_run_are_compared_as_large_ones_are(monkeypatch):
     compared = []
-    narrowed = exchange._Exchange._narrowed
+    narrowed = tree_comparison.TreeComparison._narrowed
 
     async def note(self, span):
         compared.append(span)
         return await narrowed(self, span)
 
-    monkeypatch.setattr(exchange._Exchange, "_narrowed", note)
+    monkeypatch.setattr(tree_comparison.TreeComparison, "_narrowed", note)
     run = StandardRun(3, duration_s=10.0, faults="small,split,crash,wipe", workloads="bulk")
     assert run_standard(run).violations == ()
     assert compared

@@ -5,7 +5,7 @@ The node that starts the exchange does all the work, and the peer only answers r
 1. Compare the roots of the two Merkle trees. If they are equal, so are the replicas, and the
    exchange ends.
 2. Compare the inner hashes, and then the leaves below the inner hashes that differ.
-3. Wait for `SETTLE_S`, and compare the leaves again if a root has changed meanwhile. A write in
+3. Wait briefly, and compare the leaves again if a root has changed meanwhile. A write in
    flight makes two replicas differ for a moment.
 4. Find the key ranges that differ, so that neither replica has to be read in full
    (`dynamo_py.replica.trees.range_digests`).
@@ -17,6 +17,8 @@ The node that starts the exchange does all the work, and the peer only answers r
 The traffic therefore grows with the size of the difference, and only with the logarithm of the size
 of the partition (docs/design/anti-entropy.md; DeCandia et al. 2007, section 4.7).
 
+`TreeComparison` takes steps 1 to 4, and this module takes the other two.
+
 An empty replica skips steps 2 to 6, and copies the peer's records page by page.
 
 When `AntiEntropy.exchange` returns, all fetched records are committed on this node and all pushed
@@ -27,63 +29,38 @@ any part of the work may have been done, and it is safe to repeat the exchange.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence, Set
+from collections.abc import Container, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 import trio
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import ANSWER_S, M, ask, send, wait_reply
+from dynamo_py.background.peer_calls import ANSWER_S, M, send, wait_reply
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.hlc import AHEAD_MS_MAX
-from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.errors import Damaged, NodeUnavailable, ProtocolError, StorageError
+from dynamo_py.errors import Damaged, NodeUnavailable, StorageError
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.repair.anti_entropy.leaf_reader import LeafRange, read_leaves
-from dynamo_py.repair.anti_entropy.root_sums import equal_partitions
+from dynamo_py.repair.anti_entropy.root_comparison import RootComparison, compare_roots
 from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
+from dynamo_py.repair.anti_entropy.tree_comparison import TreeComparison
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.runs import BUSY_RUN_ROWS, RUN_ROWS_MIN, Rows, rows_per_page
 from dynamo_py.replica.store import OnCommit
-from dynamo_py.replica.trees.hash_tree import FANOUT, LEAVES, digest_of
-from dynamo_py.replica.trees.range_digests import (
-    RANGES_MAX,
-    KeysAfter,
-    adjoined,
-    differing_ranges,
-    differing_spans,
-    overlapping,
-)
-from dynamo_py.replica.trees.repair_plan import differing, newest_ms, plan_repair, reused_dots
+from dynamo_py.replica.trees.hash_tree import LEAVES, digest_of
+from dynamo_py.replica.trees.repair_plan import newest_ms, plan_repair, reused_dots
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import HEAD
-from dynamo_py.wire.levels import (
-    LEVEL_WITH_MANY_PARTITIONS,
-    LEVEL_WITH_RANGE_SUMS,
-    LEVEL_WITH_SPANS,
-)
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.anti_entropy import (
     GetLeaves,
-    GetRangeSums,
     GetRecords,
-    GetRoots,
-    GetRootSums,
-    GetSpanSums,
-    GetTree,
     LeafRow,
     Leaves,
-    PartitionPlacement,
-    RangeSum,
-    RangeSums,
     Records,
-    Roots,
-    RootSums,
-    SpanSums,
-    TreeHashes,
 )
 from dynamo_py.wire.peer.replicas import (
     GetPage,
@@ -93,26 +70,12 @@ from dynamo_py.wire.peer.replicas import (
     ReplicaPuts,
 )
 
-ROOTS_MAX = 64
-"""Maximum number of partitions in one `GetRoots`, which takes the peer at most a millisecond."""
-ROOTS_PAUSES_S = (0.02, 0.05, 0.1)
-"""Pauses between repeated requests for the roots of Merkle trees that are not built yet."""
-
 LISTING_S = 60.0
 """Timeout for `GetLeaves` and `GetPage`. It is long because the peer's throttle paces these
 reads."""
 REMOTE_S = 600.0
 """Timeout for all requests to another region. On a slow link, a shorter timeout would discard the
 same records again and again."""
-SETTLE_S = 0.1
-"""Time after which a write that was in flight has reached all responsive replicas."""
-LARGE_SETTLE_S = 2.0
-"""Replaces `SETTLE_S` for replicas that may contain large values."""
-REMOTE_SETTLE_S = (0.1, 0.4, 1.5)
-"""Successive pauses that replace `SETTLE_S` between regions, where a busy link delays writes for
-longer. Waiting is cheaper than scanning both replicas for a write that is on its way."""
-REMOTE_SETTLING_MAX = LEAVES // 8
-"""Maximum number of differing leaves that writes in flight between regions may explain."""
 SETTLED_MS = 5000
 """Age beyond which a record that differs between replicas is *overdue*. Its write can no longer be
 in flight, so a replica has really missed it."""
@@ -137,11 +100,6 @@ SMALL_RECORDS = 256
 """A replica with at most this many records sends all its record digests (2 KiB) instead of
 descending the Merkle tree. It skips steps 2 to 4 of the exchange."""
 
-_TREE_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 1.0, 1.0)
-"""Pauses between retries of a `GetTree` request while the peer is building its tree."""
-
-T = TypeVar("T")
-
 log = get_logger(__name__)
 
 
@@ -157,15 +115,6 @@ class Puller(Protocol):
 
     def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
         """Merge records into this node's replica, like `Replica.merge`."""
-
-
-class RootComparison(msgspec.Struct):
-    """Partitions, grouped by the result of comparing two nodes' Merkle tree roots."""
-
-    equal: list[int] = msgspec.field(default_factory=list)
-    differing: list[int] = msgspec.field(default_factory=list)
-    bootstrapping: list[int] = msgspec.field(default_factory=list)
-    """Partitions whose roots differ and whose replica on the peer is still bootstrapping."""
 
 
 class ExchangeOutcome(msgspec.Struct):
@@ -194,7 +143,7 @@ class AntiEntropy:
     def __init__(self, context: BackgroundContext, tree_builder: TreeBuilder) -> None:
         self._context = context
         self._tree_builder = tree_builder
-        self.run_turn = trio.Lock()
+        self.run_lock = trio.Lock()
         """Held until a run is committed, so that a client's write waits for only one run."""
         self._exchanges = 0
         self._bytes = 0
@@ -206,61 +155,8 @@ class AntiEntropy:
         Anything above 0 indicates a faulty disk or a bug."""
 
     async def compare_roots(self, peer: bytes, partitions: Sequence[int]) -> RootComparison:
-        """Compare the Merkle tree roots of ``partitions`` on this node and on ``peer``.
-
-        If either tree of a partition is not built yet, the request is retried a few times. If a
-        root is still unknown after that, the partition counts as differing. Raises the same errors
-        as `exchange`.
-        """
-        found = RootComparison(await self._in_equal_blocks(peer, partitions))
-        equal = set(found.equal)
-        unknown = [partition for partition in partitions if partition not in equal]
-        for pause_s in (0.0, *ROOTS_PAUSES_S):
-            await trio.sleep(pause_s)
-            asked, unknown = unknown, []
-            for first in range(0, len(asked), ROOTS_MAX):
-                unknown += await self._ask_roots(peer, asked[first : first + ROOTS_MAX], found)
-            if not unknown:
-                break
-        found.differing += unknown
-        return found
-
-    async def _in_equal_blocks(self, peer: bytes, partitions: Sequence[int]) -> list[int]:
-        """Return the partitions that are found equal without comparing each of their roots."""
-        view = self._context.view()
-        seen = view.nodes.get(peer)
-        has_root_sums = seen is not None and seen.is_known_to_support(LEVEL_WITH_MANY_PARTITIONS)
-        if len(partitions) <= ROOTS_MAX or not has_root_sums:
-            return []
-
-        async def ask_sums(asked: GetRootSums) -> RootSums:
-            await self._context.throttle.permit()
-            return await ask(self._context.peers, self._context.view(), peer, asked)
-
-        trees = self._tree_builder.trees
-        return await equal_partitions(partitions, view.placement_of(peer), trees, ask_sums)
-
-    async def _ask_roots(
-        self, peer: bytes, partitions: Sequence[int], found: RootComparison
-    ) -> list[int]:
-        """Add each partition to ``found``. Return the partitions for which a root is unknown."""
-        view = self._context.view()
-        await self._context.throttle.permit()
-        digest = view.placement_of(peer).digest
-        asked = GetRoots([PartitionPlacement(p, digest(p)) for p in partitions])
-        roots = await ask(self._context.peers, view, peer, asked)
-        unknown = []
-        for index, (partition, theirs) in enumerate(zip(partitions, roots.roots, strict=False)):
-            tree = self._tree_builder.trees.tree(partition)
-            if tree is not None and theirs == tree.root():
-                found.equal.append(partition)
-            elif index in roots.bootstrapping:
-                found.bootstrapping.append(partition)
-            elif tree is None or theirs is None:
-                unknown.append(partition)
-            else:
-                found.differing.append(partition)
-        return unknown
+        """See `dynamo_py.repair.anti_entropy.root_comparison.compare_roots`."""
+        return await compare_roots(self._context, self._tree_builder.trees, peer, partitions)
 
     async def exchange(
         self,
@@ -366,153 +262,42 @@ class _Exchange:
             self._partition, self._peer
         )
         self._placement_digest = self._view.placement_of(self._peer).digest(self._partition)
+        self._trees = TreeComparison(
+            self._tree_builder,
+            self._view,
+            self._partition,
+            self._peer,
+            ask=self._ask,
+            is_settling=self._is_settling,
+            is_remote=self._puller is not None,
+        )
 
     async def run(self) -> None:
         """Compare the two replicas, and repair the differences."""
         trees = self._tree_builder.trees
         await self._tree_builder.wait_built(self._partition)
-        records = trees.size(self._partition)[0]
+        records, _ = trees.size(self._partition)
         if not self._is_fetching and records <= SMALL_RECORDS:
             # A replica that only pushes has usually missed writes, so the roots would differ
             # anyway.
             if records:
                 await self._repair_leaves([])
             return
-        roots = await self._roots()
-        if roots[0] != roots[1]:
-            records, size_bytes = trees.size(self._partition)
-            if not records and self._is_fetching:
-                await self._copy_pages(b"")
-            elif records <= SMALL_RECORDS:
-                if not (self._is_settling and await self._becomes_equal(size_bytes)):
-                    await self._repair_leaves([])
-            else:
-                inner = await self._differing_children(0, [0])
-                if inner:
-                    await self._repair_below(inner, roots)
-
-    async def _becomes_equal(self, size_bytes: int) -> bool:
-        """Wait for writes in flight, and return whether the replicas are then known to be equal.
-
-        The roots are compared again only if the replica may contain a large value. Reading such a
-        replica blocks both nodes' event loops for tenths of a second, so it is worth avoiding.
-        """
-        await trio.sleep(SETTLE_S)
-        if size_bytes < LARGE_VALUE_BYTES:
-            return False
-        await trio.sleep(LARGE_SETTLE_S - SETTLE_S)
-        mine, theirs = await self._roots()
-        return mine == theirs
-
-    # --- finding the leaves that differ ---------------------------------------------------------
-
-    async def _roots(self) -> tuple[int, int | None]:
-        """Return the roots of this node's tree and the peer's tree, read at about the same time."""
-        await self._tree_builder.wait_built(self._partition)
-        asked = GetRoots([PartitionPlacement(self._partition, self._placement_digest)])
-        reply = await self._ask(asked, Roots)
-        tree = await self._tree_builder.wait_built(self._partition)
-        return tree.root(), reply.roots[0] if reply.roots else None
-
-    async def _repair_below(self, inner: list[int], roots: tuple[int, int | None]) -> None:
-        """Repair the leaves that differ below these inner nodes."""
-        leaves = await self._differing_children(1, inner)
-        is_few = len(leaves) <= (REMOTE_SETTLING_MAX if self._puller else FANOUT)
-        if leaves and is_few and self._is_settling:
-            leaves = await self._still_differing(leaves, roots)
-        if not leaves:
+        roots = await self._trees.roots()
+        if roots.mine == roots.theirs:
             return
-        ranges = await self._differing_ranges()
-        if len(ranges) > (len(leaves) if is_few else 1) and self._is_settling:
-            await trio.sleep(SETTLE_S)
-            if await self._roots() != roots:  # See `_still_differing`.
-                ranges = overlapping(ranges, await self._differing_ranges())
-        for start, end in adjoined(ranges):
-            # A long list of leaves would take more bytes than the digests that it saves.
-            await self._repair_leaves(leaves if len(leaves) <= LEAVES // 2 else [], start, end)
-
-    async def _differing_children(self, level: int, indices: list[int]) -> list[int]:
-        """Return the children of the nodes ``indices`` on ``level`` that differ in the trees."""
-        message = GetTree(self._partition, self._placement_digest, level, indices)
-
-        async def ask_hashes() -> list[int]:
-            return (await self._ask(message, TreeHashes)).hashes
-
-        theirs = await self._retry_until_built(ask_hashes)
-        tree = await self._tree_builder.wait_built(self._partition)
-        mine = [hash_ for index in indices for hash_ in tree.children(level, index)]
-        found = differing(mine, theirs)
-        return [indices[at // FANOUT] * FANOUT + at % FANOUT for at in found]
-
-    async def _retry_until_built(self, ask_tree: Callable[[], Awaitable[list[T]]]) -> list[T]:
-        """Retry ``ask_tree`` while it returns nothing because the peer is building its tree."""
-        for pause_s in (*_TREE_PAUSES_S, 0.0):
-            found = await ask_tree()
-            if found:
-                return found
-            await trio.sleep(pause_s)
-        raise NodeUnavailable(
-            f"{self._peer_name} has not built its hash tree of partition {self._partition} yet"
-        )
-
-    async def _still_differing(self, leaves: list[int], roots: tuple[int, int | None]) -> list[int]:
-        """Return the leaves that still differ after the writes in flight have arrived."""
-        for pause_s in REMOTE_SETTLE_S if self._puller else (SETTLE_S,):
-            await trio.sleep(pause_s)
-            before, roots = roots, await self._roots()
-            if roots == before:
-                continue
-            inner = sorted({leaf // FANOUT for leaf in leaves})
-            again = set(await self._differing_children(1, inner))
-            if not (leaves := [leaf for leaf in leaves if leaf in again]):
-                break
-        return leaves
-
-    # --- finding the key ranges that differ -----------------------------------------------------
-
-    async def _differing_ranges(self) -> list[KeysAfter]:
-        """Return sorted key ranges that contain all differences."""
-        if self._is_peer_known_to_support(LEVEL_WITH_SPANS):
-            return await self._narrowed((b"", None))
-        if self._is_peer_known_to_support(LEVEL_WITH_RANGE_SUMS):
-            return await self._differing_among_all()
-        return [(b"", None)]
-
-    async def _narrowed(self, span: KeysAfter) -> list[KeysAfter]:
-        """Return the narrowest parts of a differing span that both replicas can compare."""
-        builder = self._tree_builder
-        bounds = (await builder.wait_ranges(self._partition)).divide(span)
-        if bounds == list(span):
-            return [span]
-
-        async def ask_digests() -> list[int | None]:
-            message = GetSpanSums(self._partition, self._placement_digest, bounds)
-            return (await self._ask(message, SpanSums)).digests
-
-        theirs = await self._retry_until_built(ask_digests)
-        if len(theirs) != len(bounds):
-            raise ProtocolError(f"expected {len(bounds)} digests, received {len(theirs)}")
-        mine = (await builder.wait_ranges(self._partition)).digests_until(bounds)
-        parts = differing_spans(bounds, mine, theirs)
-        if parts == [span]:
-            return parts
-        return [each for part in parts for each in await self._narrowed(part)]
-
-    async def _differing_among_all(self) -> list[KeysAfter]:
-        """Compare the digests of all ranges, with a peer of release 0.3 or 0.4."""
-        found = []
-        start: bytes | None = b""
-        while start is not None:
-            message = GetRangeSums(self._partition, self._placement_digest, start)
-
-            async def ask_ranges(message: GetRangeSums = message) -> list[RangeSum]:
-                return (await self._ask(message, RangeSums)).ranges
-
-            theirs = await self._retry_until_built(ask_ranges)
-            mine = await self._tree_builder.wait_ranges(self._partition)
-            differing, start = differing_ranges(mine.page(start, RANGES_MAX), theirs, start)
-            found += differing
-        return found
+        records, size_bytes = trees.size(self._partition)
+        if not records and self._is_fetching:
+            await self._copy_pages(b"")
+        elif records <= SMALL_RECORDS:
+            if not (self._is_settling and await self._trees.becomes_equal(size_bytes)):
+                await self._repair_leaves([])
+        else:
+            leaves, ranges = await self._trees.differences(roots)
+            if len(leaves) > LEAVES // 2:
+                leaves = []  # The list would take more bytes than the digests that it saves.
+            for start, end in ranges:
+                await self._repair_leaves(leaves, start, end)
 
     # --- finding the records that differ --------------------------------------------------------
 
@@ -527,9 +312,11 @@ class _Exchange:
         among = frozenset(leaves) or range(LEAVES)
         while start is not None:
             held, end = await self._read_digests(among, start, last)
-            if not held and end is None and not self._is_fetching:
+            has_no_more = not held and end is None
+            if has_no_more and not self._is_fetching:
                 return
-            if not held and end is last is None and len(among) > LEAVES // 2:
+            if has_no_more and last is None and len(among) > LEAVES // 2:
+                # This node lacks most of the remaining records, so listing them first is a waste.
                 await self._copy_pages(start)
                 return
             start = await self._repair_range(leaves, held, start, end, last)
@@ -583,25 +370,31 @@ class _Exchange:
                     f"node {self._peer_name}"
                 )
             unknown_there = [key for key in unknown_there if key <= theirs.reached]
-        rows, reached = theirs.rows, end if theirs.reached is None else theirs.reached
+        rows = theirs.rows
+        # The last key that both nodes have read, or None if both have read the whole range.
+        reached = end if theirs.reached is None else theirs.reached
         own = {key for key, _ in held if reached is None or key <= reached}
         is_sparse = len(rows) >= max(RUN_ROWS_MIN, SPARSE_FACTOR * len(own))
         if is_sparse and self._is_fetching and not leaves:
             # This replica has little more than the latest writes, as after the loss of its disk.
             if len(held) < len(rows):  # Receiving all of those again costs less than more listings.
-                own, reached = {key for key, _ in held}, end
+                own = {key for key, _ in held}
+                reached = end
             equal = await self._copy_pages(start, last if reached is None else reached, own)
-            rows, unknown_there = [], sorted(own - equal)
+            rows = []
+            unknown_there = sorted(own - equal)
         await self._repair(rows, unknown_there if self._is_pushing else [])
-        is_emptied = not theirs.rows and len(theirs.unknown) == KNOWN_MAX
-        if is_emptied and reached and self._is_fetching and not (self._is_pushing or self._puller):
+        peer_has_none = not theirs.rows and len(theirs.unknown) == KNOWN_MAX
+        is_former_primary = not (self._is_pushing or self._puller)
+        if peer_has_none and is_former_primary and reached and self._is_fetching:
             return await self._skip_deleted(reached, last)
         return reached
 
     async def _skip_deleted(self, start: bytes, last: bytes | None) -> bytes | None:
         """Fetch the next record of a former primary that is deleting its copy, and resume there."""
         page = await self._receive(await self._ask_page(start, last, 1), Page)
-        await self._merge(page.rows, commits := Commits())
+        commits = Commits()
+        await self._merge(page.rows, commits)
         await commits.wait()
         return page.next_start
 
@@ -654,47 +447,63 @@ class _Exchange:
         Return the keys in ``held`` whose records are now equal on both nodes. The next page
         is in transit while one page is being stored.
         """
-        commits, limit, equal = Commits(), PAGE_ROWS, set[bytes]()
-        ahead: AwaitedReply | None = None
+        equal: set[bytes] = set()
+        commits = Commits()
+        limit = PAGE_ROWS
+        ahead: AwaitedReply | None = None  # The request for the next page, if it has been sent.
         while start is not None:
             page = await self._receive(ahead or await self._ask_page(start, last, limit), Page)
             # A short page has large rows, and holding several such pages would use much memory.
             is_full = len(page.rows) >= min(limit, PAGE_ROWS)
-            start, ahead, limit = page.next_start, None, rows_per_page(page.rows)
+            start = page.next_start
+            limit = rows_per_page(page.rows)
+            ahead = None
             if start is not None and is_full:
                 ahead = await self._ask_page(start, last, limit)
             self.outcome.differences += len(page.rows)
-            before, commits = commits, Commits()
-            await self._merge(await self._store_runs(page.rows, commits), commits)
-            await before.wait()
+            previous_commits = commits
+            commits = Commits()
+            outside_runs = await self._store_runs(page.rows, commits)
+            await self._merge(outside_runs, commits)
+            await previous_commits.wait()
             if ahead is None:
                 await commits.wait()
-            for key, record in page.rows if held else ():
-                if key in held and self._readable_record(key) == record:
-                    equal.add(key)
+            if held:
+                for key, record in page.rows:
+                    if key in held and self._readable_record(key) == record:
+                        equal.add(key)
         return equal
 
     async def _ask_page(self, start: bytes, last: bytes | None, limit: int) -> AwaitedReply:
-        placement = self._partition, self._placement_digest
         await self._wait_permit()
-        limit, high = self._rows_max if self._puller else limit, last + b"\0" if last else b""
-        asked = GetPage(*placement, b"", start, limit, False, not self._is_urgent, high=high)
+        asked = GetPage(
+            self._partition,
+            self._placement_digest,
+            b"",
+            start,
+            self._rows_max if self._puller else limit,
+            bare=False,
+            patient=not self._is_urgent,
+            high=last + b"\0" if last else b"",  # This bound is exclusive.
+        )
         return self._send(asked, LISTING_S)
 
     async def _store_runs(self, rows: Rows, commits: Commits) -> Rows:
         """Like `_store_run`, but in two halves if clients' writes would wait too long otherwise."""
         if len(rows) <= BUSY_RUN_ROWS or self._context.throttle.rate == math.inf:
             return await self._store_run(rows, commits)
-        halves = rows[: len(rows) // 2], rows[len(rows) // 2 :]
-        return [row for half in halves for row in await self._store_run(half, commits)]
+        middle = len(rows) // 2
+        first_rest = await self._store_run(rows[:middle], commits)
+        second_rest = await self._store_run(rows[middle:], commits)
+        return [*first_rest, *second_rest]
 
     async def _store_run(self, rows: Rows, commits: Commits) -> Rows:
         """Store the new, suitable records among ``rows`` as a run, and return the other rows."""
-        async with self._anti_entropy.run_turn:
+        async with self._anti_entropy.run_lock:
             run, rest = self._replica.new_run(self._partition, rows)
             if run is None:
                 return rest
-            if self._puller:  # It may wait for other nodes, so it must not keep the turn.
+            if self._puller:  # It may wait for other nodes, so it must not keep the lock.
                 puts = self._puts(zip(run.keys, run.records, strict=True))
                 self._puller.store(puts, commits.add())
             else:
@@ -790,10 +599,6 @@ class _Exchange:
     @property
     def _rows_max(self) -> int:
         return min(PAGE_ROWS, self._puller.rows_max) if self._puller else PAGE_ROWS
-
-    def _is_peer_known_to_support(self, level: int) -> bool:
-        peer = self._view.nodes.get(self._peer)
-        return peer is not None and peer.is_known_to_support(level)
 
     @property
     def _peer_name(self) -> str:

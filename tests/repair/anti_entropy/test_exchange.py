@@ -25,14 +25,13 @@ from dynamo_py.causality import (
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull, NodeUnavailable
 from dynamo_py.repair.anti_entropy.exchange import (
-    LARGE_SETTLE_S,
     MERGED_BYTES_MAX,
     PAGE_ROWS,
-    SETTLE_S,
     SMALL_RECORDS,
-    RootComparison,
     _chunks,
 )
+from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
+from dynamo_py.repair.anti_entropy.tree_comparison import LARGE_SETTLE_S, SETTLE_S
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.runs import RUN_ROWS_MAX
 from dynamo_py.storage.engine import RowPage, Space

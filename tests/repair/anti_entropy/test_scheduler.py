@@ -10,7 +10,8 @@ import pytest
 import trio
 
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome, RootComparison
+from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome
+from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
 from dynamo_py.repair.anti_entropy.scheduler import (
     EXCHANGES_MAX,
     RETRY_BOOTSTRAPPING_S,
