@@ -34,9 +34,9 @@ from msgspec.structs import replace
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.causality.hlc import timestamp_at
-from dynamo_py.cluster.view import Placement
-from dynamo_py.copying.log_handover import inherit_clock_and_restores
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.change_log.rows import (
@@ -49,18 +49,35 @@ from dynamo_py.replica.change_log.rows import (
     left_at,
     overlaps,
 )
-from dynamo_py.upkeep.log_trimming import STEP_ROWS, flush
-from dynamo_py.wire.peer.change_log import GetLogEntries, LogEntries
+from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime, LogEntries
 
 SEARCH_MARGIN = timestamp_at(5000)
 """How far beyond the period of a fetched page the own log is searched for the page's keys. If a key
 is not found, readers receive it once more."""
 
+CLEARED_ROWS = 32
+"""Number of old rows of a log that are deleted per throttle permit."""
 TRANSFER_S_MAX = 1.0
 """Maximum time for which a transfer waits for a longer log, because strong writes wait too."""
 GAIN_MIN = 0.1
 """A transfer copies a second log only if it reaches back further by this share. Nodes trim their
 logs at different times, so the starts nearly always differ slightly."""
+
+
+async def inherit_clock_and_restores(
+    log: ChangeLog, peers: PeerAsking, view: ClusterView, source: bytes
+) -> None:
+    """Advance the log's clock to ``source``'s, and copy that node's restore marks.
+
+    The marks keep cursors expired after ``source`` has left. Raises `DynamoError`.
+    """
+    try:
+        reply = await ask(peers, view, source, GetLogTime(with_restores=True))
+    except ProtocolError:
+        return  # The source runs a release without a log.
+    log.clock.observe(reply.now)
+    if source in view.local_nodes:  # Each region has its own cursors.
+        log.add_restores(reply.restores)
 
 
 class _Takeover(NamedTuple):
@@ -129,7 +146,7 @@ class DepartingLogs:
             self._check_unchanged(partition, own)
             own = self._combined(own, theirs, start, downtimes)
             self._log.cover(partition, own)
-            await flush(self._log)
+            await self._log.wait_flushed()
             return own
 
     def _combined(
@@ -223,15 +240,15 @@ class DepartingLogs:
         while (row := entries.first_row(partition, after)) and row.last <= own.start:
             entries.delete(row)
             after, deleted = row.key, deleted + 1
-            if deleted % STEP_ROWS == 0:
-                await flush(self._log)
+            if deleted % CLEARED_ROWS == 0:
+                await self._log.wait_flushed()
                 await self._permit()
                 self._check_unchanged(partition, own)
         if row is not None:  # This row may have entries from both sides of the start.
             kept = entries.read(partition, own.start, row.last, PACKED_ENTRIES)
             if not kept.lost and kept.until == row.last and entries.delete(row):
                 entries.pack(partition, kept.entries)
-        await flush(self._log)
+        await self._log.wait_flushed()
 
     async def _copy(self, partition: int, own: Coverage, source: bytes, theirs: LogEntries) -> int:
         """Store the source's entries, and return the time after which they are complete."""
@@ -253,7 +270,7 @@ class DepartingLogs:
             if unlogged:
                 self._entries.add([(partition, key) for key in unlogged])
             if earlier or unlogged:
-                await flush(self._log)
+                await self._log.wait_flushed()
             start, after = max(start, page.start), page.until
             if not page.has_more:
                 return start

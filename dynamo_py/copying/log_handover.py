@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Protocol
 
 import msgspec
 import trio
@@ -24,48 +23,16 @@ import trio
 from dynamo_py.background.peer_calls import ask, send, wait_reply
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.copying.departing_logs import CLEARED_ROWS, DepartingLogs, inherit_clock_and_restores
 from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.change_log.rows import OPEN, Coverage, Entry, Period, as_gaps, overlaps
-from dynamo_py.upkeep.log_trimming import STEP_ROWS, flush
 from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime, LogTime
 
 CLOCKS_S = 1.0
 """Timeout for the clocks of the other nodes."""
 
 Permit = Callable[[], Awaitable[object]]
-
-
-async def inherit_clock_and_restores(
-    log: ChangeLog, peers: PeerAsking, view: ClusterView, source: bytes
-) -> None:
-    """Advance the log's clock to ``source``'s, and copy that node's restore marks.
-
-    The marks keep cursors expired after ``source`` has left. Raises `DynamoError`.
-    """
-    try:
-        reply = await ask(peers, view, source, GetLogTime(with_restores=True))
-    except ProtocolError:
-        return  # The source runs a release without a log.
-    log.clock.observe(reply.now)
-    if source in view.local_nodes:  # Each region has its own cursors.
-        log.add_restores(reply.restores)
-
-
-class OlderLogs(Protocol):
-    """Extends a running log backwards, as `DepartingLogs` does."""
-
-    async def inherit(self, partition: int, source: bytes) -> Coverage:
-        """Add the older entries of ``source``, and return the resulting coverage."""
-        ...
-
-    def note_takeover(self, partition: int, giver: bytes) -> None:
-        """Record that the partition's log has just received the downtimes of ``giver``."""
-        ...
-
-    async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
-        """Prepare to displace a primary other than ``giver``, with its entries if ``may_copy``."""
-        ...
 
 
 class _Copied(msgspec.Struct):
@@ -87,9 +54,9 @@ class LogHandover:
         peers: PeerAsking,
         view: Callable[[], ClusterView],
         permit: Permit,
-        older: OlderLogs,
+        departing: DepartingLogs,
     ) -> None:
-        self._older = older
+        self._departing = departing
         self._log = log
         self._peers = peers
         self._view = view
@@ -123,7 +90,7 @@ class LogHandover:
         async with self._locks[partition]:
             if partition in self._log.coverage:
                 with suppress(ProtocolError):  # The giver runs a release without a log.
-                    await self._older.inherit(partition, giver)
+                    await self._departing.inherit(partition, giver)
             elif copied := await self._resume(partition, giver, self._permit):
                 self._copied[partition] = copied
 
@@ -139,7 +106,7 @@ class LogHandover:
             elif copied := await self._resume(partition, giver, trio.lowlevel.checkpoint):
                 await self._continue_copy(partition, copied)
             may_copy = is_running or not replaces_giver  # Another giver's transfer may win.
-            await self._older.extend_in_transfer(partition, giver, may_copy=may_copy)
+            await self._departing.extend_in_transfer(partition, giver, may_copy=may_copy)
 
     def end(self, partition: int) -> None:
         """Drop the state of a transfer that has finished or was abandoned.
@@ -157,10 +124,10 @@ class LogHandover:
         coverage = Coverage(start, own.start, copied.downtimes, gaps)
         await self._replace(partition, copied.giver, own, coverage)
         if latest_start < start:  # The giver has extended its log since the copy began.
-            await self._older.inherit(partition, copied.giver)
+            await self._departing.inherit(partition, copied.giver)
 
     async def _continue_own(self, partition: int, giver: bytes) -> None:
-        own = await self._older.inherit(partition, giver)
+        own = await self._departing.inherit(partition, giver)
         # No reader has advanced this node's clock for the partition since then, so the own entries
         # for the giver's later changes may be behind a cursor.
         copied = _Copied(giver, until=max(own.start, own.taken_over))
@@ -178,8 +145,8 @@ class LogHandover:
         if self._log.coverage.get(partition) is not own:
             raise NodeUnavailable("the change log has been restarted meanwhile")
         self._log.cover(partition, coverage)
-        self._older.note_takeover(partition, giver)
-        await flush(self._log)
+        self._departing.note_takeover(partition, giver)
+        await self._log.wait_flushed()
 
     def _is_primary(self, partition: int) -> bool:
         view = self._view()
@@ -208,8 +175,8 @@ class LogHandover:
                 return True
             entries.delete(row)
             after, deleted = row.key, deleted + 1
-            if deleted % STEP_ROWS == 0:
-                await flush(self._log)
+            if deleted % CLEARED_ROWS == 0:
+                await self._log.wait_flushed()
                 await permit()
         return False
 
@@ -222,7 +189,7 @@ class LogHandover:
             self._log.add_restores(page.restores)
             if page.entries:
                 self._store(partition, page.entries)
-                await flush(self._log)
+                await self._log.wait_flushed()
             copied.start, copied.until = max(copied.start, page.start), page.until
             copied.downtimes, copied.gaps = page.downtimes, page.gaps
             if not page.has_more:

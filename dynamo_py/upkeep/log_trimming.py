@@ -16,7 +16,6 @@ from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.config import NodeConfig
 from dynamo_py.replica.change_log.entries import StoredRow
 from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.commits import Commits
 
 CHECK_S = 10.0
 """Interval at which the log is compared with its limits."""
@@ -24,13 +23,6 @@ STEP_ROWS = 32
 """Number of rows that are read or deleted per throttle permit."""
 FULL_DISK_BYTES_MAX = 1024 * 1024
 """The size limit while the disk is full, because accepting writes matters more than old cursors."""
-
-
-async def flush(log: ChangeLog) -> None:
-    """Wait until the log's pending rows are on disk. Store errors propagate."""
-    commits = Commits()
-    log.flush(commits.add())
-    await commits.wait()
 
 
 class LogTrimmer:
@@ -72,7 +64,7 @@ class LogTrimmer:
                 entries.oldest_ms = min(entries.oldest_ms, oldest_ms)
             is_changed = True
         if is_changed:
-            await flush(self._log)
+            await self._log.wait_flushed()
 
     async def _first_rows(self) -> list[tuple[StoredRow, int]]:
         """Return a heap with the oldest row of each partition."""
@@ -103,7 +95,7 @@ class LogTrimmer:
                 heapq.heappush(heap, (following, partition))
             deleted += 1
             if deleted % STEP_ROWS == 0:
-                await flush(self._log)
+                await self._log.wait_flushed()
                 await self._permit()
         return heap[0][0].stored_ms if heap else math.inf
 

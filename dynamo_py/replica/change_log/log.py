@@ -26,6 +26,7 @@ from dynamo_py.replica.change_log.clock import LogClock
 from dynamo_py.replica.change_log.entries import LOADED_ROWS, EntryStore
 from dynamo_py.replica.change_log.rows import DOWNTIMES, OPEN, RESTORES, Coverage
 from dynamo_py.replica.changes import RecordChange
+from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.subscribers import Subscribers
@@ -119,6 +120,12 @@ class ChangeLog:
             on_commit(error)
 
         self._store.submit((_UNUSED_ROW,), on_stored, durable=True)
+
+    async def wait_flushed(self) -> None:
+        """Like `flush`, but wait until the rows are on disk."""
+        commits = Commits()
+        self.flush(commits.add())
+        await commits.wait()
 
     def promise(self, until: int, on_commit: OnCommit) -> None:
         """Call ``on_commit`` once no restart can produce an entry at or before ``until``."""
