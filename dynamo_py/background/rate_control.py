@@ -95,26 +95,32 @@ class RateControl:
         self._reviews_until_probe = PROBE_REVIEWS
 
     @property
+    def _is_probing(self) -> bool:
+        return self._reviews_until_probe == 0
+
+    @property
     def rate(self) -> float:
         """The number of permits per second, which is infinite if there are no clients."""
         if self._quiet_s >= QUIET_S and not self._latencies:
             return math.inf
-        return self._rate if self.budget_s and self._reviews_until_probe else RATE_MIN
+        return RATE_MIN if self._is_probing or not self.budget_s else self._rate
 
     def close_window(self, elapsed_s: float, permits: int) -> None:
         """Adjust the rate after ``elapsed_s`` seconds in which ``permits`` were granted."""
         latencies, review = self._latencies, self._review
-        if self._reviews_until_probe:
-            self._used = max(permits / elapsed_s, self._used * math.exp(-elapsed_s / REVIEW_S))
+        if not self._is_probing:
+            decayed_peak = self._used * math.exp(-elapsed_s / REVIEW_S)
+            self._used = max(permits / elapsed_s, decayed_peak)
         self._quiet_s = 0.0 if latencies else self._quiet_s + elapsed_s
         review.latencies_s += latencies
         review.elapsed_s += elapsed_s
         review.permits += permits
         review.highest_rate = max(review.highest_rate, self._rate)
-        if latencies and self._reviews_until_probe:
+        if latencies and not self._is_probing:
             self._follow(latencies, elapsed_s)
         elif self._quiet_s >= QUIET_S:
-            self._rate, self._reviews_until_probe = RATE_MAX, PROBE_REVIEWS
+            self._rate = RATE_MAX
+            self._reviews_until_probe = PROBE_REVIEWS
         if review.is_due:
             self._review = _Review()
             if review.latencies_s:
@@ -124,28 +130,31 @@ class RateControl:
 
     def _follow(self, latencies: Collection[float], elapsed_s: float) -> None:
         """Move the rate towards the point at which `SLOW_SHARE` of the requests are slow."""
-        count, bound_s = len(latencies), self._bound_s(SLOW_BUDGET)
+        count = len(latencies)
+        bound_s = self._bound_s(SLOW_BUDGET)
         excess = sum(each > bound_s for each in latencies) - SLOW_SHARE * count
         # A rate that was not used is not known to be harmless, and lowering it has no effect.
         untested = max(2 * self._used, START_PRODUCT * elapsed_s / count)
         rate = min(self._rate, self._used if excess > 0 else untested)
-        self._rate = rate * max(CUT_MIN, math.exp(-excess * min(REQUEST_GAIN, WINDOW_GAIN / count)))
+        gain = min(REQUEST_GAIN, WINDOW_GAIN / count)
+        self._rate = rate * max(CUT_MIN, math.exp(-excess * gain))
 
     def _conclude(self, review: _Review) -> None:
         """Apply the table in the module's docstring."""
         p99_s = self.p99_s = p99_of(review.latencies_s)
         is_idle = review.permits <= IDLE_RATE * review.elapsed_s
-        is_probe = not self._reviews_until_probe
+        is_probe = self._is_probing
         is_at_minimum = is_probe or review.highest_rate <= LEAP * RATE_MIN
         if is_idle or (is_at_minimum and p99_s > self._bound_s(SLOW_BUDGET)):
-            self.baseline_s, self._reviews_until_probe = p99_s, PROBE_REVIEWS
+            self.baseline_s = p99_s
+            self._reviews_until_probe = PROBE_REVIEWS
             self._rate = START_PRODUCT * review.elapsed_s / len(review.latencies_s)
         elif is_probe:
             self.baseline_s = min(self.baseline_s or p99_s, max(review.latencies_s))
             self._reviews_until_probe = PROBE_REVIEWS
         else:
-            # A p99 below the budget is acceptable with any baseline.
-            self._reviews_until_probe -= p99_s > self.budget_s
+            if p99_s > self.budget_s:  # A lower p99 is acceptable with any baseline.
+                self._reviews_until_probe -= 1
             if p99_s <= self._bound_s(SPARE_BUDGET):
                 self._rate *= LEAP
 

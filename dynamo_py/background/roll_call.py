@@ -60,6 +60,7 @@ class RollCall:
         """The nodes that have not restarted, each with the partitions in which it found damage."""
 
     def _watch_reachable(self) -> dict[bytes, Callable[[ClusterView], bool]]:
+        """Return, for each reachable node, a test of whether it still runs the same process."""
         view = self._view()
         found = {n: self._peers.watch_process(view, n) for n in view.nodes if n in view.up}
         return {node: is_same for node, is_same in found.items() if is_same is not None}
@@ -69,7 +70,8 @@ class RollCall:
 
         A restart is noticed only if it follows this node's first contact with the member.
         """
-        if limits_of_node(len(self._view().nodes)) is not None:
+        has_links_on_demand = limits_of_node(len(self._view().nodes)) is not None
+        if has_links_on_demand:
             await self.take(self._watched)
 
     async def take(self, nodes: Iterable[bytes], *, wait_s: float = ANSWER_S) -> None:
@@ -102,4 +104,5 @@ class RollCall:
         A node that was unreachable before, and still is, is ignored.
         """
         await self.take(self._watched)
-        return sorted((self._watched | self._watch_reachable()).keys() - self._present.keys())
+        reachable_then_or_now = self._watched.keys() | self._watch_reachable().keys()
+        return sorted(reachable_then_or_now - self._present.keys())

@@ -64,6 +64,7 @@ class Throttle:
             async with queue.head:
                 now_s = trio.current_time()
                 latest_s = max(self._upkeep.last_slot_s, self._deferrable.last_slot_s)
+                # Both queues share the rate, but each gets at least the minimum rate.
                 due_s = min(latest_s + 1 / self.rate, queue.last_slot_s + 1 / RATE_MIN)
                 queue.last_slot_s = max(now_s, due_s)
                 if due_s > now_s:
@@ -76,7 +77,8 @@ class Throttle:
         elapsed_s = REVIEW_S_MAX if started_s is None else now_s - started_s
         if elapsed_s >= WINDOW_S:
             self._control.close_window(elapsed_s, self.permits - self._permits_before_window)
-            self._window_started_s, self._permits_before_window = now_s, self.permits
+            self._window_started_s = now_s
+            self._permits_before_window = self.permits
 
     @property
     def rate(self) -> float:

@@ -96,7 +96,8 @@ class DepartingLogs:
     def __init__(
         self, context: BackgroundContext, anti_entropy: AntiEntropy, log: ChangeLog
     ) -> None:
-        self._log, self._entries = log, log.entries
+        self._log = log
+        self._entries = log.entries
         self._context = context
         self._anti_entropy = anti_entropy
         self._permit = context.throttle.permit
@@ -158,11 +159,17 @@ class DepartingLogs:
         downtimes that is not among the inherited ``downtimes``.
         """
         inherited = _bounds(downtimes)
-        unserved = [(0, start), *theirs.gaps, (theirs.until, OPEN), (left_at(own.gaps), OPEN)]
-        unserved += (each for each in theirs.downtimes if inherited.isdisjoint(each))
+        unserved_there = [
+            (0, start),
+            *theirs.gaps,
+            (theirs.until, OPEN),
+            (left_at(own.gaps), OPEN),  # No other log can end a gap that is still open here.
+            *(each for each in theirs.downtimes if inherited.isdisjoint(each)),
+        ]
+        unserved_here = [(0, own.start), *own.gaps]
         start = min(start, own.start)
         kept_from = max(start, self._entries.trimmed)
-        gaps = as_gaps(overlaps([(0, own.start), *own.gaps], unserved), kept_from)
+        gaps = as_gaps(overlaps(unserved_here, unserved_there), kept_from)
         if start == own.start and gaps == as_gaps(own.gaps, kept_from) and not downtimes:
             return own
         return Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes), gaps)
@@ -189,7 +196,10 @@ class DepartingLogs:
             for node in sorted(others & view.up):
                 with suppress(DynamoError):
                     logs[node] = replace(await self._page(node, partition, now), entries=[])
-            for node in sorted(logs, key=lambda each: logs[each].start) if may_copy else ():
+            if not may_copy:
+                return
+            longest_first = sorted(logs, key=lambda each: logs[each].start)
+            for node in longest_first:
                 own = self._log.coverage.get(partition)
                 if own and own.start - logs[node].start > GAIN_MIN * (now - own.start):
                     with suppress(DynamoError):
@@ -205,9 +215,8 @@ class DepartingLogs:
         for partition in sorted(view.placement.partitions_of(view.me) & self._displaceable.keys()):
             taken_over, giver, logs = self._displaceable.pop(partition)
             own = self._log.coverage.get(partition)
-            was, now = (
-                set(each.preference_list(partition).primaries) for each in (before, view.placement)
-            )
+            was = set(before.preference_list(partition).primaries)
+            now = set(view.placement.preference_list(partition).primaries)
             # If several nodes join together, each stands in for a different primary.
             displaced = dict(zip(sorted(now - was), sorted(was - now), strict=False))
             if own is None or own.taken_over != taken_over or view.me not in displaced:
@@ -234,12 +243,15 @@ class DepartingLogs:
 
     async def _clear_before_start(self, partition: int, own: Coverage) -> None:
         """Delete the entries that an earlier replica or an interrupted attempt has left."""
-        entries, after, deleted = self._entries, b"", 0
+        entries = self._entries
+        after = b""
+        deleted = 0
         self._check_unchanged(partition, own)
         entries.drop_unpacked(partition, until=own.start)
         while (row := entries.first_row(partition, after)) and row.last <= own.start:
             entries.delete(row)
-            after, deleted = row.key, deleted + 1
+            after = row.key
+            deleted += 1
             if deleted % CLEARED_ROWS == 0:
                 await self._log.wait_flushed()
                 await self._permit()
@@ -271,7 +283,8 @@ class DepartingLogs:
                 self._entries.add([(partition, key) for key in unlogged])
             if earlier or unlogged:
                 await self._log.wait_flushed()
-            start, after = max(start, page.start), page.until
+            start = max(start, page.start)  # The source may have trimmed its log meanwhile.
+            after = page.until
             if not page.has_more:
                 return start
             await self._permit()
@@ -281,7 +294,10 @@ class DepartingLogs:
         if not later:
             return []
         keys = {key for _, key in later}
-        since, until = max(own.start, later[0][0] - SEARCH_MARGIN), later[-1][0] + SEARCH_MARGIN
+        first_time, _ = later[0]
+        last_time, _ = later[-1]
+        since = max(own.start, first_time - SEARCH_MARGIN)
+        until = last_time + SEARCH_MARGIN
         while keys and since < until:
             await self._permit()
             page = self._entries.read(partition, since, until, PACKED_ENTRIES)
@@ -298,17 +314,21 @@ class DepartingLogs:
         copies would make an outage look like the rollback of a majority. No copy, or one log with
         the simultaneous downtimes of two nodes, would make such a rollback look like an outage.
         """
-        view, mine = self._context.view(), self._log.downtimes_of(own)
+        view = self._context.view()
+        mine = self._log.downtimes_of(own)
         primaries = view.preference_list(partition).primaries
         if source in primaries:
             return []
-        as_primary = [each for each in theirs.downtimes if each[0] < left_at(theirs.gaps)]
+        as_primary = [
+            (start, end) for start, end in theirs.downtimes if start < left_at(theirs.gaps)
+        ]
         # A single log has no other log to outvote a downtime, so its own evidence takes precedence.
         room = [(0, own.start), *own.gaps] if len(primaries) == 1 else [(0, OPEN)]
+        before_takeover = [(0, max(own.start, own.taken_over))]
         inherited = [
-            each
-            for each in overlaps(overlaps(as_primary, room), [(0, max(own.start, own.taken_over))])
-            if each[1] > self._entries.trimmed and not overlaps([each], mine)
+            (start, end)
+            for start, end in overlaps(overlaps(as_primary, room), before_takeover)
+            if end > self._entries.trimmed and not overlaps([(start, end)], mine)
         ]
         for node in primaries:
             if inherited and node != view.me:

@@ -116,6 +116,7 @@ class LogHandover:
         self._copied.pop(partition, None)
 
     async def _continue_copy(self, partition: int, copied: _Copied) -> None:
+        """Start this node's log, and join it to the entries that were copied from the giver."""
         self._log.start_early(partition)
         own = self._log.coverage[partition]
         latest_start = await self._fetch(partition, copied, trio.lowlevel.checkpoint)
@@ -127,15 +128,19 @@ class LogHandover:
             await self._departing.inherit(partition, copied.giver)
 
     async def _continue_own(self, partition: int, giver: bytes) -> None:
+        """Add the giver's log to a log that is already running on this node."""
         own = await self._departing.inherit(partition, giver)
         # No reader has advanced this node's clock for the partition since then, so the own entries
         # for the giver's later changes may be behind a cursor.
         copied = _Copied(giver, until=max(own.start, own.taken_over))
         await self._fetch(partition, copied, trio.lowlevel.checkpoint)
+        # From the start of the giver's log on, its downtimes replace this log's downtimes.
         downtimes = (*overlaps(own.downtimes, [(0, copied.start)]), *copied.downtimes)
-        theirs = [(0, copied.start), *copied.gaps, (copied.until, OPEN)]
-        replaced = overlaps(own.downtimes, copied.gaps)
-        gaps = as_gaps((*overlaps(own.gaps, theirs), *replaced), own.start)
+        # A gap remains where the giver's log has served no readers, and this log has not either.
+        unserved_there = [(0, copied.start), *copied.gaps, (copied.until, OPEN)]
+        common_gaps = overlaps(own.gaps, unserved_there)
+        down_in_their_gaps = overlaps(own.downtimes, copied.gaps)
+        gaps = as_gaps((*common_gaps, *down_in_their_gaps), own.start)
         now = self._log.clock.now()
         await self._replace(partition, giver, own, Coverage(own.start, now, downtimes, gaps))
 
@@ -167,14 +172,17 @@ class LogHandover:
 
     async def _clear(self, partition: int, permit: Permit) -> bool:
         """Delete the partition's old entries. Return False if its log has started meanwhile."""
-        entries, after, deleted = self._log.entries, b"", 0
+        entries = self._log.entries
+        after = b""
+        deleted = 0
         while partition not in self._log.coverage:
             entries.drop_unpacked(partition)
             row = entries.first_row(partition, after)
             if row is None:
                 return True
             entries.delete(row)
-            after, deleted = row.key, deleted + 1
+            after = row.key
+            deleted += 1
             if deleted % CLEARED_ROWS == 0:
                 await self._log.wait_flushed()
                 await permit()
@@ -190,8 +198,10 @@ class LogHandover:
             if page.entries:
                 self._store(partition, page.entries)
                 await self._log.wait_flushed()
-            copied.start, copied.until = max(copied.start, page.start), page.until
-            copied.downtimes, copied.gaps = page.downtimes, page.gaps
+            copied.start = max(copied.start, page.start)
+            copied.until = page.until
+            copied.downtimes = page.downtimes
+            copied.gaps = page.gaps
             if not page.has_more:
                 return page.start
             await permit()

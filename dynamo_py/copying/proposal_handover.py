@@ -118,12 +118,14 @@ class ProposalHandover:
             return partitions  # Promises are valid only within one region.
         asked = [PartitionPlacement(p, view.placement.digest(p)) for p in partitions]
         held = await ask(self._peers, view, source, GetBallots(asked))
-        commits, taken = Commits(), []
+        commits = Commits()
+        taken = []
         self._proposals.floor.raise_to(held.retry_floor, commits.add())
         for placed, ballot in zip(asked, held.ballots, strict=True):
             if ballot is None:
-                continue
+                continue  # The source knows a different placement.
             taken.append(placed.partition)
+            # A source that has never promised a ballot has no proposals to fetch.
             start: bytes | None = b"" if ballot else None
             while start is not None:
                 request = AskPromise(*placed, 0, view.me, start)

@@ -103,7 +103,8 @@ class Cleanup:
         view = self._view()
         for partition in [p for p in self._replaced if view.is_primary(p, view.me)]:
             del self._replaced[partition]
-        self._empty -= (own := view.placement.partitions_of(view.me))
+        own = view.placement.partitions_of(view.me)
+        self._empty -= own
         if self._occupied is not None:
             self._occupied |= own
         self._work.set()
@@ -145,7 +146,8 @@ class Cleanup:
         """Return the partitions for which this node stores records that it no longer needs."""
         if trio.current_time() >= self._check_all_s:
             self._check_all_s = trio.current_time() + CHECK_S
-            self._empty, self._occupied = set(), None
+            self._empty = set()
+            self._occupied = None
         found = []
         checked = 0
         for partition in self._candidates():
@@ -168,13 +170,14 @@ class Cleanup:
     def _candidates(self) -> list[int]:
         """Return the other nodes' partitions of which this node may have any state."""
         view = self._view()
-        own, count = view.placement.partitions_of(view.me), view.ring.partitions
+        own = view.placement.partitions_of(view.me)
+        count = view.ring.partitions
         if len(own) == count:
             return []
         if self._occupied is None:
             self._occupied = self._eraser.occupied(count) | own
-        in_memory = self._logged, self._proposals.held(), self._trees.by_partition
-        candidates = self._occupied.union(*in_memory) - own
+        in_memory = {*self._logged, *self._proposals.held(), *self._trees.by_partition}
+        candidates = (self._occupied | in_memory) - own
         self._empty &= candidates
         return sorted(candidates)
 

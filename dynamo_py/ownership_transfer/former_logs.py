@@ -54,7 +54,8 @@ class FormerLogs:
     ) -> None:
         """``is_receiving`` returns whether a partition is being transferred to this node."""
         self._log = change_log
-        self._peers, self._view = context.peers, context.view
+        self._peers = context.peers
+        self._view = context.view
         self._mirror = context.replica.mirror
         self._departing = departing
         self._is_receiving = is_receiving
@@ -63,7 +64,8 @@ class FormerLogs:
         self._taken: dict[tuple[int, bytes], tuple[int, Coverage]] = {}
         """The offered start and the resulting own coverage, by partition and source. A damaged log
         reaches back less far than its offer says, and must not be copied again and again."""
-        self._may_offer, self._offered = Signal(), Signal()
+        self._may_offer = Signal()
+        self._offered = Signal()
         self.on_stopped: Subscribers[[]] = Subscribers()
         """Notified when former logs have stopped, so that their replicas can be deleted."""
 
@@ -74,9 +76,8 @@ class FormerLogs:
     def on_placement(self, before: Placement) -> None:
         """Resume the logs of the partitions that this node has gained, and offer the others."""
         view = self._view()
-        for partition in sorted(
-            view.placement.partitions_of(view.me) - before.partitions_of(view.me)
-        ):
+        gained = view.placement.partitions_of(view.me) - before.partitions_of(view.me)
+        for partition in sorted(gained):
             self._log.adopt(partition)
         self._taken.clear()
         self._may_offer.set()
@@ -137,24 +138,16 @@ class FormerLogs:
 
     def answer(self, asked: OfferLogs, reply: OnReply) -> None:
         """Name the offered logs that this node does not need, and start to copy the others."""
-        view, taken = self._view(), []
+        view = self._view()
         if asked.source == view.me:
             raise InvalidRequest("a node cannot take its own change logs")
         mine = view.placement.partitions_of(view.me)
         self._log.may_have_readers = True  # The sender is about to rely on this node's logs.
+        taken = []
         for partition, start in asked.starts:
             own = self._log.coverage.get(partition)
-            if (
-                own is None
-                or partition not in mine
-                # The offered log may cover a part of the gap that ends when the replica is in sync.
-                or left_at(own.gaps) != OPEN
-                # This node's successor may already have finished its copy of the log.
-                or self._mirror.covers(partition)
-                # The earlier start is not on disk yet.
-                or self._departing.is_extending(partition)
-            ):
-                continue
+            if own is None or partition not in mine or self._must_wait(partition, own):
+                continue  # The sender offers the log again.
             taken_from, result = self._taken.get((partition, asked.source), (0, None))
             # Trimming moves the offered start forward, possibly faster than all primaries can copy.
             is_copied = result == own and taken_from <= start
@@ -166,6 +159,17 @@ class FormerLogs:
                 self._offers[partition] = asked.source, start
                 self._offered.set()
         reply(LogsTaken(taken))
+
+    def _must_wait(self, partition: int, own: Coverage) -> bool:
+        """Return whether this primary can neither take nor decline an offered log yet."""
+        return (
+            # The offered log may cover a part of the gap that ends when the replica is in sync.
+            left_at(own.gaps) != OPEN
+            # This node's successor may already have finished its copy of the log.
+            or self._mirror.covers(partition)
+            # The earlier start is not on disk yet.
+            or self._departing.is_extending(partition)
+        )
 
     async def take(self) -> None:
         """Extend this node's logs with the offered logs, until cancelled."""
@@ -181,5 +185,6 @@ class FormerLogs:
             await self._offered.wait()
 
     def _check(self) -> None:
-        sources = {*(each for each, _ in self._offers.values()), *(each for _, each in self._taken)}
-        assert self._view().me not in sources
+        me = self._view().me
+        assert all(source != me for source, _ in self._offers.values())
+        assert all(source != me for _, source in self._taken)

@@ -23,17 +23,22 @@ def joint_moves(ring: Ring, giver: bytes, moves: Mapping[int, bytes]) -> list[di
     by_receiver: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
     for token, receiver in moves.items():
         by_receiver[receiver][token] = receiver
-    options = [(its, nodes | {node}) for node, its in by_receiver.items() if node not in nodes]
-    if len(moves) == len(ring.tokens_of(giver)):
-        options.append((dict(moves), nodes.union(by_receiver) - {giver}))
+    # Each candidate is a group of moves, with the nodes that own tokens after these moves.
+    candidates = [
+        (group, nodes | {receiver})
+        for receiver, group in by_receiver.items()
+        if receiver not in nodes
+    ]
+    if len(moves) == len(ring.tokens_of(giver)):  # The giver keeps no token.
+        candidates.append((dict(moves), nodes.union(by_receiver) - {giver}))
     return [
         group
-        for group, after in options
-        if len(group) > SEPARATE_TOKENS_MAX and _needed(ring, after) != _needed(ring, nodes)
+        for group, nodes_after in candidates
+        if len(group) > SEPARATE_TOKENS_MAX and _spread(ring, nodes_after) != _spread(ring, nodes)
     ]
 
 
-def _needed(ring: Ring, nodes: Collection[bytes]) -> list[int]:
+def _spread(ring: Ring, nodes: Collection[bytes]) -> list[int]:
     """Return the numbers of nodes, machines and zones that the primaries of a partition span."""
     domains = nodes, set(map(ring.machine_of, nodes)), set(map(ring.zone_of, nodes))
     return [min(ring.replicas, len(each)) for each in domains]

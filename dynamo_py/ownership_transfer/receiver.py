@@ -105,7 +105,7 @@ class TransferReceiver:
         self._monotonic = context.clock.monotonic
         self._copies: dict[int, _IncomingPartition] = {}
         self._uncopied: set[int] = set()
-        """The partitions among those that may be waiting for their copy, or being copied."""
+        """The incoming partitions that may be waiting for their copy, or being copied."""
         self._checked_s = -math.inf
         self._confirmed: dict[int, int] = {}
         """For each confirmed partition, the digest of the placement under which its replica is in
@@ -137,7 +137,9 @@ class TransferReceiver:
             copy = _IncomingPartition(request.giver, request.keys, request.bytes, now_s, now_s)
             self._copies[request.partition] = copy
             self._trees.want(request.partition)
-        copy.keys, copy.bytes, copy.requested_s = request.keys, request.bytes, now_s
+        copy.keys = request.keys
+        copy.bytes = request.bytes
+        copy.requested_s = now_s
         if request.placement_digest:  # Otherwise it comes from `prefetch`.
             self._busy_s[request.giver] = now_s
             copy.widening = widening(view.ring.partitions, request.keys, request.bytes)
@@ -145,7 +147,9 @@ class TransferReceiver:
         copy.replies.append(reply)
         if copy.is_copied or (copy.problem and not copy.is_problem_reported):
             copy.answer()
-        copy.problem, copy.is_problem_reported = "", False
+        # A failure has been reported by now, so this request starts a new attempt.
+        copy.problem = ""
+        copy.is_problem_reported = False
         if not copy.is_copied:
             self._work.set()
 
@@ -277,7 +281,8 @@ class TransferReceiver:
         for partition in [p for p in self._confirmed if view.is_primary(p, view.me)]:
             del self._confirmed[partition]
         self._busy_s = {node: at for node, at in self._busy_s.items() if now_s - at <= KEEP_S}
-        self._checked_s, is_any_abandoned = now_s, False
+        self._checked_s = now_s
+        is_any_abandoned = False
         for partition, copy in list(self._copies.items()):
             is_primary = view.is_primary(partition, view.me)
             if is_primary or now_s - copy.requested_s > ANSWER_WITHIN_S:
@@ -293,9 +298,14 @@ class TransferReceiver:
             self.on_abandoned()
 
     def _partitions_to_copy(self) -> list[int]:
-        known = ((each, self._copies.get(each)) for each in self._uncopied)
-        copies = {each: copy for each, copy in known if copy and not copy.is_copied}
+        """Return the partitions whose copy should start now."""
+        copies = {
+            partition: self._copies[partition]
+            for partition in self._uncopied
+            if partition in self._copies and not self._copies[partition].is_copied
+        }
         self._uncopied = set(copies)
+        # The limit is raised only if all unfinished copies are small.
         slots = COPIES_MAX * min([copy.widening for copy in copies.values()], default=1)
         free_slots = slots - sum(copy.is_in_flight for copy in copies.values())
         waiting = [
@@ -335,10 +345,11 @@ class TransferReceiver:
 
     async def _compare_again(self, request: ConfirmCopy) -> None:
         """Fetch the remaining records and fsync. Raise if the replica may still be incomplete."""
-        partition, replaces_giver = request.partition, bool(request.next_placement)
-        if not await self._copier.take_over(
-            partition, request.giver, replaces_giver=replaces_giver
-        ):
+        partition = request.partition
+        has_kept_proposals = await self._copier.take_over(
+            partition, request.giver, replaces_giver=bool(request.next_placement)
+        )
+        if not has_kept_proposals:
             self.discard_confirmation(partition)
             raise NodeUnavailable("proposals from an earlier transfer had to be dropped first")
         if self._confirming.get(request.partition) is not request:

@@ -61,7 +61,8 @@ class Regrouping:
         self, copies: StoredCopies, throttle: Throttle, view: Callable[[], ClusterView]
     ) -> None:
         self._replica = copies.replica
-        self._store, self._marker = copies.store, copies.group_marker
+        self._store = copies.store
+        self._marker = copies.group_marker
         self._boot = self._replica.boot
         """Differs from the replica's after a failed commit, which may have undone a move."""
         self._has_met_damage = False
@@ -73,7 +74,8 @@ class Regrouping:
         """The partitions that still have to be searched."""
         self._rows_read = 0
         self._inspections = copies.inspections
-        self._inspections.is_regrouping = self._needs_full_search = not self._marker.is_set
+        self._needs_full_search = not self._marker.is_set
+        self._inspections.is_regrouping = self._needs_full_search
         copies.on_sorted.subscribe(self.on_sorted_key)
 
     def notify(self) -> None:
@@ -148,7 +150,9 @@ class Regrouping:
                 last = page.rows[-1][0]
                 group = group_of(last)
                 if last != group:  # Skip the rest of the group, which also belongs here.
-                    within, start = KeyRange(with_prefix(group + b"/").high, within.high), b""
+                    after_group = with_prefix(group + b"/").high
+                    within = KeyRange(after_group, within.high)
+                    start = b""
 
     def _move(self, partition: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Store freshly read misplaced rows for their groups' primaries, then delete the rows."""

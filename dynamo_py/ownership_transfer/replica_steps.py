@@ -100,9 +100,10 @@ class StepPreparation:
 
     async def _prepare(self, view: ClusterView) -> str:
         """Advance this node's work, and return a description of the remainder."""
-        current, target = counts = _counts(view)
+        counts = _counts(view)
+        current, target = counts
         if self.stored_counts != counts:
-            await self._membership.state.decide()
+            await self._membership.state.decide()  # Without new entries, this stores the state.
             self.stored_counts = counts
         if replica_count.is_handing_over(current):
             return await self._finish_handover(view, current)
@@ -110,25 +111,26 @@ class StepPreparation:
             return "has tokens to give away"
         if target.replicas > current.replicas:
             self._sender.check_may_move()
-        if target.replicas > current.replicas and (left := self._copy_ahead(view)):
-            return left
-        if target.replicas < current.replicas and (left := await self._copy_logs(view)):
+            if left := self._copy_ahead(view):
+                return left
+        elif target.replicas < current.replicas and (left := await self._copy_logs(view)):
             return left
         return "has surplus replicas to remove" if await self._cleanup.has_surplus() else ""
 
     def _copy_ahead(self, view: ClusterView) -> str:
         """Copy the partitions that the next step up adds here, so that they bootstrap quickly."""
         after = replica_count.with_replicas(view.placement, view.ring.replicas + 1)
-        left = []
-        for partition in sorted(
-            after.partitions_of(view.me) - view.placement.partitions_of(view.me)
-        ):
+        added = after.partitions_of(view.me) - view.placement.partitions_of(view.me)
+        problems = []  # One for each unfinished copy. It is empty unless the copy has failed.
+        for partition in sorted(added):
             progress = self._receiver.prefetch(partition, view.route(partition).nearest_first[0])
             if not progress.is_copied:
-                left.append(progress.problem)
-        if not left:
+                problems.append(progress.problem)
+        if not problems:
             return ""
-        return f"is copying partitions ({len(left)} left)" + (max(left) and f": {max(left)}")
+        work = f"is copying partitions ({len(problems)} left)"
+        problem = max(problems)
+        return f"{work}: {problem}" if problem else work
 
     async def _copy_logs(self, view: ClusterView) -> str:
         """Copy the change logs that the next step down drops, so that feed cursors stay valid."""
@@ -145,7 +147,8 @@ class StepPreparation:
     async def _finish_handover(self, view: ClusterView, count: VersionedCount) -> str:
         """Fetch the records and the Paxos state of all primaries from before the step down."""
         before = replica_count.handover_placement(view.placement, count)
-        mine, missing = view.placement.partitions_of(view.me), []
+        mine = view.placement.partitions_of(view.me)
+        missing = []
         for source in sorted(view.local_nodes.keys() - {view.me}):
             shared = sorted(mine & before.partitions_of(source))
             wanted = [partition for partition in shared if (source, partition) not in self._fetched]

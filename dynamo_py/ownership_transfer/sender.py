@@ -211,8 +211,8 @@ class TransferSender:
             for token in tokens:
                 self._record_blocked(token, error)
             return
-        is_unchecked = self._is_empty() and not needs_turns(self._membership.view)
-        if is_unchecked and not self._in_sync_replicas.incomplete():
+        needs_no_transfer = self._is_empty() and not needs_turns(self._membership.view)
+        if needs_no_transfer and not self._in_sync_replicas.incomplete():
             me = self._membership.view.me
             table = self._state.table
             await self._store([table.transferred(token, me, target[token]) for token in tokens])
@@ -224,7 +224,7 @@ class TransferSender:
         self._copied.clear()
         self._unavailable.clear()
         all_copied = trio.Event()
-        jobs = iter(
+        jobs = iter(  # Two tasks run concurrently: one copies tokens, and one transfers them.
             (self._copy_tokens(tokens, target, all_copied), self._transfer_until(all_copied))
         )
         await in_parallel(lambda: next(jobs), 2)
@@ -232,7 +232,7 @@ class TransferSender:
     async def _wait_in_sync_if_empty(self) -> bool:
         """Return True if this node has no data, and its replicas have got in sync in time."""
         with trio.move_on_after(EMPTY_WAIT_S):
-            while len((view := self._membership.view).up) == len(view.nodes) and self._is_empty():
+            while _are_all_up(self._membership.view) and self._is_empty():
                 if not self._in_sync_replicas.incomplete():
                     return True
                 await trio.sleep(REPEAT_S / 4)
@@ -240,14 +240,17 @@ class TransferSender:
 
     async def _move_jointly(self, moves: dict[int, bytes]) -> list[int]:
         """Make one of the joint moves, if any. Return the tokens that remain for this round."""
-        state, me = self._state, self._membership.view.me
-        placement, left = state.placement, set(moves)
+        state = self._state
+        me = self._membership.view.me
+        placement = state.placement
+        left = set(moves)
         if any(placement.ring.owners[token] != me for token in moves):
             return []  # Another member has taken a token over.
         for group in joint_moves(placement.ring, me, moves):
             left -= group.keys()
             entries = [state.table.transferred(token, me, node) for token, node in group.items()]
-            copies = frozenset(_new_primaries(placement.changes_to(state.placement_with(entries))))
+            changes = placement.changes_to(state.placement_with(entries))
+            copies = frozenset(_new_primaries(changes))
             try:
                 await self._copy_all(self._by_receiver(sorted(copies)))
                 batch = {at: _Copied(node, copies) for at, node in group.items()}
@@ -256,7 +259,7 @@ class TransferSender:
                 for token in group:
                     self._record_blocked(token, error)
             if state.placement is not placement:
-                return []
+                return []  # The next round starts from the new ring.
         return sorted(left)
 
     def _by_receiver(self, copies: Sequence[tuple[int, bytes]]) -> list[tuple[list[int], bytes]]:
@@ -284,14 +287,16 @@ class TransferSender:
         self, tokens: Sequence[int], target: Sequence[bytes], all_copied: trio.Event
     ) -> None:
         """Have the tokens' partitions copied, a few tokens at a time, then set ``all_copied``."""
-        members, factor = self._state.members, self._widening(tokens)
+        members = self._state.members
+        factor = self._widening(tokens)
+        batch_tokens_max = max(BATCH_TOKENS_MAX * factor, BATCH_SHARE * len(target))
 
         async def copy(token: int) -> None:
             if self._state.members is not members:
                 # The members, and so the target owners, have changed. Leave it to the next round.
                 return
             await self._copy_token(token, target[token])
-            if len(self._copied) >= max(BATCH_TOKENS_MAX * factor, BATCH_SHARE * len(target)):
+            if len(self._copied) >= batch_tokens_max:
                 await self._transfer_copied()
 
         await for_each(tokens, copy, at_once=COPYING_TOKENS_MAX * factor)
@@ -335,7 +340,8 @@ class TransferSender:
 
     async def _copy_all(self, copies: Sequence[tuple[list[int], bytes]]) -> None:
         """Wait until each list of partitions has been copied by its receiver."""
-        missing, all_copied = len(copies), trio.Event()
+        missing = len(copies)
+        all_copied = trio.Event()
 
         async def copy(needed: tuple[list[int], bytes]) -> None:
             nonlocal missing
@@ -377,7 +383,8 @@ class TransferSender:
             except NodeUnavailable as error:
                 self._unavailable[receiver] = Obstacle(error.message)
                 raise
-            if isinstance(progress := checked_reply(reply, CopyProgress), DynamoError):
+            progress = checked_reply(reply, CopyProgress)
+            if isinstance(progress, DynamoError):
                 raise progress
             if progress.is_copied:
                 return
@@ -403,7 +410,7 @@ class TransferSender:
                 batch = batches.pop()
                 try:
                     is_transferred = await self._try_transfer(dict(batch), can_split=len(batch) > 1)
-                except DynamoError as error:
+                except DynamoError as error:  # Without a turn, all remaining batches have to wait.
                     for token, each in chain(batch, *batches):
                         self._record_blocked(token, error)
                         self._copied[token] = each
@@ -448,7 +455,9 @@ class TransferSender:
         _check_keeps_majorities(view, state.placement, changes)
         if view.remote:
             await self._check_keeps_votes(view, [each.partition for each in changes], after)
-        copies = {pair for pairs in {each.copies for each in batch.values()} for pair in pairs}
+        # All tokens of a joint move share one large set of copies, which is read only once.
+        distinct_sets = {each.copies for each in batch.values()}
+        copies = {pair for pairs in distinct_sets for pair in pairs}
         if not copies.issuperset(_new_primaries(changes)):
             raise NodeUnavailable("the ring has changed: a new primary has no copy yet")
         requests = [
@@ -464,20 +473,22 @@ class TransferSender:
                 raise NodeUnavailable("confirming the copies has taken too long")
             if session.is_broken:
                 raise NodeUnavailable("a receiver has not stored a mirrored write")
-            if any(
-                state.placement.digest(request.partition) != request.placement_digest
-                for _, request in requests
-            ):
-                raise NodeUnavailable("the ring is changing")
-            if any(self._in_sync_replicas.sources(request.partition) for _, request in requests):
-                raise NodeUnavailable("its own copy is not complete yet")
-            self.check_may_move()  # The copying may have revealed damage.
+            self._check_still_valid([request for _, request in requests])
             session.is_committing = True
             await self._store(entries)
         moves.add(entries, (receiver for receiver, _ in requests))
         for _, request in requests:
             if request.next_placement:
                 self._give_up_vote(view, request)
+
+    def _check_still_valid(self, confirmed: Sequence[ConfirmCopy]) -> None:
+        """Raise if the ring or this node's replicas have changed during the confirmations."""
+        placement = self._state.placement
+        if any(placement.digest(each.partition) != each.placement_digest for each in confirmed):
+            raise NodeUnavailable("the ring is changing")
+        if any(self._in_sync_replicas.sources(each.partition) for each in confirmed):
+            raise NodeUnavailable("its own copy is not complete yet")
+        self.check_may_move()  # The copying may have revealed damage.
 
     async def _check_keeps_votes(
         self, view: ClusterView, partitions: Sequence[int], after: Placement
@@ -494,10 +505,12 @@ class TransferSender:
             down = [node for node in now if not view.is_up(node)]
             if down and set(was) - set(now) and not is_replacement(was, now, view.me):
                 raise _primary_is_down(view.name_of(down[0]))
-            for node in now if len(now) < len(was) else ():
-                remaining.setdefault(node, set()).add(partition)
-        for node, its in remaining.items():
-            if its.intersection((await ask(self._peers, view, node, AskProgress(view.me))).filling):
+            if len(now) < len(was):
+                for node in now:
+                    remaining.setdefault(node, set()).add(partition)
+        for node, shrinking in remaining.items():
+            progress = await ask(self._peers, view, node, AskProgress(view.me))
+            if shrinking.intersection(progress.filling):
                 raise NodeUnavailable(f"{view.name_of(node)} is not in sync yet")
         if remaining and self._state.placement is not view.placement:
             raise NodeUnavailable("the ring is changing")
@@ -531,8 +544,9 @@ class TransferSender:
         confirmed_s: dict[bytes, float] = {}
 
         async def confirm(asked: tuple[bytes, ConfirmCopy]) -> None:
-            await ask(self._peers, view, *asked, wait_s=CONFIRM_S)
-            confirmed_s[asked[0]] = trio.current_time()
+            receiver, request = asked
+            await ask(self._peers, view, receiver, request, wait_s=CONFIRM_S)
+            confirmed_s[receiver] = trio.current_time()
 
         factor = self._widening(request.partition for _, request in requests)
         # All nodes may be confirming copies at the same receiver.
@@ -545,6 +559,10 @@ class TransferSender:
         await self._state.decide(entries)
         self.tokens_left -= len(entries)
         log.info("tokens transferred", count=len(entries), left=self.tokens_left)
+
+
+def _are_all_up(view: ClusterView) -> bool:
+    return len(view.up) == len(view.nodes)
 
 
 def _check_keeps_majorities(
@@ -560,9 +578,12 @@ def _check_keeps_majorities(
         was = before.preference_list(change.partition).primaries
         now = [node for node in (*was, *change.gainers) if node not in change.losers]
         down = [node for node in was if not view.is_up(node)]
-        if not (down and change.gainers and change.losers) or is_replacement(was, now, view.me):
+        swaps_primaries = bool(change.gainers and change.losers)
+        if not down or not swaps_primaries or is_replacement(was, now, view.me):
             continue
-        if set(down).intersection(now) or len(was) - len(change.losers) < majority(len(was)):
+        keeps_dead_primary = not set(down).isdisjoint(now)
+        keeps_majority = len(was) - len(change.losers) >= majority(len(was))
+        if keeps_dead_primary or not keeps_majority:
             raise _primary_is_down(view.name_of(down[0]))
 
 

@@ -88,13 +88,16 @@ class TargetRing:
         If no member is allowed to own tokens, return the current owners.
         """
         state = self._state
-        present, members = state.table.owners, state.members.in_region(state.region)
+        present = state.table.owners
+        members = state.members.in_region(state.region)
         view = self._membership.view
         prefers_own_zone = not view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS)
         if prefers_own_zone != self._prefers_own_zone:
-            self._prefers_own_zone, self._target = prefers_own_zone, None
+            self._prefers_own_zone = prefers_own_zone
+            self._target = None
         if present != self._current_owners:
-            self._current_owners, self._unchanged_since_s = present, self._monotonic()
+            self._current_owners = present
+            self._unchanged_since_s = self._monotonic()
             if self._target is not None and present == self._target.owners:
                 # Claiming the result of a claim would change nothing.
                 self._target = self._target._replace(start=present, owners=present)
@@ -134,10 +137,11 @@ class TargetRing:
             return False
         if present in (target.start, target.owners):
             return True  # Another claim would have the same result.
-        left = compress(range(len(present)), map(ne, present, target.owners))
-        givers = {token: present[token] for token in left}
+        # `compress` avoids a Python loop over all tokens, of which there can be thousands.
+        tokens_to_move = compress(range(len(present)), map(ne, present, target.owners))
+        givers = {token: present[token] for token in tokens_to_move}
         if any(owner != target.start[token] for token, owner in givers.items()):
-            return False
+            return False  # A token has moved to a node other than its target owner.
         return self._me in givers.values() or unchanged_s < STALLED_S
 
 

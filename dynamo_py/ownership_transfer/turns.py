@@ -84,8 +84,11 @@ class TurnArbiter:
     """Answers the requests of owners that take turns. Its state is only in memory."""
 
     def __init__(self, membership: Membership, monotonic: Callable[[], float]) -> None:
-        self._membership, self._monotonic = membership, monotonic
-        self._holder, self._expires_s = b"", -math.inf
+        self._membership = membership
+        self._monotonic = monotonic
+        self._holder = b""
+        """The owner that got the latest turn, which lasts until `_expires_s`."""
+        self._expires_s = -math.inf
         self._recent: deque[Sequence[TableEntry]] = deque(maxlen=REMEMBERED_TURNS)
         self._grants_from_s = math.inf
 
@@ -103,7 +106,8 @@ class TurnArbiter:
         if now_s < self._grants_from_s or (is_taken and self._holder != request.giver):
             return TransferTurn(is_granted=False, entries=[])
         if not is_taken:  # A holder that misses the replies must not keep the turn for ever.
-            self._holder, self._expires_s = request.giver, now_s + TURN_S
+            self._holder = request.giver
+            self._expires_s = now_s + TURN_S
         entries = [entry for turn in self._recent for entry in turn]
         return TransferTurn(is_granted=True, entries=entries)
 
@@ -121,7 +125,8 @@ class OwnerTurns:
     """Gets and ends the turns of this node."""
 
     def __init__(self, membership: Membership, peers: PeerAsking) -> None:
-        self._membership, self._peers = membership, peers
+        self._membership = membership
+        self._peers = peers
         self._silent_since_s: dict[bytes, float] = {}
         """The last arbiter if it has not answered, and the time of the first such request."""
 
@@ -149,7 +154,8 @@ class OwnerTurns:
         for pause_s in (0.0, *PAUSES_S):
             await trio.sleep(pause_s)
             view = self._membership.view
-            arbiter, request = _arbiter(view), AskTransferTurn(view.me)
+            arbiter = _arbiter(view)
+            request = AskTransferTurn(view.me)
             since_s = self._silent_since_s.get(arbiter, trio.current_time())
             reply: TransferTurn | DynamoError
             try:
@@ -159,8 +165,9 @@ class OwnerTurns:
             if isinstance(reply, DynamoError):
                 self._silent_since_s = {arbiter: since_s}
                 if trio.current_time() - since_s >= SILENT_ARBITER_S:
-                    return arbiter
-                await self._notify([], arbiter, ends_turn=True)  # Only the reply may be late.
+                    return arbiter  # Move without a turn.
+                # The arbiter may have granted the turn, although its reply has not arrived.
+                await self._notify([], arbiter, ends_turn=True)
                 name = view.name_of(arbiter)
                 raise NodeUnavailable(f"{name} has not granted a turn: {reply.message}")
             self._silent_since_s.clear()

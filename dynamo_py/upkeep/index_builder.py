@@ -121,10 +121,13 @@ class IndexBuilder:
 
     async def _next_partition(self, name: str, after: int) -> int:
         """Return the next partition that may have records of the bucket ``name``."""
-        store, count = self._copies.store, self._view().ring.partitions
-        if not (after and self._occupied):
+        store = self._copies.store
+        count = self._view().ring.partitions
+        if after == 0 or not self._occupied:  # A build has started, or resumed after a restart.
             self._occupied = [*store.occupied(Space.RECORDS, range(count)), count]
-        first, within = bisect_right(self._occupied, after), _key_range_of(name)
+        first = bisect_right(self._occupied, after)
+        within = _key_range_of(name)
+        # The last candidate needs no probe, because it is the result if all others are empty.
         *probed, last = self._occupied[first : first + SKIPPED_MAX]
         for partition in probed:
             probe = partial(self._copies.replica.scan, partition, b"", 1, within=within)
@@ -168,21 +171,12 @@ class IndexBuilder:
                 self.start_again()  # A damaged row is the only evidence of a missing entry.
             if self._changed.is_set():
                 return  # Builds come first, and `known` may be out of date. `run` starts again.
-            # Release 0.3 may have left a million entries of one record. Parse that record once.
-            before, known = known, {}
-            changes: list[RowChange] = []
-            for row in (*(key for key, _ in page.rows), *page.damaged_keys):
-                if is_unused:
-                    changes.append(RowChange(Space.META, ENTRIES, row, None))
-                    continue
-                key = key_of_row(row)
-                if key not in known:
-                    known[key] = self._expected_entries(key, before.get(key))
-                entries = known[key].entries
-                if row not in entries:
-                    changes.append(RowChange(Space.META, ENTRIES, row, None))
-                    if row == marker_of(key):  # Fewer fields are indexed, so the record fits now.
-                        changes += (RowChange(Space.META, ENTRIES, each, b"") for each in entries)
+            rows = [*(key for key, _ in page.rows), *page.damaged_keys]
+            if is_unused:
+                changes = [RowChange(Space.META, ENTRIES, row, None) for row in rows]
+            else:
+                known = self._expected_by_key(rows, known)
+                changes = _corrections(rows, known)
             if changes:
                 await commit(copies.store, changes)
                 has_removed = True
@@ -194,6 +188,14 @@ class IndexBuilder:
         partitions = self._view().partitions_of_keys(keys)
         await self._copies.store.prefetch.records(list(zip(partitions, keys, strict=True)))
 
+    def _expected_by_key(
+        self, rows: list[bytes], earlier: dict[bytes, _ExpectedEntries]
+    ) -> dict[bytes, _ExpectedEntries]:
+        """Return the correct entries of the keys that these index rows refer to."""
+        # Release 0.3 may have left a million entries of one record. Parse that record only once.
+        keys = dict.fromkeys(map(key_of_row, rows))
+        return {key: self._expected_entries(key, earlier.get(key)) for key in keys}
+
     def _expected_entries(self, key: bytes, earlier: _ExpectedEntries | None) -> _ExpectedEntries:
         """Return a key's correct index entries, reusing ``earlier`` if the record is unchanged."""
         record = self._copies.replica.record_or_none(self._view().partition_of(key), key)
@@ -201,6 +203,19 @@ class IndexBuilder:
         if earlier is not None and earlier.digest == digest:
             return earlier
         return _ExpectedEntries(digest, self._copies.index.entries(key, record))
+
+
+def _corrections(rows: list[bytes], expected: dict[bytes, _ExpectedEntries]) -> list[RowChange]:
+    """Return the changes that remove the index rows which their records do not have."""
+    changes: list[RowChange] = []
+    for row in rows:
+        key = key_of_row(row)
+        entries = expected[key].entries
+        if row not in entries:
+            changes.append(RowChange(Space.META, ENTRIES, row, None))
+            if row == marker_of(key):  # Fewer fields are indexed, so the record fits now.
+                changes += (RowChange(Space.META, ENTRIES, each, b"") for each in entries)
+    return changes
 
 
 def _key_range_of(name: str) -> KeyRange:

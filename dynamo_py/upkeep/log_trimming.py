@@ -38,7 +38,8 @@ class LogTrimmer:
         wall_ms: Callable[[], int],
         is_disk_full: Callable[[], bool],
     ) -> None:
-        self._log, self._entries = log, log.entries
+        self._log = log
+        self._entries = log.entries
         self.config = config
         self._partitions = partitions
         self._permit = permit
@@ -57,7 +58,7 @@ class LogTrimmer:
         is_changed = entries.trim_journal(timestamp_at(self._kept_from_ms))
         if entries.packed_bytes and self._is_due(entries.oldest_ms):
             entries.oldest_ms = math.inf  # Rows that are packed in the meantime lower it again.
-            oldest_ms: float = 0
+            oldest_ms: float = 0  # If the deletion fails, this makes the next check repeat it.
             try:
                 oldest_ms = await self._delete_oldest(await self._first_rows())
             finally:
@@ -69,7 +70,8 @@ class LogTrimmer:
     async def _first_rows(self) -> list[tuple[StoredRow, int]]:
         """Return a heap with the oldest row of each partition."""
         heap: list[tuple[StoredRow, int]] = []
-        entries, first = self._entries, 0
+        entries = self._entries
+        first = 0
         for step in range(self._partitions):
             if step % STEP_ROWS == 0:
                 await self._permit()
@@ -86,8 +88,9 @@ class LogTrimmer:
 
     async def _delete_oldest(self, heap: list[tuple[StoredRow, int]]) -> float:
         """Delete rows in time order while they are due. Return the time of the next row."""
-        entries, deleted = self._entries, 0
-        while heap and self._is_due(heap[0][0].stored_ms):
+        entries = self._entries
+        deleted = 0
+        while heap and self._is_due(_oldest_ms(heap)):
             row, partition = heapq.heappop(heap)
             if entries.delete(row):
                 entries.trimmed = max(entries.trimmed, row.last)
@@ -97,7 +100,7 @@ class LogTrimmer:
             if deleted % STEP_ROWS == 0:
                 await self._log.wait_flushed()
                 await self._permit()
-        return heap[0][0].stored_ms if heap else math.inf
+        return _oldest_ms(heap) if heap else math.inf
 
     @property
     def _kept_from_ms(self) -> int:
@@ -106,3 +109,8 @@ class LogTrimmer:
     def _is_due(self, stored_ms: float) -> bool:
         bytes_max = FULL_DISK_BYTES_MAX if self._is_disk_full() else self.config.change_log_bytes
         return stored_ms < self._kept_from_ms or self._entries.size_bytes > bytes_max
+
+
+def _oldest_ms(heap: list[tuple[StoredRow, int]]) -> float:
+    row, _ = heap[0]
+    return row.stored_ms

@@ -33,7 +33,8 @@ async def equal_partitions(
 ) -> list[int]:
     """Return the partitions in the blocks that are equal on the peer, which has ``placement``."""
     equal: list[int] = []
-    for waiting in _split(partitions, SUMMED_PARTITIONS_MAX):
+    for batch in _split(partitions, SUMMED_PARTITIONS_MAX):
+        waiting = batch
         attempts = 0
         while waiting:
             theirs = await ask(GetRootSums(_as_runs(waiting), _placement_sum(placement, waiting)))
@@ -44,10 +45,12 @@ async def equal_partitions(
                     unbuilt += block
                 elif own_sum == their_sum:
                     equal += block
-            attempts = attempts + 1 if len(unbuilt) == len(waiting) else 1
-            waiting[:] = unbuilt if attempts <= len(BUILD_PAUSES_S) else ()
-            if waiting:
-                await trio.sleep(BUILD_PAUSES_S[attempts - 1])
+            has_progressed = len(unbuilt) < len(waiting)
+            attempts = 1 if has_progressed else attempts + 1
+            if not unbuilt or attempts > len(BUILD_PAUSES_S):
+                break
+            waiting = unbuilt
+            await trio.sleep(BUILD_PAUSES_S[attempts - 1])
     return equal
 
 

@@ -113,7 +113,8 @@ class ExchangeScheduler:
         self._interval_s = interval_s
         latest = trio.current_time() + interval_s
         for peer in self._peers.values():
-            peer.due, peer.all_due = min(peer.due, latest), min(peer.all_due, latest)
+            peer.due = min(peer.due, latest)
+            peer.all_due = min(peer.all_due, latest)
         self._changed.set()
 
     def _compare_now(self, node: bytes) -> None:
@@ -131,10 +132,12 @@ class ExchangeScheduler:
             for node in view.preference_list(partition).primaries:
                 if node > view.me:
                     shared.setdefault(node, []).append(partition)
-        before, self._peers = self._peers, {}
+        before = self._peers
+        self._peers = {}
         for node in sorted(shared):
             peer = self._peers[node] = before.get(node) or _Peer()
-            if not peer.pairs.keys() >= set(shared[node]):
+            has_new_pairs = any(partition not in peer.pairs for partition in shared[node])
+            if has_new_pairs:
                 peer.due = min(peer.due, trio.current_time() + SETTLE_S)
                 peer.backoff.reset()
                 self._changed.set()
@@ -265,7 +268,7 @@ class ExchangeScheduler:
         live = [peer.pairs.values() for node, peer in self._peers.items() if is_up(node)]
         return {
             "pairs_compared": sum(len(peer.pairs) for peer in self._peers.values()),
-            "pairs_in_sync": [pair.problem for pairs in live for pair in pairs].count(""),
+            "pairs_in_sync": sum(not pair.problem for pairs in live for pair in pairs),
         }
 
     def _check(self) -> None:

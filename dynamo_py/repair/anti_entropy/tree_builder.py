@@ -34,8 +34,10 @@ async def save_trees(saved: SavedTrees) -> None:
     """
     while True:
         await trio.sleep(SAVE_S)
-        while saved.step((commits := Commits()).add()):
+        commits = Commits()
+        while saved.step(commits.add()):
             await commits.wait()
+            commits = Commits()
 
 
 class TreeBuilder:
@@ -75,11 +77,13 @@ class TreeBuilder:
 
     async def read_ranges(self) -> None:
         """Recompute the digests of key ranges that writes have split, until cancelled."""
-        revision, uncut = None, list[int]()
+        revision = None
+        uncut: list[int] = []
         while True:
             await trio.sleep(RANGES_S)
             if uncut or revision != self.trees.revision:
-                revision, uncut = self.trees.revision, self.trees.uncut()
+                revision = self.trees.revision
+                uncut = self.trees.uncut()
             for partition in uncut:
                 while await self.trees.prefetch.run(partial(self.trees.read_range, partition)):
                     await self._throttle.permit()

@@ -276,7 +276,8 @@ class HintDelivery:
         is_about_the_node = not isinstance(reply, DynamoError) or reply.retryable
         self._failed += 1
         target.window.failed(len(record))
-        target.failures_in_row += is_about_the_node
+        if is_about_the_node:
+            target.failures_in_row += 1
         reason = reply.message if isinstance(reply, DynamoError) else type(reply).__name__
         log.debug("hint not delivered", node=self._name(target), reason=reason)
 
