@@ -198,9 +198,7 @@ class Cleanup:
         self._check_placed(partition, None)  # It may have returned since the list was made.
         if self._receiver.is_recently_started():
             raise NodeUnavailable("this node has just started: the copy may be needed")
-        view = self._view()
-        if is_handing_over(view.regions[view.region].current):
-            raise NodeUnavailable("the remaining primaries may still need the copy")
+        self._check_no_handover()
         if self._proposals.holds_any(partition):
             await self._proposals.drop(
                 partition, is_needed=lambda: not self._is_unneeded(partition)
@@ -214,8 +212,7 @@ class Cleanup:
         if root is None or self._replaced.pop(partition, None) != root or is_hinted:
             compared_placement = self._view().placement.digest(partition)
             root = await self._send_to_primaries(partition)
-        if partition in self._logged:
-            raise NodeUnavailable("the primaries have not taken over the change log yet")
+        self._check_unlogged(partition)
         removed = self._trees.size(partition)[0]
         skipped = await self._delete(partition, root, compared_placement)
         if skipped or self._eraser.has_due_entries(partition):
@@ -270,7 +267,7 @@ class Cleanup:
         """Erase the buckets that `_delete` has skipped. Do not await in between."""
 
         def check() -> None:
-            self._check_placed(partition, placement)
+            self._check_deletable(partition, placement)
             if not all(self._eraser.may_erase(partition, key) for key in skipped):
                 raise NodeUnavailable("the remaining records have to be read")
 
@@ -278,9 +275,25 @@ class Cleanup:
 
     def _check_unchanged(self, partition: int, root: int | None, placement: int | None) -> None:
         """Raise if the deletion must stop. An unchanged root shows that a page is still current."""
-        self._check_placed(partition, placement)
+        self._check_deletable(partition, placement)
         if root is None or self._root(partition) != root:
             raise NodeUnavailable("the copy has changed meanwhile")
+
+    def _check_deletable(self, partition: int, placement: int | None) -> None:
+        """Raise if the replica has become needed since the previous step."""
+        self._check_placed(partition, placement)
+        # The partition may have returned and left again, while this task was waiting.
+        self._check_no_handover()
+        self._check_unlogged(partition)
+
+    def _check_no_handover(self) -> None:
+        view = self._view()
+        if is_handing_over(view.regions[view.region].current):
+            raise NodeUnavailable("the remaining primaries may still need the copy")
+
+    def _check_unlogged(self, partition: int) -> None:
+        if partition in self._logged:
+            raise NodeUnavailable("the primaries have not taken over the change log yet")
 
     def _check_placed(self, partition: int, placement: int | None) -> None:
         is_placed = placement in (None, self._view().placement.digest(partition))

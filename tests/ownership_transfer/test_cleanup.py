@@ -296,6 +296,26 @@ async def test_removal_stops_when_the_partition_may_be_needed_here(holder, chang
     assert (holder.held(), holder.cleanup.partitions_left) == (2 * REMOVED_ROWS, 1)
 
 
+@pytest.mark.parametrize("change", ["change log", "handover"])
+async def test_removal_stops_when_a_log_or_a_handover_starts_between_two_steps(
+    holder, change, monkeypatch, autojump_clock
+):
+    holder.fill(3 * REMOVED_ROWS)
+    await holder.be_replaced()
+
+    def happen() -> None:
+        if holder.held() != 2 * REMOVED_ROWS:
+            return
+        if change == "change log":
+            holder.logged.add(P)
+        else:
+            monkeypatch.setattr(cleanup, "is_handing_over", lambda count: True)
+
+    holder.throttle.between = happen
+    await holder.run()
+    assert (holder.held(), holder.cleanup.partitions_left) == (2 * REMOVED_ROWS, 1)
+
+
 async def test_damaged_records_are_removed_too(holder, autojump_clock):
     committer, engine = holder.home.committer, holder.home.committer.engine
     await committer.drain()
