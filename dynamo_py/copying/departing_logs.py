@@ -80,6 +80,14 @@ async def inherit_clock_and_restores(
         log.add_restores(reply.restores)
 
 
+def assert_unserved(log: ChangeLog, partition: int, *, until: int) -> None:
+    """Assert that the partition's entries up to the time ``until`` may be deleted."""
+    running = log.coverage.get(partition)
+    assert running is None or until <= running.start, (
+        "a change log keeps the entries of the period that it covers"
+    )
+
+
 class _Takeover(NamedTuple):
     """A log that this node has taken over in a transfer, before it has become a primary."""
 
@@ -247,8 +255,10 @@ class DepartingLogs:
         after = b""
         deleted = 0
         self._check_unchanged(partition, own)
+        assert_unserved(self._log, partition, until=own.start)
         entries.drop_unpacked(partition, until=own.start)
         while (row := entries.first_row(partition, after)) and row.last <= own.start:
+            assert_unserved(self._log, partition, until=row.last)
             entries.delete(row)
             after = row.key
             deleted += 1

@@ -23,7 +23,12 @@ import trio
 from dynamo_py.background.peer_calls import ask, send, wait_reply
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.copying.departing_logs import CLEARED_ROWS, DepartingLogs, inherit_clock_and_restores
+from dynamo_py.copying.departing_logs import (
+    CLEARED_ROWS,
+    DepartingLogs,
+    assert_unserved,
+    inherit_clock_and_restores,
+)
 from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.change_log.rows import OPEN, Coverage, Entry, Period, as_gaps, overlaps
@@ -176,6 +181,7 @@ class LogHandover:
         after = b""
         deleted = 0
         while partition not in self._log.coverage:
+            assert_unserved(self._log, partition, until=OPEN)
             entries.drop_unpacked(partition)
             row = entries.first_row(partition, after)
             if row is None:

@@ -10,7 +10,7 @@ node, because that guarantees that it accepts no more proposals under an older p
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
@@ -57,19 +57,22 @@ class ProposalHandover:
         being in sync. Also raises if ``is_needed`` is true by then, because the partition may
         return while the primaries are being asked.
         """
-        view, promise = self._view(), self._proposals.promised(partition)
+        view = self._view()
+        promise = self._proposals.promised(partition)
         digest = view.placement.digest(partition)
+        is_in_sync: dict[bytes, bool] = {}
         for primary in view.preference_list(partition).primaries:
             # No key starts with this byte. Only the reply's `complete` flag is needed.
             last = b"\xff"
             page = await ask(
                 self._peers, view, primary, AskPromise(partition, digest, 0, view.me, last)
             )
+            is_in_sync[primary] = page.complete
             if not page.complete:
                 raise NodeUnavailable(f"{view.name_of(primary)} has not taken over all proposals")
         if self._view().placement.digest(partition) != digest or is_needed():
             raise NodeUnavailable("the ring is changing")
-        assert not view.is_primary(partition, view.me)
+        _assert_handed_over(self._view(), partition, is_in_sync)
         self._proposals.drop(partition)
         self._proposals.mark_handed_over(partition, promise)
 
@@ -135,3 +138,14 @@ class ProposalHandover:
                 start = page.next_start
         await commits.wait()
         return taken
+
+
+def _assert_handed_over(
+    view: ClusterView, partition: int, is_in_sync: Mapping[bytes, bool]
+) -> None:
+    """Assert that this node may delete its proposals, given the replies of the nodes it asked."""
+    primaries = view.preference_list(partition).primaries
+    assert view.me not in primaries, "a primary keeps its proposals"
+    assert all(is_in_sync.get(node) for node in primaries), (
+        "proposals stay until every current primary is in sync"
+    )

@@ -10,22 +10,31 @@ hold records that exist nowhere else.
 A replica also stays until the primaries have taken over its change log (former_logs.py).
 
 Records are deleted only as long as the replica still has exactly the contents that were confirmed
-or sent. (docs/design/ownership-transfer.md)
+or sent. cleanup_rules.py asserts these conditions before each deletion.
+(docs/design/ownership-transfer.md)
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import trio
 
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.cluster.changes.replica_count import is_handing_over
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.copying.proposal_handover import ProposalHandover
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.observability.log import get_logger
+from dynamo_py.ownership_transfer.cleanup_rules import (
+    CleanupEvidence,
+    assert_stored_elsewhere,
+    assert_unchanged,
+    assert_unneeded,
+)
 from dynamo_py.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
@@ -35,6 +44,7 @@ from dynamo_py.replica.runs import rows_per_page
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.overlay import has_rows
+from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.keys import SEPARATOR
 
 REMOVED_ROWS = 200
@@ -195,7 +205,7 @@ class Cleanup:
 
     async def _remove(self, partition: int) -> None:
         """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
-        self._check_placed(partition, None)  # It may have returned since the list was made.
+        self._check_unneeded(partition)  # It may have returned since the list was made.
         if self._receiver.is_recently_started():
             raise NodeUnavailable("this node has just started: the copy may be needed")
         self._check_no_handover()
@@ -203,56 +213,104 @@ class Cleanup:
             await self._proposals.drop(
                 partition, is_needed=lambda: not self._is_unneeded(partition)
             )
-        compared_placement = None
+        evidence = await self._gather_evidence(partition)
+        self._check_unlogged(partition)
+        records, _ = self._trees.size(partition)
+        skipped = await self._delete(evidence)
+        if skipped or self._eraser.has_due_entries(partition):
+            await self._erase(evidence, skipped)
+        if self._is_unneeded(partition):
+            self._trees.drop(partition)
+        log.info("copy removed", partition=partition, records=records)
+
+    async def _gather_evidence(self, partition: int) -> CleanupEvidence:
+        """Rely on a successor's confirmation, or otherwise send the records to all primaries."""
+        view = self._view()
         root = self._root(partition)
+        confirmed_root = None if root is None else self._replaced.pop(partition, None)
         # The successor may be the node that holds a hint, and that hint may have counted towards
         # the write's quorum. The successor's replica is on the same disk as the hint, so this
         # replica may be the only one on another disk.
-        is_hinted = not self._view().hinted.isdisjoint(self._view().route(partition).primaries)
-        if root is None or self._replaced.pop(partition, None) != root or is_hinted:
-            compared_placement = self._view().placement.digest(partition)
-            root = await self._send_to_primaries(partition)
-        self._check_unlogged(partition)
-        removed = self._trees.size(partition)[0]
-        skipped = await self._delete(partition, root, compared_placement)
-        if skipped or self._eraser.has_due_entries(partition):
-            await self._erase(partition, skipped, compared_placement)
-        if self._is_unneeded(partition):
-            self._trees.drop(partition)
-        log.info("copy removed", partition=partition, records=removed)
+        is_hinted = not view.hinted.isdisjoint(view.route(partition).primaries)
+        if confirmed_root is not None and confirmed_root == root and not is_hinted:
+            return CleanupEvidence(partition, view, confirmed_root, exchanges=None)
+        return await self._send_to_primaries(view, partition)
 
-    async def _delete(self, partition: int, root: int | None, placement: int | None) -> list[bytes]:
-        """Delete the records of a replica that has this root, except for large, erasable buckets.
+    async def _send_to_primaries(self, view: ClusterView, partition: int) -> CleanupEvidence:
+        """Send each primary the records that it is missing. Raise unless all have stored them."""
+        root = (await self._tree_builder.wait_built(partition)).root()
+        exchanges = {}
+        for primary in view.preference_list(partition).primaries:
+            if not view.is_up(primary):
+                raise NodeUnavailable(f"{view.name_of(primary)} is down")
+            outcome = await self._anti_entropy.exchange(partition, primary, is_fetching=False)
+            if outcome.failed:
+                raise NodeUnavailable(f"{view.name_of(primary)} has not stored all records")
+            exchanges[primary] = outcome
+        return CleanupEvidence(partition, view, root, exchanges)
+
+    # --- deleting -------------------------------------------------------------------------------
+
+    async def _delete(self, evidence: CleanupEvidence) -> list[bytes]:
+        """Delete the replica's records page by page, except for large, erasable buckets.
 
         Return a key of each such bucket.
         """
-        replica, skipped, limit = self._replica, [], REMOVED_ROWS
+        partition = evidence.partition
+        skipped = []
+        limit = REMOVED_ROWS
         start: bytes | None = b""
         while start is not None:
             await self._throttle.permit()
-            await replica.prefetch.page(Space.RECORDS, partition, start, limit)
-            page = replica.scan(partition, start, limit)
-            self._check_unchanged(partition, root, placement)
+            await self._replica.prefetch.page(Space.RECORDS, partition, start, limit)
+            page = self._replica.scan(partition, start, limit)
+            self._check_unchanged(evidence)
             if self._starts_erasable_bucket(partition, page):
-                skipped.append(key := page.rows[0][0])
-                start, limit = _bucket_of(key) + b"\1", REMOVED_ROWS
-                continue
-            start, limit, commits = page.next_start, rows_per_page(page.rows), Commits()
-            await trio.lowlevel.checkpoint()  # Reading and deleting each take a few milliseconds.
-            self._check_unchanged(partition, root, placement)
-            run, rest = replica.split_run(partition, page.rows)
-            if run is not None:
-                replica.drop_run(run, commits.add())
-            replica.drop(partition, RowPage(tuple(rest[:REMOVED_ROWS]), page.damaged_keys))
-            root = self._root(partition)
-            await commits.wait()
-            for first in range(REMOVED_ROWS, len(rest), REMOVED_ROWS):
-                await self._throttle.permit()
-                self._check_unchanged(partition, root, placement)
-                replica.drop(partition, RowPage(tuple(rest[first : first + REMOVED_ROWS])))
-                root = self._root(partition)
-        self._check_unchanged(partition, root, placement)
+                first_key, _ = page.rows[0]
+                skipped.append(first_key)
+                start = _bucket_of(first_key) + b"\1"  # This follows all keys of the bucket.
+                limit = REMOVED_ROWS
+            else:
+                start = page.next_start
+                limit = rows_per_page(page.rows)
+                await self._delete_page(evidence, page)
+        self._check_unchanged(evidence)
         return skipped
+
+    async def _delete_page(self, evidence: CleanupEvidence, page: RowPage) -> None:
+        """Delete a page's plain records as one run, and its other records in small steps."""
+        await trio.lowlevel.checkpoint()  # Reading and deleting each take a few milliseconds.
+        self._check_unchanged(evidence)
+        run, rest = self._replica.split_run(evidence.partition, page.rows)
+        commits = Commits()
+        with self._deleting(evidence):
+            if run is not None:
+                self._replica.drop_run(run, commits.add())
+            first_rows = RowPage(tuple(rest[:REMOVED_ROWS]), page.damaged_keys)
+            self._replica.drop(evidence.partition, first_rows)
+        await commits.wait()
+        for first in range(REMOVED_ROWS, len(rest), REMOVED_ROWS):
+            await self._throttle.permit()
+            self._check_unchanged(evidence)
+            with self._deleting(evidence):
+                rows = RowPage(tuple(rest[first : first + REMOVED_ROWS]))
+                self._replica.drop(evidence.partition, rows)
+
+    @contextmanager
+    def _deleting(self, evidence: CleanupEvidence) -> Iterator[None]:
+        """Assert that the block may delete records, then note the new root. It must not await."""
+        self._assert_may_delete(evidence)
+        assert_unchanged(evidence, self._root(evidence.partition))
+        yield
+        evidence.root = self._root(evidence.partition)
+
+    def _assert_may_delete(self, evidence: CleanupEvidence) -> None:
+        view, partition = self._view(), evidence.partition
+        is_receiving = self._receiver.is_receiving(partition)
+        assert_unneeded(
+            view, partition, is_receiving=is_receiving, is_logged=partition in self._logged
+        )
+        assert_stored_elsewhere(view, evidence)
 
     def _starts_erasable_bucket(self, partition: int, page: RowPage) -> bool:
         """Return whether one bucket fills the page, and its records need not be read."""
@@ -263,25 +321,39 @@ class Cleanup:
             and self._eraser.may_erase(partition, page.rows[0][0])
         )
 
-    async def _erase(self, partition: int, skipped: list[bytes], placement: int | None) -> None:
+    async def _erase(self, evidence: CleanupEvidence, skipped: list[bytes]) -> None:
         """Erase the buckets that `_delete` has skipped. Do not await in between."""
+        partition = evidence.partition
 
         def check() -> None:
-            self._check_deletable(partition, placement)
+            self._check_deletable(evidence)
             if not all(self._eraser.may_erase(partition, key) for key in skipped):
                 raise NodeUnavailable("the remaining records have to be read")
+            # The eraser itself asserts that no record has changed, because it discards the tree.
+            self._assert_may_delete(evidence)
+            assert not any(key.startswith(STRONG_KEYS) for key in skipped), (
+                "the records of a strong bucket are read before they are deleted"
+            )
 
         await self._eraser.erase(partition, self._throttle.permit, check)
 
-    def _check_unchanged(self, partition: int, root: int | None, placement: int | None) -> None:
+    # --- checks before each step ----------------------------------------------------------------
+
+    def _check_unchanged(self, evidence: CleanupEvidence) -> None:
         """Raise if the deletion must stop. An unchanged root shows that a page is still current."""
-        self._check_deletable(partition, placement)
-        if root is None or self._root(partition) != root:
+        self._check_deletable(evidence)
+        if evidence.root is None or self._root(evidence.partition) != evidence.root:
             raise NodeUnavailable("the copy has changed meanwhile")
 
-    def _check_deletable(self, partition: int, placement: int | None) -> None:
-        """Raise if the replica has become needed since the previous step."""
-        self._check_placed(partition, placement)
+    def _check_deletable(self, evidence: CleanupEvidence) -> None:
+        """Raise if the replica has become needed, or has new primaries that may lack records."""
+        partition = evidence.partition
+        self._check_unneeded(partition)
+        # A successor hands the records on by itself, so its confirmation outlasts a ring change.
+        is_compared = evidence.exchanges is not None
+        compared_placement = evidence.view.placement.digest(partition)
+        if is_compared and self._view().placement.digest(partition) != compared_placement:
+            raise NodeUnavailable("the ring is changing")
         # The partition may have returned and left again, while this task was waiting.
         self._check_no_handover()
         self._check_unlogged(partition)
@@ -295,22 +367,9 @@ class Cleanup:
         if partition in self._logged:
             raise NodeUnavailable("the primaries have not taken over the change log yet")
 
-    def _check_placed(self, partition: int, placement: int | None) -> None:
-        is_placed = placement in (None, self._view().placement.digest(partition))
-        if not (is_placed and self._is_unneeded(partition)):
+    def _check_unneeded(self, partition: int) -> None:
+        if not self._is_unneeded(partition):
             raise NodeUnavailable("the ring is changing")
-
-    async def _send_to_primaries(self, partition: int) -> int:
-        """Send each primary the records it is missing. Return the root hash from before sending."""
-        view = self._view()
-        root = (await self._tree_builder.wait_built(partition)).root()
-        for primary in view.preference_list(partition).primaries:
-            if not view.is_up(primary):
-                raise NodeUnavailable(f"{view.name_of(primary)} is down")
-            outcome = await self._anti_entropy.exchange(partition, primary, is_fetching=False)
-            if outcome.failed:
-                raise NodeUnavailable(f"{view.name_of(primary)} has not stored all records")
-        return root
 
     def _root(self, partition: int) -> int | None:
         """Return the replica's current root hash, or None if its Merkle tree is not built."""

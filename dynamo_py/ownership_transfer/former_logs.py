@@ -102,25 +102,36 @@ class FormerLogs:
 
     async def _offer_to_primaries(self, view: ClusterView, former: Sequence[int]) -> None:
         offered = {partition: self._log.coverage[partition] for partition in former}
-        left = [p for p in former if all(map(view.is_up, view.preference_list(p).primaries))]
+        # The partitions whose primaries are all up, and have accepted every offer so far.
+        accepted = [p for p in former if all(map(view.is_up, view.preference_list(p).primaries))]
+        taken_by: defaultdict[int, set[bytes]] = defaultdict(set)
         # A log goes to one primary after another, so that only one of them inherits its downtimes.
         for rank in range(view.ring.replicas_in_force):
-            by_node: defaultdict[bytes, list[int]] = defaultdict(list)
-            for partition in left:
-                for node in view.preference_list(partition).primaries[rank : rank + 1]:
-                    by_node[node].append(partition)
-            for node, partitions in sorted(by_node.items()):
+            for node, partitions in _by_primary(view, accepted, rank):
                 starts = [(each, self._log.start_of(offered[each])) for each in partitions]
-                refused = set(partitions).difference(await self._offer_to(view, node, starts))
-                left = [partition for partition in left if partition not in refused]
-        for partition in left:
+                taken = await self._offer_to(view, node, starts)
+                for partition in taken:
+                    taken_by[partition].add(node)
+                refused = set(partitions).difference(taken)
+                accepted = [partition for partition in accepted if partition not in refused]
+        for partition in accepted:
             if (
                 self._view().placement.digest(partition) == view.placement.digest(partition)
                 and self._log.coverage.get(partition) is offered[partition]
                 and not self._is_receiving(partition)
             ):
-                self._log.stop(partition)
-                self.on_stopped()
+                self._stop_taken(partition, taken_by[partition])
+
+    def _stop_taken(self, partition: int, taken_by: set[bytes]) -> None:
+        """Stop a former log, which the nodes ``taken_by`` no longer need."""
+        view = self._view()
+        primaries = view.preference_list(partition).primaries
+        assert view.me not in primaries, "a primary keeps its change log running"
+        assert taken_by.issuperset(primaries), (
+            "a change log keeps running until every current primary has taken it"
+        )
+        self._log.stop(partition)
+        self.on_stopped()
 
     async def _offer_to(
         self, view: ClusterView, node: bytes, starts: list[tuple[int, int]]
@@ -188,3 +199,15 @@ class FormerLogs:
         me = self._view().me
         assert all(source != me for source, _ in self._offers.values())
         assert all(source != me for _, source in self._taken)
+
+
+def _by_primary(
+    view: ClusterView, partitions: Sequence[int], rank: int
+) -> list[tuple[bytes, list[int]]]:
+    """Group partitions by the primary that has position ``rank`` in their preference lists."""
+    by_node: defaultdict[bytes, list[int]] = defaultdict(list)
+    for partition in partitions:
+        primaries = view.preference_list(partition).primaries
+        if rank < len(primaries):
+            by_node[primaries[rank]].append(partition)
+    return sorted(by_node.items())

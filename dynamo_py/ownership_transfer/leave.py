@@ -75,7 +75,9 @@ class Departure:
 
     async def _leave(self) -> None:
         state = self._membership.state
-        await state.decide(members=[state.removal_of(self._membership.view.me)])
+        me = self._membership.view.me
+        assert not state.placement.partitions_of(me), "a primary stays in the cluster"
+        await state.decide(members=[state.removal_of(me)])
         while not await self._announce():  # noqa: ASYNC110 - the other members have to change
             await trio.sleep(CHECK_S)
         self._on_left()

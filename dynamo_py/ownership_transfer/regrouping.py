@@ -158,6 +158,7 @@ class Regrouping:
         """Store freshly read misplaced rows for their groups' primaries, then delete the rows."""
         view, replica = self._view(), self._replica
         replica.gate.check((partition, key) for key, _ in rows)
+        merged_here: set[bytes] = set()
         for key, encoded in rows:
             home = view.partition_of(key)
             route, record = view.route(home), decode_record(encoded)
@@ -167,5 +168,22 @@ class Regrouping:
             if view.me in route.primaries:
                 put = ReplicaPut(home, key, route.placement_digest, encoded)
                 # The deletion that follows cannot commit before this merge.
-                replica.merge([put], ignore)
+                merged_here.update(change.key for change in replica.merge([put], ignore))
+        for key, _ in rows:
+            self._assert_moved(partition, key, is_merged_here=key in merged_here)
         replica.drop(partition, RowPage(tuple(rows)))
+
+    def _assert_moved(self, partition: int, key: bytes, *, is_merged_here: bool) -> None:
+        """Assert that the key's record in ``partition`` may be deleted."""
+        view = self._view()
+        home = view.partition_of(key)
+        assert home != partition, "a record stays in the partition of its group"
+        for node in view.preference_list(home).primaries:
+            if node == view.me:
+                is_served = is_merged_here
+            else:
+                hint = self._replica.hints.get(home, key)  # It is pending, so this reads no disk.
+                is_served = hint is not None and node in hint.targets
+            assert is_served, (
+                "a misplaced record stays until it is stored for each of its primaries"
+            )

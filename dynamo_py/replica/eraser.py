@@ -64,28 +64,36 @@ class Eraser:
         Raises `NodeUnavailable` if a record changes meanwhile. Store errors propagate. In each
         case, the remaining records are intact, and have their due entries.
         """
-        unchanged = self._replica.unchanged
-        unchanged.add(partition)
+        self._replica.unchanged.add(partition)
+        # The due entries go last, so that each remaining record keeps its entry after a crash.
         parts = [(Space.RECORDS, partition)]
         if partition in self._due.queues or not self._due.is_discovered:
             parts.append((Space.META, FIRST_PARTITION - partition))
         try:
-            for part in parts:
+            for space, stored_in in parts:
                 start: bytes | None = b""
                 while start is not None:
                     await permit()
-                    await self._store.prefetch.page(*part, start, ERASED_ROWS)
+                    await self._store.prefetch.page(space, stored_in, start, ERASED_ROWS)
                     check()
-                    if partition not in unchanged:
+                    if partition not in self._replica.unchanged:
                         raise NodeUnavailable("the copy has changed meanwhile")
-                    if part[0] is Space.RECORDS and not start:
-                        self._forget_conflicts(partition)
-                    commits = Commits()
-                    start = self._store.submit_erasure(*part, start, ERASED_ROWS, commits.add())
-                    self._discard_derived(partition)
-                    await commits.wait()
+                    start = await self._erase_range(partition, space, stored_in, start)
         finally:
-            unchanged.discard(partition)
+            self._replica.unchanged.discard(partition)
+
+    async def _erase_range(
+        self, partition: int, space: Space, stored_in: int, start: bytes
+    ) -> bytes | None:
+        """Delete the next rows after ``start``, and return the start of the rest, if any."""
+        assert partition in self._replica.unchanged, "an erasure stops if a record has changed"
+        if space is Space.RECORDS and not start:
+            self._forget_conflicts(partition)
+        commits = Commits()
+        next_start = self._store.submit_erasure(space, stored_in, start, ERASED_ROWS, commits.add())
+        self._discard_derived(partition)
+        await commits.wait()
+        return next_start
 
     def _forget_conflicts(self, partition: int) -> None:
         if conflicts := self._replica.conflicts.values:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -12,6 +13,8 @@ import trio.testing
 
 from builders import NO_ERASER, build_context
 from dynamo_py.background.throttle import Throttle
+from dynamo_py.cluster.maps.members import MemberMap
+from dynamo_py.cluster.maps.regions import RegionMap
 from dynamo_py.errors import Damaged, NodeUnavailable
 from dynamo_py.ownership_transfer import cleanup
 from dynamo_py.ownership_transfer.cleanup import CHECK_S, REMOVED_ROWS, RETRY_S, Cleanup
@@ -19,10 +22,13 @@ from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome
 from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.replica.eraser import Eraser
 from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.trees.trees import Trees
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
+from planted_bugs import with_planted_bugs
 from proposals import NO_PROPOSALS
 from replica_pair import key_of
 from single_steps import merge_one
@@ -66,7 +72,7 @@ class Permits(Throttle):
 class Holder:
     """Node 0, which holds records of partition 0 and is no primary of it."""
 
-    def __init__(self, home, nursery) -> None:
+    def __init__(self, home, nursery, eraser=NO_ERASER) -> None:
         self.home, self._nursery = home, nursery
         self.trees = Trees(home.committer, on_damage=home.damaged.append, wall_ms=int)
         home.replica._on_changes = self.trees.note_changes
@@ -88,7 +94,7 @@ class Holder:
             tree_builder,
             cast(Any, receiver),
             NO_PROPOSALS,
-            NO_ERASER,
+            eraser,
             logged=self.logged,
         )
 
@@ -370,3 +376,92 @@ async def test_a_recent_removal_does_not_hide_the_other_due_entries(holder):
     await store.drain()
     store.submit([RowChange(Space.META, part, b"a", None)], None)
     assert Eraser(store, *[None] * 5).has_due_entries(P)
+
+
+# --- the assertions before each deletion --------------------------------------------------------
+
+
+async def check_kept(holder, between_steps=lambda: None) -> None:
+    """Try to remove the replica in this task, and check that no record is deleted.
+
+    ``between_steps`` runs once, when the cleanup has decided to delete the replica.
+    """
+
+    def once() -> None:
+        holder.throttle.between = lambda: None
+        between_steps()
+
+    holder.throttle.between = once
+    with suppress(NodeUnavailable):
+        await holder.cleanup._remove(P)
+    assert holder.held() == 3
+
+
+@with_planted_bugs
+async def test_a_replica_stays_if_its_node_becomes_a_primary_again(holder):
+    await holder.be_replaced()
+    await check_kept(holder, lambda: holder.home.give([0, 1, 1, 2], version=2))
+
+
+@with_planted_bugs
+async def test_a_replica_stays_if_a_transfer_to_its_node_starts(holder):
+    await check_kept(holder, lambda: holder.receiving.add(P))
+
+
+@with_planted_bugs
+async def test_a_replica_stays_if_its_log_starts(holder):
+    await check_kept(holder, lambda: holder.logged.add(P))
+
+
+@with_planted_bugs
+async def test_a_replica_stays_if_a_handover_starts(holder):
+    def step_down() -> None:
+        view = holder.home.view
+        region = view.regions[view.region]
+        handing_over = region._replace(current=region.current._replace(version=1))
+        members = MemberMap(view.members.entries, regions=RegionMap(2, [handing_over]))
+        holder.home.view = dataclasses.replace(view, members=members)
+
+    await check_kept(holder, step_down)
+
+
+@with_planted_bugs
+async def test_a_replica_stays_if_a_new_primary_was_not_compared(holder):
+    await check_kept(holder, lambda: holder.home.give([1, 3, 1, 2], version=2))
+
+
+@with_planted_bugs
+async def test_a_replica_stays_if_a_primary_has_rejected_a_record(holder, node_id):
+    holder.primaries.failed[node_id(2)] = 1
+    await check_kept(holder)
+
+
+@with_planted_bugs
+async def test_a_replica_stays_if_a_write_follows_the_comparison(holder):
+    await check_kept(holder, lambda: holder.fill(1, number=7))
+
+
+@with_planted_bugs
+async def test_a_confirmed_replica_stays_while_a_dead_primary_has_hints(holder, node_id):
+    await holder.be_replaced()
+    holder.home.see(2)
+    holder.home.view = dataclasses.replace(holder.home.view, hinted=frozenset({node_id(2)}))
+    await check_kept(holder)
+
+
+@with_planted_bugs
+async def test_a_large_strong_bucket_is_read_before_it_is_deleted(make_home, nursery):
+    home = make_home([1, 2, 1, 2])
+    store = home.committer
+    trees = Trees(store, on_damage=ignore, wall_ms=int)
+    due = DueIndex(store, after_s=0)
+    inspections = SimpleNamespace(note_partition=ignore)
+    eraser = Eraser(store, home.replica, trees, due, inspections, lambda key: False)
+    holder = Holder(home, nursery, eraser)
+    keys = [b"strong/seats\0%03d" % number for number in range(REMOVED_ROWS + 1)]
+    for key in keys:
+        merge_one(home.replica, P, key, home.record(0))
+    deleted = []
+    home.replica.on_strong.subscribe(lambda partition, key, before, after: deleted.append(key))
+    await holder.cleanup._remove(P)
+    assert (holder.held(), deleted) == (0, keys)

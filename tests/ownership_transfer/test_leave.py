@@ -13,7 +13,9 @@ from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED
 from dynamo_py.cluster.state import load
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.ownership_transfer.leave import Departure
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.wire.peer.membership import Table, TableEntry
+from planted_bugs import with_planted_bugs
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
 
@@ -147,3 +149,15 @@ async def test_the_last_member_leaves_without_an_answer(start, member, autojump_
     leave(found, member)
     await trio.sleep(1)
     assert found.left == 1
+
+
+@with_planted_bugs
+async def test_an_empty_primary_stays_in_the_cluster(make_membership, member, autojump_clock):
+    membership = make_membership([1, 0, 1, 2])
+    membership.state.merge([], [member(0, state=LEAVING, version=2)])
+    departure = Departure(
+        membership, Others(membership.state), is_empty=lambda: True, on_left=ignore
+    )
+    with trio.move_on_after(1):
+        await departure.run()
+    assert membership.state.members.get(membership.me).state == LEAVING

@@ -13,6 +13,7 @@ from dynamo_py.ownership_transfer.regrouping import PAGE_ROWS, RETRY_S, Regroupi
 from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.levels import LEVEL_WITH_SORTED
+from planted_bugs import with_planted_bugs
 from single_steps import merge_one
 
 PARTITIONS = 4
@@ -126,3 +127,16 @@ async def test_nothing_moves_while_a_member_places_keys_as_before(searching, nur
     searching.regrouping.notify()
     await trio.testing.wait_all_tasks_blocked()
     assert searching.copies(wrong) == []
+
+
+@with_planted_bugs
+async def test_only_a_misplaced_record_is_deleted_and_it_becomes_a_hint(searching):
+    key = b"sorted/x\0a/1"
+    home = searching.home.view.partition_of(key)
+    wrong = (home + 1) % PARTITIONS
+    searching.put(home, key)
+    searching.put(wrong, key)
+    with trio.move_on_after(1):
+        await searching.regrouping.run()
+    assert (searching.copies(wrong), searching.copies(home)) == ([], [key])
+    assert searching.hinted(home) == [key]

@@ -23,6 +23,7 @@ from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.wire.peer.anti_entropy import GetLeaves
 from dynamo_py.wire.peer.replicas import GetPage, ReplicaPut
 from dynamo_py.wire.terms import HEADER_INDEX
+from planted_bugs import with_planted_bugs
 from replica_pair import key_of, play
 
 DOT, OTHER = Dot(1, 1, 1), Dot(2, 1, 1)
@@ -206,6 +207,7 @@ def with_erasable_partition(test):
         Simulation(seed=1, nodes=1, partitions=1, replicas=1).run(main)
 
 
+@with_planted_bugs
 def test_an_erasure_stops_when_a_record_arrives_and_keeps_the_due_entries():
     async def test(node):
         async def write():

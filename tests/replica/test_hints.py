@@ -15,6 +15,7 @@ from dynamo_py.errors import Damaged, Overloaded, ProtocolError, StorageError
 from dynamo_py.replica import hints
 from dynamo_py.replica.hints import AGE_STEP_MS, Hint, HintBacklog, Hints, decode_hint, encode_hint
 from dynamo_py.storage.engine import Space
+from planted_bugs import with_planted_bugs
 
 HINT = Hint((b"a" * 16, b"b" * 16), encode_record(EMPTY), 12)
 A, B, C = (letter * 16 for letter in (b"a", b"b", b"c"))
@@ -131,6 +132,7 @@ def test_replacing_targets_is_set_arithmetic(held, removed, added):
 # --- replacing targets ------------------------------------------------------------------------
 
 
+@with_planted_bugs
 def test_a_hint_is_deleted_with_its_last_target(world):
     world.keep(A)
     sent = world.keep(B)
@@ -141,6 +143,7 @@ def test_a_hint_is_deleted_with_its_last_target(world):
     assert world.store.is_empty(Space.HINTS)
 
 
+@with_planted_bugs
 def test_a_hint_with_a_newer_record_keeps_its_targets(world):
     sent = world.keep(A, 0)
     world.keep(A, 1)

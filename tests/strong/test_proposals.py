@@ -27,6 +27,7 @@ from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.peer.ballots import AskPromise
 from dynamo_py.wire.peer.replicas import ReplicaPut
+from planted_bugs import with_planted_bugs
 
 NOW_MS = 1_700_000_000_000
 P = 3
@@ -164,6 +165,7 @@ def test_an_older_record_is_refused_whatever_has_become_of_the_newer_one(disk):
     assert proposals.newest(P, KEY) == newer.record
 
 
+@with_planted_bugs
 def test_an_older_copy_takes_no_proposal_away(disk):
     proposals, older, newer = started(disk), proposed(1), proposed(2)
     proposals.accept([older, newer], ignore)

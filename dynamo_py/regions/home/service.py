@@ -87,7 +87,7 @@ class HomeService:
             # The next move may have begun already, for example if this node has been rolled back.
             # It would adopt proposals that the last home has never seen.
             with suppress(DynamoError):
-                self._drop_proposals()
+                self._drop_proposals(view)
         proposals.home = home
         self._strong.lock_embargo.observe(home.loss)
         if self._fencing is None and len(view.regions) > 1:
@@ -118,12 +118,15 @@ class HomeService:
             if view.regions.deciding == view.region:
                 await self._announce(view)
             elif view.regions.deciding is not None:
-                self._drop_proposals()
+                self._drop_proposals(view)
             with trio.move_on_after(CHECK_S):
                 await self._membership.changed.wait()
 
-    def _drop_proposals(self) -> None:
+    def _drop_proposals(self, view: ClusterView) -> None:
         """Drop all proposals, because another home has adopted any that may have been chosen."""
+        assert view.regions.home_state.opened.region != view.region, (
+            "the home region keeps its proposals until another region has opened"
+        )
         for partition, _ in self._proposals.undecided():
             self._proposals.drop(partition)
 

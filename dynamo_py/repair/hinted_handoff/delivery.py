@@ -259,10 +259,7 @@ class HintDelivery:
             target.rate.record(now_s)
             target.failures_in_row = 0
             self._confirmed += 1
-            # On failure, the target stays in the hint and is sent the record again.
-            with suppress(DynamoError):
-                self._hints.replace_targets(partition, key, record, removed=(target.node,))
-                target.confirmed += 1
+            self._remove_target(target, partition, key, record, reply)
         elif isinstance(reply, OtherPlacement):
             # This node's ownership table was out of date, and has now been updated. The next round
             # sends the hint again.
@@ -270,6 +267,16 @@ class HintDelivery:
         else:
             self._record_failure(target, record, reply)
         target.wake()
+
+    def _remove_target(
+        self, target: _Target, partition: int, key: bytes, record: bytes, reply: Message
+    ) -> None:
+        """Remove the target from the key's hint, because it has acknowledged ``record``."""
+        assert isinstance(reply, Done), "a hint stays until its target has stored the record"
+        # On failure, the target stays in the hint and is sent the record again.
+        with suppress(DynamoError):
+            self._hints.replace_targets(partition, key, record, removed=(target.node,))
+            target.confirmed += 1
 
     def _record_failure(self, target: _Target, record: bytes, reply: Message | DynamoError) -> None:
         # A non-retryable error concerns only this record, so other hints may still succeed.
@@ -318,14 +325,16 @@ class HintDelivery:
             return
         added = [node for node in primaries if node != view.me]
 
-        def replace() -> None:
+        def replace(*, is_stored_here: bool) -> None:
+            served = {*added, view.me} if is_stored_here else set(added)
+            assert served.issuperset(primaries), "all current primaries replace a hint's target"
             self._hints.replace_targets(partition, key, hint.record, removed=removed, added=added)
 
         def on_commit(error: StorageError | None) -> None:
             try:
                 if error is not None:
                     raise error
-                replace()
+                replace(is_stored_here=error is None)
             except DynamoError as failure:
                 self._retargeting_failed(failure)
 
@@ -333,7 +342,7 @@ class HintDelivery:
             put = ReplicaPut(partition, key, view.placement.digest(partition), hint.record)
             self._replica.merge([put], on_commit, durable=True)
         else:
-            replace()
+            replace(is_stored_here=False)
 
     # --- stats ----------------------------------------------------------------------------------
 

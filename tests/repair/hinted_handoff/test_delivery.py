@@ -18,6 +18,7 @@ from dynamo_py.repair.hinted_handoff.delivery import PAUSE_MAX_S, SENT_ROWS, Hin
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement
+from planted_bugs import with_planted_bugs
 from single_steps import merge_one
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
@@ -429,3 +430,32 @@ async def test_progress_has_backlog_rate_and_remaining_time(start, node_id, auto
     assert one.per_minute == pytest.approx(4 * 60, rel=0.1)  # A window of 4, a second each.
     assert one.eta_s == pytest.approx(60 * one.hints / one.per_minute, abs=1)
     assert (other.hints, other.per_minute, other.eta_s) == (1, 0, -1)
+
+
+# --- the assertions before a target is removed --------------------------------------------------
+
+
+async def deliver_briefly(found) -> None:
+    """Run the delivery in this task, so that its errors reach the test."""
+    with trio.move_on_after(1):
+        await found.delivery.run()
+
+
+@with_planted_bugs
+async def test_a_hint_stays_if_its_target_knows_another_placement(start, node_id):
+    found = start()
+    found.keep(node_id(1))
+    found.targets.ask = lambda *asked, wait_s, on_reply: on_reply(OtherPlacement([]))
+    await deliver_briefly(found)
+    assert found.hints.get(0, b"k").targets == (node_id(1),)
+
+
+@with_planted_bugs
+async def test_a_hint_for_a_former_primary_is_stored_for_this_node_and_the_others(start, node_id):
+    found = start()
+    record = found.keep(node_id(1))
+    found.home.give([0, 2, 3, 1], version=2)
+    found.home.see(1, 2)
+    await deliver_briefly(found)
+    assert found.home.replica.get(0, b"k") == record
+    assert found.hints.get(0, b"k").targets == (node_id(2),)
