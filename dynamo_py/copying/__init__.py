@@ -2,9 +2,12 @@
 
     copier              copies the three parts of a partition in a safe order
     proposal_handover   copies the Paxos state of strong buckets
-    log_handover        copies the change log
-    departing_logs      keeps the change logs of nodes that stop being primaries
     remote_puller       copies records from another region
 
-The copier fetches the records with an exchange of `dynamo_py.repair.anti_entropy`.
+The copier fetches the records with an exchange of `dynamo_py.repair.anti_entropy`. Three modules
+copy change logs, and the first two use the third:
+
+    log_handover        the receiver of a transfer fetches the giver's log
+    former_logs         a node that has lost a partition without a transfer offers its log
+    departing_logs      a node that already has a log extends it backwards with another node's log
 """

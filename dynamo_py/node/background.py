@@ -24,12 +24,12 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.copying.departing_logs import DepartingLogs
+from dynamo_py.copying.former_logs import FormerLogs
 from dynamo_py.copying.log_handover import LogHandover
 from dynamo_py.copying.proposal_handover import ProposalHandover
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.ownership_transfer.cleanup import Cleanup
-from dynamo_py.ownership_transfer.former_logs import FormerLogs
 from dynamo_py.ownership_transfer.leave import Departure
 from dynamo_py.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.ownership_transfer.regrouping import Regrouping

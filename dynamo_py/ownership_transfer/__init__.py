@@ -10,14 +10,24 @@ members join or leave, a token's current owner gives it away in six steps:
     5. transfer   the owner stores the new table entry and announces it   sender.py
     6. clean up   former primaries delete their replicas                  cleanup.py
 
-docs/design/ownership-transfer.md explains why no acknowledged write is lost in the process. The
-remaining modules handle special cases:
+On the receiving node, the data of steps 2 and 4 passes through each of these packages once:
+
+    ownership_transfer   `TransferReceiver` accepts the owner's request, and calls the copier
+    copying              `PartitionCopier` fetches Paxos state, records and change log in order
+    repair               `AntiEntropy.exchange` finds and fetches the records that are missing
+    replica              `Replica` stores them
+
+Only records need an exchange, so `copying` stores the Paxos state and the change log itself. No
+lower package hands data back to this package.
+
+docs/design/ownership-transfer.md explains why no acknowledged write is lost in the process, and
+cleanup_rules.py asserts its conditions for step 6. The remaining modules handle special cases:
 
 - takeover.py takes over the tokens of a removed member, which is dead and cannot give them away.
+- joint_moves.py and widths.py decide how many tokens and partitions move together.
 - turns.py lets one owner at a time transfer tokens while a member is down.
 - leave.py ends the membership of a leaving node when it no longer holds any data.
 - regrouping.py moves keys that an earlier release placed in a different partition.
 - replica_steps.py changes the number of replicas.
-- former_logs.py hands over the change logs that no transfer has moved.
 - zone_switch.py starts spreading replicas over zones in a cluster with fewer zones than replicas.
 """

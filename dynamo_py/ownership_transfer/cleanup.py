@@ -7,7 +7,8 @@ Otherwise, this node first sends each current primary the records that the prima
 ring may have changed without a transfer, through a merge of two rings, and then this replica may
 hold records that exist nowhere else.
 
-A replica also stays until the primaries have taken over its change log (former_logs.py).
+A replica also stays until the primaries have taken over its change log
+(`dynamo_py.copying.former_logs`).
 
 Records are deleted only as long as the replica still has exactly the contents that were confirmed
 or sent. cleanup_rules.py asserts these conditions before each deletion.

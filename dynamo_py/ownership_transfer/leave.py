@@ -2,7 +2,7 @@
 
 1. An operator runs `dyn-cli cluster leave`, which sets the node's state to `LEAVING`.
 2. The node transfers its tokens to other members (sender.py).
-3. It hands over its replicas, change logs and hints (cleanup.py, former_logs.py, `HintDelivery`).
+3. It hands over its replicas, change logs and hints (`Cleanup`, `FormerLogs`, `HintDelivery`).
 4. It stores the state `REMOVED`, which is final, and tells another member.
 5. Its process exits.
 
