@@ -1,22 +1,22 @@
 """Tombstone collection.
 
-The node that collects tombstones (the *collector*) runs four rounds. The first three involve every
-member that takes part in the partition:
+The node that collects tombstones (the *collector*) runs four rounds, for the keys of one or more
+partitions. The first three involve every member that takes part in those partitions:
 
-1. `InspectKeys`: each member reports what it has on disk for the keys, and starts watching them for
-   writes.
-2. `Barrier`: each member finishes its work in progress, and ensures that the records that it has
-   sent have arrived.
-3. `Confirm`: each member finishes its work in progress again, and reports which of the keys were
-   written since the inspection.
-4. `Collect`: the members that store the keys delete or trim the records that have not changed.
+1. `InspectBatch`: each member reports what it has on disk for the keys, and starts watching them
+   for writes.
+2. `BatchBarrier`: each member finishes its work in progress, and ensures that the records that it
+   has sent have arrived.
+3. `ConfirmBatch`: each member finishes its work in progress again, and reports which of the keys
+   were written since the inspection.
+4. `CollectBatch`: the members that store the keys delete or trim the records that have not changed.
 
-These requests name one partition. From level 4, the collector sends `InspectBatch`, `BatchBarrier`,
-`ConfirmBatch` and `CollectBatch` instead, which do the same for several partitions.
+A member below level 4 gets `InspectKeys`, `Barrier`, `Confirm` and `Collect` instead, which do the
+same for one partition.
 
-`dynamo_py.purging.tombstones.collector` explains why each round is needed. A ``digest`` is a
-hash of a key and its record. A node's ``boot`` is a number that changes whenever its process
-restarts or a commit fails.
+The design note on tombstones explains why each round is needed. A ``digest`` is a hash of a key and
+its record. A node's ``boot`` is a number that changes whenever its process restarts or a commit
+fails.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class KeyState(NamedTuple):
 
 @message(64, fields_before=(4, 4, 4, 4))
 class Inspection(Message, frozen=True):
-    """The reply to `InspectKeys`."""
+    """The reply to `InspectBatch` and `InspectKeys`."""
 
     boot: Counter
     """A number that changes whenever the member's process restarts or a commit fails."""
@@ -97,7 +97,7 @@ class Barrier(Request[Done], frozen=True):
 
 @message(67)
 class Confirmed(Message, frozen=True):
-    """The reply to `Confirm`."""
+    """The reply to `ConfirmBatch` and `Confirm`."""
 
     changed: list[Counter]
     """The indices of the inspected keys for which the member has stored a record or a hint since
@@ -146,7 +146,7 @@ class CollectRow(NamedTuple):
 
 @message(69)
 class Collected(Message, frozen=True):
-    """The reply to `Collect`."""
+    """The reply to `CollectBatch` and `Collect`."""
 
     rows: list[Counter]
     """The indices of the requested rows whose records were deleted or trimmed."""
