@@ -8,12 +8,9 @@ from typing import Any
 
 from dynamo_py.cluster.joining.lasting_settings import settings_in_force
 from dynamo_py.cluster.maps.members import LEAVING
-from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig
 from dynamo_py.node.background import Background
-from dynamo_py.node.connections import Connections
-from dynamo_py.replica.stored_copies import StoredCopies
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.node.parts import LocalParts, MemberParts
 from dynamo_py.server.admin.cluster_status import spare_warning
 from dynamo_py.server.admin.metrics import metrics_of
 from dynamo_py.storage.directory import IN_MEMORY
@@ -29,21 +26,20 @@ class NodeReports:
     def __init__(
         self,
         config: NodeConfig,
-        membership: Membership,
-        copies: StoredCopies,
-        in_sync_replicas: InSyncReplicas,
-        connections: Connections,
+        local: LocalParts,
+        member: MemberParts,
         background: Background,
         *,
         warnings: Sequence[str],
         is_draining: Callable[[], bool],
     ) -> None:
         """``warnings`` describe the configured settings that the cluster overrides."""
-        self._name, self._data_dir = config.name, config.data_dir
-        self._membership = membership
-        self._copies = copies
-        self._in_sync_replicas = in_sync_replicas
-        self._connections = connections
+        self._name = config.name
+        self._data_dir = config.data_dir
+        self._membership = member.membership
+        self._copies = local.copies
+        self._in_sync_replicas = member.in_sync_replicas
+        self._connections = local.connections
         self._background = background
         self._warnings = warnings
         self._is_draining = is_draining
@@ -63,11 +59,10 @@ class NodeReports:
 
     def notes(self) -> list[str]:
         """Return the warnings about settings and duties that are not in effect."""
-        spare = [spare_warning(self._membership.view.ring.partitions)]
-        return [
-            *self._warnings,
-            *(spare if self._background.target_ring.is_spare else []),
-        ]
+        notes = list(self._warnings)
+        if self._background.target_ring.is_spare:
+            notes.append(spare_warning(self._membership.view.ring.partitions))
+        return notes
 
     def _blocked_work(self) -> list[str]:
         """Return a warning for each kind of work that waits for a member that is down."""

@@ -18,7 +18,7 @@ from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
-from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.replica import DerivedState, Replica
 from dynamo_py.replica.runs import (
     RecordRun,
 )
@@ -108,10 +108,7 @@ class StoredCopies:
             clock,
             wall_ms=wall_ms,
             on_damage=self.on_damage,
-            on_changes=self._on_changes,
-            derive=self._derive,
-            on_run=self._on_run,
-            is_indexed=self._is_indexed,
+            derived=self._derived_state(),
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
@@ -123,6 +120,14 @@ class StoredCopies:
         self.replica.on_strong.subscribe(self._time_lock)
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms
+        )
+
+    def _derived_state(self) -> DerivedState:
+        return DerivedState(
+            on_changes=self._on_changes,
+            derive=self._derive,
+            on_run=self._on_run,
+            is_indexed=self._is_indexed,
         )
 
     def eraser(self) -> Eraser:

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.codec import NUMBERS, decode_body
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import DECLARED, Message, Traced
@@ -26,6 +27,11 @@ NodeHandler = Callable[[Any, OnReply], None]
 """A handler for a request from another node. It receives the message and a callback, which it must
 call exactly once, immediately or later, with the reply or an error."""
 NodeHandlers = dict[type[Message], NodeHandler]
+FrameHandlers = dict[type[Message], Callable[[Link, Frame, Any], None]]
+"""Handlers that need the link of another node. Each receives the link, the frame and the decoded
+message, and sends any reply itself."""
+Report = Callable[[Any], Message]
+"""Answers a request immediately, with a report about this node."""
 H = TypeVar("H")
 
 

@@ -163,8 +163,8 @@ class FormedNode(Node):
         state.placement = state._placements[state.region] = formation.placement
         return state
 
-    async def _join(self, state: ClusterState) -> None:
-        await super()._join(state)
+    async def _assemble(self, state: ClusterState) -> None:
+        await super()._assemble(state)
         commits = Commits()
         self.progress.confirm(0, commits.add())
         await commits.wait()

@@ -26,7 +26,7 @@ async def test_a_node_notices_each_broken_invariant(sim, bucket):
             (log.clock, "stopped_at", future),
             (log.entries, "_journal_bytes", 0),
             (log.entries, "_packed_until", dict.fromkeys(log.coverage, future)),
-            (node.peer_service._replicas._logs._watches, "_count", 1),
+            (node.replica_service._logs._watches, "_count", 1),
             (node._gate, "_delayed", [print]),
             (snapshot, "is_confirmed", False),
             (snapshot, "size_bytes", 0),

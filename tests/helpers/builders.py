@@ -20,7 +20,7 @@ from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import HandshakeChecks, Listener
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
-from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.replica import DerivedState, Replica
 from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.security.node_security import NodeSecurity
@@ -97,9 +97,9 @@ def build_replica(*args: Any, **given: Any) -> Replica:
         "on_run": ignore,
         "is_indexed": lambda key: True,  # No runs, so `on_changes` gets all changes.
         "derive": lambda changes: (),
-        "before_fields": ignore,
     }
-    return Replica(*args, **stand_ins | given)
+    derived = DerivedState(**stand_ins | _take(given, stand_ins))
+    return Replica(*args, derived=derived, **{"before_fields": ignore} | given)
 
 
 def build_committer(*args: Any, **given: Any) -> Committer:
@@ -131,16 +131,12 @@ def build_gate() -> ReplyGate:
 
 
 def build_replica_requests(*args: Any, **given: Any) -> ReplicaRequests:
-    stand_ins = {
-        "exchanges": None,
-        "tombstones": None,
-        "transfers": None,
-        "ballots": None,
-        "index": None,
-        "logs": None,
-        "snapshots": None,
-    }
-    return ReplicaRequests(*args, has_transactions=lambda: False, **stand_ins | given)
+    """Return the handlers. ``tombstones``, ``transfers`` and ``logs`` are included if given."""
+    included = _take(given, ("tombstones", "transfers", "logs")).values()
+    stand_ins = {"exchanges": None, "ballots": None, "index": None, "snapshots": None}
+    requests = ReplicaRequests(*args, has_transactions=lambda: False, **stand_ins | given)
+    requests.include(*(part.handlers for part in included if part is not None))
+    return requests
 
 
 def build_authentication(*args: Any, **given: Any) -> Authentication:

@@ -5,23 +5,18 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
-from pathlib import Path
 
 import trio
 
-from dynamo_py.cluster.cluster_clock import ClusterClock
 from dynamo_py.cluster.maps.members import LEAVING
-from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig, value_of
 from dynamo_py.diagnosis.rules.settings import COMPARED_SETTINGS
 from dynamo_py.node.background import Background
-from dynamo_py.node.connections import Connections
+from dynamo_py.node.parts import LocalParts, MemberParts
 from dynamo_py.node.vitals.disk import DiskMeter
 from dynamo_py.node.vitals.last_backup import LastBackup
 from dynamo_py.node.vitals.links import LinkMeter
-from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.loop.signal import Signal
-from dynamo_py.storage.committer import Committer
 from dynamo_py.wire.client.vitals import (
     ExpiringCertificate,
     GetVitals,
@@ -47,25 +42,27 @@ class VitalsMeter:
 
     def __init__(
         self,
-        store: Committer,
-        directory: Path | None,
-        membership: Membership,
-        connections: Connections,
+        local: LocalParts,
+        member: MemberParts,
         background: Background,
-        in_sync_replicas: InSyncReplicas,
-        clock: ClusterClock,
         *,
         config: Callable[[], NodeConfig],
         why_not_serving: Callable[[], str],
         notes: Callable[[], list[str]],
     ) -> None:
-        self._store, self._membership, self._connections = store, membership, connections
-        self._background, self._replicas, self._clock = background, in_sync_replicas, clock
-        self._config, self._why_not_serving, self._notes = config, why_not_serving, notes
-        self._disk = DiskMeter(store, directory)
-        self._links = LinkMeter(connections.links, lambda: membership.view)
-        self._backup = LastBackup(store)
-        self._started_s = self._progressed_s = clock.monotonic()
+        self._store = local.copies.store
+        self._connections = local.connections
+        self._clock = local.clock
+        self._membership = member.membership
+        self._replicas = member.in_sync_replicas
+        self._background = background
+        self._config = config
+        self._why_not_serving = why_not_serving
+        self._notes = notes
+        self._disk = DiskMeter(self._store, local.storage.own_directory)
+        self._links = LinkMeter(local.connections.links, member.view)
+        self._backup = LastBackup(self._store)
+        self._started_s = self._progressed_s = local.clock.monotonic()
         self._work_left: tuple[object, ...] = ()
         self._probed_s = -math.inf
         self._is_probing = self._is_regional = False

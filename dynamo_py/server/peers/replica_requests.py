@@ -30,9 +30,7 @@ from dynamo_py.errors import (
     WrongState,
     only_replica_damaged,
 )
-from dynamo_py.feed.requests import LogRequests
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.purging.tombstones.requests import TombstoneRequests
 from dynamo_py.replica.index.entries import key_of_entry
 from dynamo_py.replica.index.index import ENTRY_RECORDS_BYTES_MAX, Index, part_id_of
 from dynamo_py.replica.paging import count_keys, keys_of, read_page
@@ -42,7 +40,6 @@ from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.dispatch import NodeHandler, NodeHandlers, one_table
 from dynamo_py.server.peers.arc_reading import ArcReader
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
-from dynamo_py.server.peers.transfer_requests import TransferRequests
 from dynamo_py.storage.engine import DamagedStore, KeyRange, with_prefix
 from dynamo_py.strong.ballots import Proposal
 from dynamo_py.strong.requests import AcceptorRequests
@@ -107,15 +104,12 @@ class ReplicaRequests:
         is_durable: bool,
         has_transactions: Callable[[], bool],
         exchanges: ExchangeRequests | None,
-        tombstones: TombstoneRequests | None,
-        transfers: TransferRequests | None,
         ballots: AcceptorRequests | None,
         index: Index | None,
-        logs: LogRequests | None,
         snapshots: SnapshotRequests | None,
     ) -> None:
         """The arguments from ``exchanges`` to ``snapshots`` each handle one family of requests. If
-        one of them is None, its requests are rejected."""
+        one of them is None, its requests are rejected. `include` adds further families."""
         self._replica = replica
         self._in_sync_replicas = in_sync_replicas
         self._view = view
@@ -139,10 +133,10 @@ class ReplicaRequests:
         if exchanges is not None:
             own |= {GetRoots: self._roots, GetRootSums: self._root_sums, GetLeaves: self._leaves}
         self._ballots = ballots
-        self._logs, self._snapshots = logs, snapshots
+        self._snapshots = snapshots
         proposals = ballots.proposals if ballots else None
         self._arcs = ArcReader(replica, in_sync_replicas, proposals, snapshots)
-        parts = (exchanges, tombstones, transfers, ballots, logs, snapshots)
+        parts = (exchanges, ballots, snapshots)
         self.handlers: NodeHandlers = {}
         self.include(own, *(part.handlers for part in parts if part is not None))
 
@@ -439,11 +433,6 @@ class ReplicaRequests:
     def _is_current(self, partition: int, digest: int) -> bool:
         """Return whether ``digest`` matches this node's placement of ``partition``."""
         return _matches(self._view().placement, partition, digest)
-
-    def _check(self) -> None:
-        for part in (self._logs, self._snapshots):
-            if part is not None:
-                part._check()
 
 
 def _matches(placement: Placement, partition: int, digest: int) -> bool:

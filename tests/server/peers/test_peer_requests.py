@@ -15,7 +15,9 @@ from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.roster.gate import PartitionGate
 from dynamo_py.server.dispatch import OF_NODES
 from dynamo_py.server.peers.deferred_requests import DeferredRequests
+from dynamo_py.server.peers.membership_requests import MembershipRequests
 from dynamo_py.server.peers.peer_requests import FORWARDED, PeerRequests
+from dynamo_py.server.peers.replica_frames import ReplicaFrames
 from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync, HintFigures, PairSync, Sync
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
@@ -114,22 +116,30 @@ class Room:
         replicas = SimpleNamespace(
             answer=self._answer, handlers=dict.fromkeys(OF_NODES - elsewhere, self._answer)
         )
-        self.requests = PeerRequests(
+        self.incoming_links = IncomingLinks()
+        replica_frames = ReplicaFrames(
             cast(Any, replicas),
-            cast(Any, membership),
-            reports=REPORTS,
-            config=self._config,
-            admit=lambda link, frame, join: self.joins.append(join),
-            forwarded=lambda link, frame, message: self.forwarded.append(message),
-            progress=lambda asked: Progress({NODE: 7}[asked.node], [3]),
-            monotonic=iter(range(1000)).__next__,
-            on_latency=self.latencies_s.append,
-            incoming_links=IncomingLinks(),
-            on_time=lambda node, timestamp: None,
-            has_node_certificate=lambda connection: True,
+            DeferredRequests(idle_prefetcher(), cast(Any, None), raise_again),
+            self.incoming_links,
             gate=build_gate(),
             partition_gate=PartitionGate(),
-            deferred=DeferredRequests(idle_prefetcher(), cast(Any, None), raise_again),
+            monotonic=iter(range(1000)).__next__,
+            on_latency=self.latencies_s.append,
+        )
+        membership_requests = MembershipRequests(
+            cast(Any, membership),
+            self.incoming_links,
+            admit=lambda link, frame, join: self.joins.append(join),
+            on_time=lambda node, timestamp: None,
+            has_node_certificate=lambda connection: True,
+        )
+        self.requests = PeerRequests(
+            replica_frames,
+            membership_requests,
+            reports={**REPORTS, AskProgress: lambda asked: Progress({NODE: 7}[asked.node], [3])},
+            config=self._config,
+            forwarded=lambda link, frame, message: self.forwarded.append(message),
+            has_node_certificate=lambda connection: True,
             on_audited=lambda lines: None,
         )
 
@@ -274,7 +284,7 @@ class OtherLink:
 
 def test_a_flush_ends_the_older_links_of_its_node_before_it_is_answered(room):
     older, other = OtherLink(room), OtherLink(room)
-    incoming_links = room.requests._incoming_links
+    incoming_links = room.incoming_links
     incoming_links.add(cast(Any, older), NODE)
     incoming_links.add(cast(Any, other), b"o" * 16)
     incoming_links.add(cast(Any, room), NODE)
@@ -289,7 +299,7 @@ def test_a_confirmation_first_ends_the_links_of_its_participants_other_processes
 ):
     earlier, current, outsider = OtherLink(room, 1), OtherLink(room, 2), OtherLink(room, 3)
     for link, node in ((earlier, NODE), (current, NODE), (outsider, b"o" * 16)):
-        room.requests._incoming_links.add(cast(Any, link), node)
+        room.incoming_links.add(cast(Any, link), node)
     confirm = ConfirmBatch([(0, 0)], NODE, 1, 1, 1, [(NODE, 7)], 0, [2])
     if is_collector:
         room.requests.answer_here(confirm, room.replies.append)
