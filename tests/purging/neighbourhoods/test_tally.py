@@ -210,6 +210,24 @@ def test_a_partition_without_sponsors_makes_the_node_wait_for_every_listed_membe
     assert tally.for_entering(facts) == tally.EntryDecision(0, [2], needs_every_member=True)
 
 
+def test_only_the_members_that_list_a_lacking_partition_are_asked_and_awaited():
+    """Partition 0 has its sponsors, partition 1 has none, and the poll is not about partition 2."""
+    listings = {0: 0b001, 1: 0b001, 2: 0b001, 3: 0b001, 4: 0b010, 5: 0b100}
+    facts = facts_of("AAA---")._replace(partitions=0b011, listings=listings)
+    assert tally.next_to_ask(facts, listings) == [4]
+    assert tally.for_entering(facts) == tally.EntryDecision(0b001, [4], needs_every_member=False)
+
+
+def test_a_partition_whose_listed_members_have_all_answered_needs_no_other_region():
+    found = start("LL..........", {})
+    assert (found.awaited, found.has_majorities, found.progress) == ([], True, 0)
+
+
+def test_a_region_of_one_member_needs_its_answer():
+    assert tally.next_to_ask(facts_of("-")._replace(region_size=1), [0]) == [0]
+    assert tally.for_other_regions(facts_of("C")._replace(region_size=1))
+
+
 def test_each_partition_is_decided_as_if_it_were_the_only_one():
     draw, outcomes = random.Random(1), set()
     directory = tally.DirectoryFacts(5, False, True, True, 0, 0, ())
