@@ -265,7 +265,8 @@ class SomeFailed(DynamoError):
     ) -> None:
         key, first = next(iter(errors.items()))
         others = len(errors) - 1
-        more = f", and {others} other key{'s' if others > 1 else ''}" if others else ""
+        noun = "keys" if others > 1 else "key"
+        more = f", and {others} other {noun}" if others else ""
         is_unknown = is_partial or any(error.outcome == "unknown" for error in errors.values())
         super().__init__(
             f"{key!r}: {first.message}{more}", outcome="unknown" if is_unknown else "not_applied"
@@ -376,14 +377,17 @@ class ConditionFailed(WrongState, Generic[V_co]):
         self.is_held = bool(is_held)
 
     def facts(self) -> dict[str, object]:
-        return {
+        facts: dict[str, object] = {
             "record": self.record,
             "now_ms": self.now_ms,
             "age_ms": self.age_ms,
             "waiters_ahead": self.waiters_ahead,
-            **({} if self.part is None else {"part": self.part}),
-            **({"is_held": 1} if self.is_held else {}),
         }
+        if self.part is not None:
+            facts["part"] = self.part
+        if self.is_held:
+            facts["is_held"] = 1
+        return facts
 
 
 class Locked(WrongState):

@@ -204,9 +204,13 @@ def _operation_and_bucket(message: Message) -> tuple[str, str]:
     operation = _operation(message)
     if type(message) is Put and message.value is None:
         operation = "delete"
-    key = message.prefix if isinstance(message, Scan) else getattr(message, "key", b"")
-    if isinstance(message, Commit):
+    key: object
+    if isinstance(message, Scan):
+        key = message.prefix
+    elif isinstance(message, Commit):
         key = message.first_key
+    else:
+        key = getattr(message, "key", b"")
     bucket = key.partition(b"\0")[0] if isinstance(key, bytes) else b""
     return operation, bucket.decode(errors="replace")
 

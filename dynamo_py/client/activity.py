@@ -47,10 +47,11 @@ def percentile(latencies: Iterable[tuple[int, int]], percent: int) -> int | None
     requests that took about that long.
     """
     ordered = sorted(latencies)
-    wanted, passed = sum(count for _, count in ordered) * percent / 100, 0
+    rank = sum(count for _, count in ordered) * percent / 100
+    cumulative = 0
     for latency_us, count in ordered:
-        passed += count
-        if passed >= wanted:
+        cumulative += count
+        if cumulative >= rank:
             return latency_us
     return None
 
@@ -62,10 +63,13 @@ def latency_us(nodes: Iterable[NodeActivity], kind: Kind, percent: int) -> int |
 
 def past(nodes: Iterable[NodeActivity]) -> list[tuple[int, int]]:
     """Return the total gets and puts of these nodes for each past interval, oldest first."""
-    backwards = zip_longest(*(reversed(node.past) for node in nodes), fillvalue=(0, 0))
-    return [
-        (sum(gets), sum(puts)) for gets, puts in (zip(*step, strict=True) for step in backwards)
-    ][::-1]
+    # The histories differ in length, so align them at their newest interval.
+    newest_first = zip_longest(*(reversed(node.past) for node in nodes), fillvalue=(0, 0))
+    totals = []
+    for interval in newest_first:
+        gets, puts = zip(*interval, strict=True)
+        totals.append((sum(gets), sum(puts)))
+    return totals[::-1]
 
 
 def busiest(nodes: Sequence[NodeActivity]) -> list[tuple[bytes, float]]:
@@ -102,7 +106,9 @@ def with_transactions(nodes: Iterable[NodeActivity]) -> list[NodeActivity]:
 def _per_second(
     nodes: Sequence[NodeActivity], counted: Iterable[Sequence[KeyFigure]]
 ) -> list[tuple[bytes, float]]:
-    window_s = max((node.window_ms for node in nodes), default=0) / 1000 or 1.0
+    """Add up the nodes' counts of each key, and return the keys with the highest rates."""
+    window_ms = max((node.window_ms for node in nodes), default=0)
+    window_s = window_ms / 1000 if window_ms else 1.0
     counts: dict[bytes, int] = {}
     for keys in counted:
         for key, count in keys:
@@ -124,50 +130,65 @@ def highest(lists: Iterable[Sequence[KeyFigure]]) -> list[tuple[bytes, int]]:
 
 
 def _highest(numbers: dict[bytes, int]) -> list[tuple[bytes, int]]:
-    found = [item for item in numbers.items() if item[1]]
-    return sorted(found, key=lambda item: -item[1])[:ROWS_MAX]
+    nonzero = [(key, number) for key, number in numbers.items() if number]
+    return sorted(nonzero, key=lambda item: -item[1])[:ROWS_MAX]
 
 
 def busiest_clients(nodes: Iterable[NodeActivity]) -> list[ClientRates]:
     """Return the clients with the most requests in flight."""
     rates: dict[tuple[str, str, str], list[list[float]]] = {}
     for node in nodes:
-        for each in node.clients if node.window_ms else ():
-            requests = each.gets, each.puts, each.commits, each.scans
-            sums = *requests, each.rows, each.tombstones, each.busy_ms / 1000
-            of_node = [total * 1000 / node.window_ms for total in sums]
-            rates.setdefault((each.user, each.host, each.bucket), []).append(of_node)
-    found = [
-        ClientRates(*client, *(round(sum(column), 2) for column in zip(*rows, strict=True)))
-        for client, rows in rates.items()
-    ]
-    return sorted(found, key=lambda each: -each.in_flight)[:ROWS_MAX]
+        if not node.window_ms:
+            continue
+        for load in node.clients:
+            # In the order of `ClientRates`. Busy seconds per second are the requests in flight.
+            totals = (
+                load.gets,
+                load.puts,
+                load.commits,
+                load.scans,
+                load.rows,
+                load.tombstones,
+                load.busy_ms / 1000,
+            )
+            node_rates = [total * 1000 / node.window_ms for total in totals]
+            rates.setdefault((load.user, load.host, load.bucket), []).append(node_rates)
+    clients = []
+    for (user, host, bucket), by_node in rates.items():
+        summed = [round(sum(column), 2) for column in zip(*by_node, strict=True)]
+        clients.append(ClientRates(user, host, bucket, *summed))
+    return sorted(clients, key=lambda client: -client.in_flight)[:ROWS_MAX]
 
 
 def client_by_key(lists: Iterable[Sequence[KeyClient]]) -> dict[bytes, KeyClient]:
     """Merge the nodes' lists, and return the client with the highest count for each key."""
-    found = sorted((each for clients in lists for each in clients), key=lambda each: each.figure)
-    return {each.key: each for each in found}
+    reports = [report for clients in lists for report in clients]
+    reports.sort(key=lambda report: report.figure)
+    return {report.key: report for report in reports}  # The last report of a key wins.
 
 
 def held_locks(nodes: Iterable[NodeActivity]) -> list[HeldLock]:
     """Return each held lock once, ordered by the longest wait and then by age."""
-    locks = [each for node in nodes for each in node.locks]
-    found: dict[bytes, HeldLock] = {}
-    for each in sorted(locks, key=lambda each: (-each.longest_wait_ms, -each.age_ms)):
-        first = found.get(each.key, each)
-        found[each.key] = first._replace(waiters=max(first.waiters, each.waiters))
-    return list(found.values())[:ROWS_MAX]
+    locks = [lock for node in nodes for lock in node.locks]
+    by_key: dict[bytes, HeldLock] = {}
+    for lock in sorted(locks, key=lambda lock: (-lock.longest_wait_ms, -lock.age_ms)):
+        first = by_key.get(lock.key, lock)
+        by_key[lock.key] = first._replace(waiters=max(first.waiters, lock.waiters))
+    return list(by_key.values())[:ROWS_MAX]
 
 
 def largest_buckets(nodes: Iterable[NodeActivity]) -> list[tuple[str, int, float]]:
     """Return the largest buckets, each with its bytes on all nodes and their growth per second."""
-    found: dict[str, tuple[str, int, float]] = {}
-    for each in (each for node in nodes for each in node.buckets):
-        _, size_bytes, rate = found.get(each.bucket, ("", 0, 0.0))
-        rate += each.growth_bytes * 1000 / max(1000, each.growth_ms)
-        found[each.bucket] = each.bucket, size_bytes + each.bytes, rate
-    return sorted(found.values(), key=lambda each: -each[1])[:ROWS_MAX]
+    sizes: dict[str, int] = {}
+    growth_rates: dict[str, float] = {}
+    for node in nodes:
+        for usage in node.buckets:
+            name = usage.bucket
+            period_ms = max(1000, usage.growth_ms)  # The node may only just have started.
+            sizes[name] = sizes.get(name, 0) + usage.bytes
+            growth_rates[name] = growth_rates.get(name, 0.0) + usage.growth_bytes * 1000 / period_ms
+    largest = sorted(sizes, key=lambda name: -sizes[name])[:ROWS_MAX]
+    return [(name, sizes[name], growth_rates[name]) for name in largest]
 
 
 def latest_slow(nodes: Iterable[NodeActivity]) -> list[tuple[str, SlowRequest]]:

@@ -93,7 +93,11 @@ def options_from(environment: Mapping[str, str]) -> ConnectOptions:
 
 def tls_of(text: str) -> str | bool:
     """Convert the text of a TLS setting, which is a path or a word such as ``true``."""
-    return text.lower() in _ON if text.lower() in (*_ON, *_OFF) else text
+    if text.lower() in _ON:
+        return True
+    if text.lower() in _OFF:
+        return False
+    return text
 
 
 def separated(addresses: str) -> list[str]:
@@ -117,6 +121,20 @@ def checked_access(
     Omitted arguments are taken from ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. Raises
     `InvalidRequest` for an invalid argument.
     """
+    addresses = _checked_addresses(addresses, environment)
+    defaults = options_from(environment)
+    if credential is None and tls is not False:
+        credential = defaults["credential"]
+    # A credential implies TLS, so a default that turns TLS off does not apply to it.
+    if tls is None and (defaults["tls"] or not credential):
+        tls = defaults["tls"]
+    return addresses, access_of(credential, tls)
+
+
+def _checked_addresses(
+    addresses: tuple[str, ...], environment: Mapping[str, str]
+) -> tuple[str, ...]:
+    """Return each ``host:port`` in ``addresses``, or in ``DYN_NODES`` if there are none."""
     if not all(isinstance(address, str) for address in addresses):
         if list(map(type, addresses)) == [str, int]:
             raise InvalidRequest(
@@ -135,12 +153,7 @@ def checked_access(
             split_address(address)
         except InvalidRequest as error:
             raise InvalidRequest(f"{where}{error.message}") from None
-    defaults = options_from(environment)
-    if credential is None and tls is not False:
-        credential = defaults["credential"]
-    if tls is None and (defaults["tls"] or not credential):
-        tls = defaults["tls"]
-    return addresses, access_of(credential, tls)
+    return addresses
 
 
 def required_region(region: object) -> str:
@@ -165,9 +178,10 @@ def credential_in(file: str) -> str:
         raise InvalidRequest(f"credential: {error.message}") from None
     except ValueError as error:  # A path with a NUL character.
         raise InvalidRequest(f"credential: {path} cannot be read: {error}") from None
-    if not text.partition(":")[2] and ":" in text:
+    _, colon, secret = text.partition(":")
+    if colon and not secret:
         raise InvalidRequest(f"credential: {path} has nothing after the colon")
-    return text if ":" in text else f"token:{text}"
+    return text if colon else f"token:{text}"
 
 
 def access_of(credential: object, tls: object) -> ClientSecurity:
@@ -175,7 +189,10 @@ def access_of(credential: object, tls: object) -> ClientSecurity:
     if credential in (None, "") and tls in (None, False, ""):
         return OPEN
     text = credential or ""
-    if not isinstance(text, str) or (text and not text.partition(":")[2]):
+    if not isinstance(text, str):
+        raise InvalidRequest(_KINDS)
+    _, _, after_colon = text.partition(":")
+    if text and not after_colon:
         raise InvalidRequest(_KINDS)
     file = text.removeprefix("file:") if text.startswith("file:") else ""
     if file:

@@ -255,13 +255,11 @@ class _Changes:
     def drop(self, name: str) -> None:
         """Remove a field, and discard the changes collected for it and for its nested fields."""
         self.dropped.add(name)
+        nested_prefix = name + PATH_SEPARATOR
         for fields in (self.amounts, self.members, self.values, self.flags):
-            for each in [
-                each
-                for each in fields
-                if f"{each}{PATH_SEPARATOR}".startswith(name + PATH_SEPARATOR)
-            ]:
-                del fields[each]
+            for path in list(fields):
+                if path == name or path.startswith(nested_prefix):
+                    del fields[path]
 
     def to_operation(self) -> Operation:
         """Return the collected changes as one operation to send."""
@@ -276,8 +274,8 @@ class _Changes:
         return Operation(
             frozenset(self.dropped),
             self.amounts,
-            members(False),
-            members(True),
+            members(is_added=False),
+            members(is_added=True),
             self.values,
             self.flags,
         )

@@ -36,7 +36,8 @@ async def change_index(
     # An application can start without the admin right, and with older nodes, if an administrator
     # has already made the change. An unreadable bucket shows no codec.
     current = await fetch_properties(requests, bucket, left())
-    if not current.codec or (change.name in current.indexes) != exists:
+    is_indexed = change.name in current.indexes
+    if not current.codec or is_indexed != exists:
         raise refusal
     change.check_codec(current.codec)
 

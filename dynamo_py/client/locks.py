@@ -86,8 +86,8 @@ class ClaimAges:
         """Return the seconds since this store first saw the write ``write`` of the lock
         ``name``."""
         now = self._monotonic()
-        before, since = self._seen.pop(name, ("", now))
-        if before != write:
+        previous_write, since = self._seen.pop(name, ("", now))
+        if previous_write != write:
             since = now
         if len(self._seen) >= TRACKED_LOCKS_MAX:
             self._seen.pop(next(iter(self._seen)), None)  # Evict the least recently seen lock.
@@ -115,7 +115,9 @@ class _PollingPace:
         holder_id = "" if holder is None else holder.id
         if holder_id != self._holder_id:
             self._holder_id, self._since_s = holder_id, now_s
-        return min(POLL_S_MAX, max((waiters_ahead + 1) * POLL_S_MIN, (now_s - self._since_s) / 2))
+        by_position_s = (waiters_ahead + 1) * POLL_S_MIN
+        held_s = now_s - self._since_s
+        return min(POLL_S_MAX, max(by_position_s, held_s / 2))
 
 
 @answers({"acquire": "with store.lock(name) as lease:", "extend refresh reacquire": "renew()"})
@@ -205,7 +207,8 @@ class Lease:
         is_retry = self._is_releasing and not (self._is_released or self._is_lost)
         if not is_retry:
             self._check_held()
-        was_valid, self._is_releasing = self.left > 0, True
+        was_valid = self.left > 0
+        self._is_releasing = True
         self._stop_renewing()
         while True:
             try:
@@ -227,7 +230,8 @@ class Lease:
         """Acquire the lock. Raises `Locked` if it does not become free in time."""
         if self._id:
             raise WrongState("a lease is used once: call store.lock() for each `with`")
-        self._id, self._process = self._requests.write_id().hex(), process_id()
+        self._id = self._requests.write_id().hex()
+        self._process = process_id()
         try:
             await self._acquire()
             if self._renews:
@@ -266,7 +270,8 @@ class Lease:
     async def _acquire(self) -> None:
         """Poll until the lock is acquired or the time allowed by ``wait`` is over."""
         monotonic = self._requests.monotonic
-        started_s, time_left = monotonic(), Countdown(self._requests, self._wait_s)
+        started_s = monotonic()
+        time_left = Countdown(self._requests, self._wait_s)
         pace = _PollingPace()
         is_stored = False  # If the key already holds this lease's claim, it need not queue.
         may_be_stored = False
@@ -277,6 +282,7 @@ class Lease:
                 if token := await self._store(self._claim(waited_s, will_retry), TIMEOUT_S):
                     self.token = token
                     return
+                # The claim was stored, but may have expired before the reply arrived.
                 if is_stored and not time_left():
                     raise DeadlineExceeded("the answer took longer than the ttl: give a longer one")
                 is_stored = True
@@ -284,7 +290,8 @@ class Lease:
             except ConditionFailed as error:
                 found = _found_by(error)
                 holder = _holder_in(found)
-                is_stored, may_be_stored = holder is not None and holder.id == self._id, False
+                is_stored = holder is not None and holder.id == self._id
+                may_be_stored = False
                 if is_stored or self._may_replace(holder, found, error):
                     self._context = found
                     continue
@@ -304,7 +311,9 @@ class Lease:
         """Return whether the lock is free or expired, and it is this waiter's turn to take it."""
         if holder is not None:
             seen_s = self._claim_ages.held_s(self._name, found.siblings[0].dot)
-            if max(seen_s / (1 + DRIFT), error.age_ms / 1000 / (1 + NODE_DRIFT)) <= holder.ttl_s:
+            age_by_client_s = seen_s / (1 + DRIFT)
+            age_by_node_s = error.age_ms / 1000 / (1 + NODE_DRIFT)
+            if max(age_by_client_s, age_by_node_s) <= holder.ttl_s:
                 return False
         # A node of release 0.3 that forwards a rejection drops `waiters_ahead`. Then only the
         # unchanged key shows that it is another waiter's turn.
@@ -352,7 +361,8 @@ class Lease:
         number = decode_context(stored.context.data).vector.number
         if not number:  # Release 0.3 replies like this to the retry of a replaced write.
             return 0
-        self._context, self._ends_s = stored, max(self._ends_s, sent_s + claim.ttl_s)
+        self._context = stored
+        self._ends_s = max(self._ends_s, sent_s + claim.ttl_s)
         return number if self.left else 0
 
     def _adopt_own_claim(self, error: ConditionFailed) -> bool:

@@ -230,16 +230,19 @@ def fetched(
 ) -> Fetched:
     """Build the result of a get from a node's reply, with the functions of the bucket's codec."""
     record = EMPTY if reply.record is None else decode_record(reply.record)
-    now_ms, has_siblings = reply.now_ms, len(record.siblings) > 1
+    now_ms = reply.now_ms
+    has_siblings = len(record.siblings) > 1
     values = live_values(record, now_ms) if has_siblings else record.values(now_ms)
     siblings: tuple[Sibling, ...] = ()
-    for s in values:  # There is nearly always only one.
-        if type(s) is not SiblingWithFields or not data_type_of(s):
-            ttl = (s.expires_ms - now_ms) / 1000 if s.expires_ms else None
-            written_s = milliseconds(s.timestamp) / 1000
-            siblings += (Sibling(decode(s.value or b""), written_s, dot_text(s.dot), "", ttl),)
+    for value in values:  # There is nearly always only one.
+        is_plain = type(value) is not SiblingWithFields or not data_type_of(value)
+        if is_plain:
+            ttl = (value.expires_ms - now_ms) / 1000 if value.expires_ms else None
+            written_s = milliseconds(value.timestamp) / 1000
+            decoded = decode(value.value or b"")
+            siblings += (Sibling(decoded, written_s, dot_text(value.dot), "", ttl),)
     chosen, are_equal = None, False
-    if len(siblings) < len(values):
+    if len(siblings) < len(values):  # The other values are CRDTs.
         siblings += _merged_by_type(values, now_ms)
     elif is_last_write_wins:
         visible = visible_values(record, now_ms, True) if has_siblings else values
@@ -270,10 +273,12 @@ def _are_equal(
     Equal results of two updates do not count as the same value. If two clients each add an apple
     during a network split, their values are equal, but treating them as one would lose an apple.
     """
-    changes = sum(record.write_id.endswith(CHANGE) for record in records)
-    first, *others = zip(records, siblings, strict=True)
-    return changes < 2 and all(
-        record.value == first[0].value or are_same(sibling.value, first[1].value)
+    updates_count = sum(record.write_id.endswith(CHANGE) for record in records)
+    if updates_count >= 2:
+        return False
+    (first_record, first_sibling), *others = zip(records, siblings, strict=True)
+    return all(
+        record.value == first_record.value or are_same(sibling.value, first_sibling.value)
         for record, sibling in others
     )
 

@@ -42,10 +42,12 @@ async def scrub(
             older.update(report.older)
             running = [each.node for each in report.nodes if not each.is_finished]
             nodes = running + report.silent
-            heard_s = requests.monotonic() if running else heard_s
+            if running:
+                heard_s = requests.monotonic()
             if not nodes or requests.monotonic() >= heard_s + wait_s:
                 finished = sorted(each for each in latest.values() if each.is_finished)
                 return ScrubReport(finished, sorted(older), report.silent)
+            verified = sum(each.rows for each in latest.values())
             total = sum(each.rows_total for each in latest.values())
-            on_progress(min(1, sum(each.rows for each in latest.values()) / max(1, total)))
+            on_progress(min(1, verified / max(1, total)))
         await requests.pause(backoff.take_pause_s())

@@ -46,22 +46,20 @@ class ClientTls:
                 "an ssl.SSLContext cannot be sent to another process: connect with the path of the"
                 ' CA file as tls=, and pass a client certificate as credential="cert:FILE.pem"'
             )
-        trusted, certificate = (
-            file and str(Path(file).absolute()) for file in (self._trusted, self._certificate)
-        )
-        return trusted, certificate
+        return _absolute(self._trusted), _absolute(self._certificate)
 
     def _file_stamps(self) -> list[tuple[int, int]]:
-        found = []
+        """Return the inode and the modification time of each file, which reveal a replacement."""
+        stamps = []
         for file in self._files:
             try:
-                seen = Path(file).stat()
+                status = Path(file).stat()
             except OSError as error:
                 what = "tls" if file is self._trusted else "credential"
                 reason = (error.strerror or "").lower()
                 raise InvalidRequest(f"{what}: {file}: {reason}") from error
-            found.append((seen.st_ino, seen.st_mtime_ns))
-        return found
+            stamps.append((status.st_ino, status.st_mtime_ns))
+        return stamps
 
     def _read(self) -> ssl.SSLContext:
         context, certificate = self._trusted, self._certificate
@@ -88,6 +86,10 @@ class ClientTls:
                 raise InvalidRequest(f"credential: {certificate} cannot be used: {why}") from error
             check_is_private(Path(certificate))
         return context
+
+
+def _absolute(file: str | None) -> str | None:
+    return str(Path(file).absolute()) if file else file
 
 
 def _reason(error: Exception) -> str:

@@ -84,7 +84,8 @@ def chosen_store(
     keywords: dict[str, object] = {"codec": codec}
     if isinstance(found, ClusterUrl):
         keywords |= {"cluster": cluster, "region": region, "credential": credential, "tls": tls}
-    options = {**found.options, **{n: value for n, value in keywords.items() if value is not None}}
+    given = {name: value for name, value in keywords.items() if value is not None}
+    options = {**found.options, **given}
     if isinstance(found, ClusterUrl) and found.requires_tls:
         options.setdefault("tls", options_from(environment)["tls"] or True)
         if not options["tls"]:
@@ -183,7 +184,8 @@ def _cluster(text: str, *, requires_tls: bool) -> ClusterUrl:
 
 def _address(text: str, position: int) -> str:
     found = _ADDRESS.fullmatch(text)
-    if not found or not 0 < (port := int(found["port"] or DEFAULT_PORT)) <= 65535:
+    port = int(found["port"] or DEFAULT_PORT) if found else 0
+    if not found or not 0 < port <= 65535:
         raise InvalidRequest(
             f"address {position} is invalid: write HOST, HOST:PORT or [IPV6]:PORT, with a port from"
             " 1 to 65535"
@@ -229,7 +231,8 @@ def _options(query: str, known: Collection[str], summary: str) -> dict[str, str]
             raise InvalidRequest(f"unknown option {label}: the options are {summary}")
         if name in options:
             raise InvalidRequest(f"the option {name} appears twice")
-        if not equals or not (value or name in ("region", "credential")):
+        may_be_empty = name in ("region", "credential")
+        if not equals or not (value or may_be_empty):
             raise InvalidRequest(f"the option {name} needs a value")
         if "?" in value:
             raise InvalidRequest("separate options with '&', and write '?' in a value as %3F")

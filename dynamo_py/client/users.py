@@ -41,7 +41,8 @@ def scope_of(bucket: str | None, prefix: str | bytes, *, everything: bool) -> by
 
     Raises `InvalidRequest` unless the arguments specify either a bucket or everything.
     """
-    if everything == (bucket is not None) or (prefix and everything):
+    is_both_or_neither = everything == (bucket is not None)
+    if is_both_or_neither or (prefix and everything):
         raise InvalidRequest("say what the right is for: everything, or a bucket and a prefix")
     if bucket is None:
         return b""

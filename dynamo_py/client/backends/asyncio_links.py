@@ -42,7 +42,8 @@ Connect = Callable[[str], Awaitable[socket.socket]]
 async def connect_tcp(address: str) -> socket.socket:
     """Open a TCP connection to ``address``, which must be a resolved `Endpoint`."""
     assert isinstance(address, Endpoint)
-    host, (_, port) = address.numeric_host, split_address(address)
+    host = address.numeric_host
+    _, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     connecting = socket.socket(family, socket.SOCK_STREAM)
     with ExitStack() as on_failure:
@@ -146,7 +147,8 @@ class _Connection(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         arrived = self._view[:nbytes]
         try:
-            if data := bytes(arrived) if self._session is None else self._session.decrypt(arrived):
+            data = bytes(arrived) if self._session is None else self._session.decrypt(arrived)
+            if data:
                 self.link.receive(data)
         except DynamoError as error:
             self.link.close_after(error)

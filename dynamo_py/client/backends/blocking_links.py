@@ -82,9 +82,8 @@ class Call:
 
     def may_share(self, message: Message) -> bool:
         """Return whether ``message`` may be sent on a shared link, and its reply awaited there."""
-        if type(message) is not Get and not (
-            type(message) is Put and len(message.value or b"") <= SHARED_VALUE_BYTES_MAX
-        ):
+        is_small_put = type(message) is Put and len(message.value or b"") <= SHARED_VALUE_BYTES_MAX
+        if type(message) is not Get and not is_small_put:
             return False
         return (
             self.is_simple
@@ -118,10 +117,14 @@ class Call:
 
     def receive(self) -> None:
         """Receive the replies to all outstanding requests, if they arrive within `RECEIVE_S`."""
-        if self.sweep_at == math.inf:
-            for link in self.links.values():
-                if link.flush() and (link.is_blocked or link.read()):
-                    self.sweep_at = 0.0
+        if self.sweep_at != math.inf:
+            return  # A timeout has to be watched, which only `wait` does.
+        for link in self.links.values():
+            if not link.flush():
+                continue
+            is_unanswered = link.is_blocked or link.read()
+            if is_unanswered:
+                self.sweep_at = 0.0
 
     def wait(self, wait: Wait) -> None:
         """Block until ``wait`` is over."""
@@ -140,6 +143,7 @@ class Call:
             return
         wait_s = max(0.0, min(wait.until(), self.sweep_at) - now)
         if len(waiting) == 1 and not waiting[0].is_blocked:
+            # `read` itself blocks for up to `RECEIVE_S`, so only a shorter wait needs a poll.
             if wait_s >= RECEIVE_S or waiting[0].connection.wait(wait_s):
                 waiting[0].read()
         elif waiting:
@@ -288,9 +292,9 @@ class Pool:
         if reply is None:
             return False
         # A node sends this error instead of a reply if too many large replies are queued on a link.
-        if (type(reply) is Overloaded and reply.outcome == "unknown") or (
-            type(reply) is Fetched and len(reply.record or b"") >= LARGE_VALUE_BYTES
-        ):
+        is_dropped = type(reply) is Overloaded and reply.outcome == "unknown"
+        is_large = type(reply) is Fetched and len(reply.record or b"") >= LARGE_VALUE_BYTES
+        if is_dropped or is_large:
             self._stop_sharing(UNSHARED_S)
         if shared.is_congested:
             self._stop_sharing(CONGESTED_S)
@@ -302,7 +306,8 @@ class Pool:
 
     def keep(self, addresses: Iterable[str], limits: DemandLimits | None = None) -> None:
         """Close the idle links to all addresses except ``addresses``, and apply ``limits``."""
-        self._limits, self._idle_check_at = limits, math.inf if limits is None else 0.0
+        self._limits = limits
+        self._idle_check_at = math.inf if limits is None else 0.0
         wanted = set(addresses)
         for address in [each for each in list(self._destinations) if each not in wanted]:
             self._drop_idle(self._destinations.pop(address))
@@ -318,12 +323,14 @@ class Pool:
 
         A link that another call has borrowed counts only while there is room for a second link.
         """
-        found = self._destinations.get(address)
-        if found is None or found.idle:
-            return found is not None
+        destination = self._destinations.get(address)
+        if destination is None:
+            return False
+        if destination.idle:
+            return True
         call = current_call.get(None)
         is_own = call is not None and address in call.links
-        return found.reason is None and (is_own or not self.is_full())
+        return destination.reason is None and (is_own or not self.is_full())
 
     def connected(self) -> list[str]:
         """Return the addresses that have a link."""
@@ -390,22 +397,37 @@ class Pool:
             except IndexError:  # Another thread has taken the last one.
                 break
             is_fresh = self.monotonic() - link.unused_since_s < UNCHECKED_S
+            # An idle link becomes readable if the node has closed it.
             if is_fresh or not link.connection.wait(0):
                 return link
             self._close(link)
+        return self._take_new(address, destination, wait_s, others)
+
+    def _take_new(
+        self,
+        address: str,
+        destination: _Destination,
+        wait_s: float,
+        others: Mapping[str, BlockingLink],
+    ) -> BlockingLink:
+        """Continue `_take` for an address that has no idle link."""
         if self._limits is not None and (destination.is_new or destination.reason is None):
             for other in others.values():
                 other.flush()  # Their nodes can work in the meantime.
             return self._await_dial(address, destination, min(wait_s, self._limits.dial_s))
-        is_promising = destination.reason is None or (destination.is_new and not self._sockets)
-        if is_promising and not (
-            any(link.answers for link in others.values())
-            or any(each.idle for each in list(self._destinations.values()))
-        ):
+        is_first_link = destination.is_new and not self._sockets
+        is_promising = destination.reason is None or is_first_link
+        if is_promising and not self._has_working_link(others):
             return self.dial(address, wait_s, ends_s=self.monotonic() + wait_s)
         if not (destination.is_dialing or destination.pause_s):
             self._start_redial(address, destination)
         raise no_connection(address, destination.reason or "connecting")
+
+    def _has_working_link(self, borrowed: Mapping[str, BlockingLink]) -> bool:
+        """Return whether any node could reply on a ``borrowed`` link or on an idle link."""
+        if any(link.answers for link in borrowed.values()):
+            return True
+        return any(destination.idle for destination in list(self._destinations.values()))
 
     def _await_dial(self, address: str, destination: _Destination, wait_s: float) -> BlockingLink:
         """Borrow a new link if it opens within ``wait_s``. If it opens later, the pool gets it."""
@@ -413,10 +435,11 @@ class Pool:
         if destination.is_dialing:
             wait_s -= now - destination.dialing_since_s
         if wait_s > 0 and not destination.pause_s:
+            # Use the dial that `open` has started, unless it has ended and left no link.
             thread, destination.unclaimed_dial = destination.unclaimed_dial, None
             if thread is None or not (thread.is_alive() or destination.idle):
                 thread = self._start_redial(address, destination)
-            if thread is None:
+            if thread is None:  # No thread can be started.
                 return self.dial(address, wait_s, ends_s=now + wait_s)
             thread.join(wait_s)
             with suppress(IndexError):
@@ -547,11 +570,13 @@ class Pool:
         return BlockingLink(Socket(connected, endpoint, handshake.session), incoming, self._owner)
 
     def _start_redial(self, address: str, destination: _Destination) -> threading.Thread | None:
+        """Connect in a background thread. Return it, or None if no thread can be started."""
         if self._limits is not None:
             self._limit_links()
         if not destination.is_dialing:
             destination.dialing_since_s = self.monotonic()
-        thread, dial = None, object()
+        thread = None
+        dial = object()
         try:
             self._dials.add(dial)
             destination.start_attempt()  # Do this first, because the thread may finish immediately.
@@ -584,14 +609,16 @@ class Pool:
     def _check_silent(self, address: str, silent: weakref.ref[BlockingLink]) -> None:
         """Shut down an unresponsive link if its node replies on a new connection, but not on it."""
         link = silent()
-        if link is not None:
-            received, started_s = link.received, self.monotonic()
-            # If the node is unreachable, a new link would not help.
-            with suppress(NodeUnavailable):
-                self.give_back(address, self.dial(address, CONNECT_S))
-                unacknowledged = link.connection.unacknowledged_bytes()
-                self.closing.wait(PROBE_GRACE_S)
-                if link.is_silent_since(received, unacknowledged):
-                    if self._limits is not None:
-                        self._close_unused_since(started_s)
-                    shut_down(link.connection.socket)
+        if link is None:
+            return
+        received = link.received
+        started_s = self.monotonic()
+        # If the node is unreachable, a new link would not help.
+        with suppress(NodeUnavailable):
+            self.give_back(address, self.dial(address, CONNECT_S))
+            unacknowledged = link.connection.unacknowledged_bytes()
+            self.closing.wait(PROBE_GRACE_S)
+            if link.is_silent_since(received, unacknowledged):
+                if self._limits is not None:
+                    self._close_unused_since(started_s)
+                shut_down(link.connection.socket)

@@ -66,7 +66,8 @@ def in_background(work: Callable[[], None]) -> threading.Thread | None:
 
     If the program is already exiting or cannot start another thread, do nothing and return None.
     """
-    thread, already_handled = BackgroundThread(work), sys.exception()
+    thread = BackgroundThread(work)
+    already_handled = sys.exception()
     try:
         thread.start()
     except RuntimeError as error:
@@ -101,6 +102,7 @@ def first_result(
                     run()
             left_s = max(0.0, ends_s - monotonic())
             try:
+                # The item is a function that returns the attempt's result or raises its error.
                 return ended.get(timeout=min(left_s, trying.wait_s))()
             except queue.Empty:
                 if monotonic() >= ends_s:

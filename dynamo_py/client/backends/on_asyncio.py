@@ -109,7 +109,8 @@ class AsyncioRequests(RemoteRequests):
             access=access,
             stats=of_this_event_loop(environment.random),
         )
-        self._loop, self._process = asyncio.get_running_loop(), process_id()
+        self._loop = asyncio.get_running_loop()
+        self._process = process_id()
         links = AsyncioLinks(
             self._loop,
             environment,
@@ -147,7 +148,9 @@ class AsyncioRequests(RemoteRequests):
         self._links = ClosedLinks()
         if not self._loop.is_closed():
             tasks = [*self._open_links.close(), *self._repeating]
-            await cancel([*tasks, *([self._refreshing] if self._refreshing else [])])
+            if self._refreshing is not None:
+                tasks.append(self._refreshing)
+            await cancel(tasks)
 
     def _answer(self) -> _Answer:
         self._check_loop()
@@ -228,6 +231,7 @@ class AsyncioRequests(RemoteRequests):
             except DynamoError:
                 self._is_stale = True  # No node replied, so retry after the pause.
             await asyncio.sleep(REFRESH_S * self._router.refresh_factor)
+            # Wait for a node that is down in steps, so that a stale ring ends the wait early.
             for _ in range(round(self._router.refresh_factor)):
                 if not self._is_stale and self._router.has_down:
                     await asyncio.sleep(REFRESH_DOWN_S)

@@ -107,8 +107,9 @@ class ThreadedRequests(RemoteRequests):
         self._look_up = look_up
         self._connect = connect
         self._ring: Ring | None = None
-        self._refresh_at, self._fetched_at = math.inf, -math.inf
+        self._refresh_at = math.inf
         """Any call that runs after this time starts a background fetch of the ring."""
+        self._fetched_at = -math.inf
         self._has_inherited_ring = False
         """Whether this process was forked, and has not yet asked for the ring itself."""
         first = environment()
@@ -167,24 +168,24 @@ class ThreadedRequests(RemoteRequests):
 
         Raises `NodeUnavailable` if no node replies.
         """
-        found: queue.SimpleQueue[NodeUnavailable | None] = queue.SimpleQueue()
+        outcomes: queue.SimpleQueue[NodeUnavailable | None] = queue.SimpleQueue()
 
         def try_one(address: str) -> None:
             try:
                 self._pool.connect(address)
-                found.put(None)
+                outcomes.put(None)
             except NodeUnavailable as error:
-                found.put(error)
+                outcomes.put(error)
 
         threads = [in_background(partial(try_one, address)) for address in self._given]
         for address, thread in zip(self._given, threads, strict=True):
-            if thread is None:
+            if thread is None:  # No thread could be started.
                 try_one(address)
         ends_s = self.monotonic() + timeout_s
         reasons = dict.fromkeys(self._given, no_answer_within(timeout_s))
         for _ in self._given:
             try:
-                error = found.get(timeout=max(0.0, ends_s - self.monotonic()))
+                error = outcomes.get(timeout=max(0.0, ends_s - self.monotonic()))
             except queue.Empty:  # For example, because a DNS lookup is slow.
                 break
             if error is None:

@@ -76,7 +76,9 @@ class SharedLink:
 
         Return None without sending anything if the link takes no more requests.
         """
-        link, caller, started_s = self._link, _Caller(), self._monotonic()
+        link = self._link
+        caller = _Caller()
+        started_s = self._monotonic()
         with self._lock:
             waited_s = self._monotonic() - started_s
             self._lock_wait_s += (waited_s - self._lock_wait_s) / WAITS_AVERAGED
@@ -98,6 +100,7 @@ class SharedLink:
         return _own_copy(reply) if isinstance(reply, DynamoError) else reply
 
     def _wait(self, caller: _Caller, deadline: float) -> Message | DynamoError:
+        """Read from the link, or sleep while another thread reads, until ``caller`` has a reply."""
         while caller.reply is None:
             if self._link.lost is not None:  # An interrupted thread has dropped this reply.
                 return self._link.lost
@@ -125,7 +128,7 @@ class SharedLink:
         finally:
             self._lock.acquire()
             if self._sleeping.pop(caller, None) is None:
-                self._waking -= 1
+                self._waking -= 1  # `_wake` has removed and counted this thread.
 
     def _read(self, wait_s: float) -> None:
         """Deliver the replies that arrive within ``wait_s``, or `RECEIVE_S` if that is shorter."""

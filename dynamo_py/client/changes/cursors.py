@@ -40,7 +40,8 @@ class CursorCodec:
 
     def encode(self, position: FeedPosition) -> str:
         """Return a cursor, which contains only letters, digits, ``-`` and ``_``."""
-        marker, packed = _MARKER, _encode((self._cluster, self._prefix, position))
+        marker = _MARKER
+        packed = _encode((self._cluster, self._prefix, position))
         is_long = len(packed) > _OLD_BITMAP_BYTES_MAX
         if is_long and (backlogs := _compressed(position.backlog, position.next_backlog)):
             rest = position._replace(backlog=Backlog(), next_backlog=Backlog())
@@ -64,9 +65,10 @@ class CursorCodec:
 @lru_cache(maxsize=4)  # All changes of a page have the same backlogs.
 def _compressed(*backlogs: Backlog) -> bytes:
     """Return the compressed backlogs, or nothing if release 0.4 can read them as they are."""
-    for each in backlogs:
-        timed = (bitmap for _, bitmap in each.partitions + each.last_read)
-        if max(map(len, (each.unscanned, each.unwitnessed, *timed))) > _OLD_BITMAP_BYTES_MAX:
+    for backlog in backlogs:
+        bitmaps = [backlog.unscanned, backlog.unwitnessed]
+        bitmaps += [bitmap for _, bitmap in backlog.partitions + backlog.last_read]
+        if max(map(len, bitmaps)) > _OLD_BITMAP_BYTES_MAX:
             return zlib.compress(_encode(backlogs))
     return b""
 
@@ -83,13 +85,17 @@ def _checksum(packed: bytes) -> bytes:
 
 
 def _unpacked(cursor: object) -> tuple[bytes, int, FeedPosition]:
-    if isinstance(cursor, str) and cursor.strip().startswith((_MARKER, _COMPRESSED_MARKER)):
-        text = cursor.strip()[len(_MARKER) :]
-        decode = _decode if cursor.strip().startswith(_MARKER) else _decompressed
+    """Return the cluster, the prefix checksum and the position, or raise `InvalidRequest`."""
+    text = cursor.strip() if isinstance(cursor, str) else ""
+    marker, encoded = text[: len(_MARKER)], text[len(_MARKER) :]
+    if marker in (_MARKER, _COMPRESSED_MARKER):
+        decode = _decode if marker == _MARKER else _decompressed
+        padding = "=" * (-len(encoded) % 4)
         with suppress(ValueError, zlib.error, *UNREADABLE):
-            data = base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
-            if data[-4:] == _checksum(data[:-4]):
-                return decode(data[:-4])
+            data = base64.b64decode(encoded + padding, b"-_", validate=True)
+            packed, checksum = data[:-4], data[-4:]
+            if checksum == _checksum(packed):
+                return decode(packed)
     raise InvalidRequest(
         f"cursor: {cursor!r:.60} is not a cursor of a change feed; pass the cursor of an earlier"
         f" change, {NOW!r}, or no cursor to start with all existing keys"

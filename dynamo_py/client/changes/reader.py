@@ -108,7 +108,8 @@ class DecodedPage(NamedTuple):
 def decode_page(page: ChangePage, cursors: CursorCodec) -> DecodedPage:
     """Compute the fingerprints and the cursors of a page's changes."""
     since, until, _, backlog, next_backlog, region = page.base
-    changes, end = [], cursors.encode(page.next)
+    changes = []
+    end = cursors.encode(page.next)
     for offset, record in zip(page.offsets, page.records, strict=True):
         position = FeedPosition(since, until, offset, backlog, next_backlog, region)
         cursor = end if offset is page.offsets[-1] else cursors.encode(position)
@@ -186,11 +187,21 @@ class FeedReader:
         """Whether the current or last sweep is shared."""
 
     @property
+    def _is_in_sweep(self) -> bool:
+        """Whether a sweep has started, and has further pages."""
+        return bool(self._position.until)
+
+    @property
+    def _has_finished_sweep(self) -> bool:
+        """Whether this reader has finished a sweep, and has not started the next."""
+        return self._swept_s is not None and not self._is_in_sweep
+
+    @property
     def is_caught_up(self) -> bool:
         """Whether all changes from before the start of this reader's last sweep were taken."""
-        position = self._position
-        is_swept = self._swept_s is not None and not position.until and not self._has_failed
-        return is_swept and not position.backlog.partitions and not self._buffer
+        if self._has_failed or not self._has_finished_sweep:
+            return False
+        return not self._position.backlog.partitions and not self._buffer
 
     def take(self) -> ChangedRecord | None:
         """Return the next change that has already been fetched, or None."""
@@ -224,7 +235,8 @@ class FeedReader:
         # Without `follow`, returning early would look like the end of the feed.
         deadline = monotonic() + wait_s if self._follow else math.inf
         while not self._buffer and (self._follow or not self.is_caught_up):
-            started_s, failure = monotonic(), None
+            started_s = monotonic()
+            failure = None
             try:
                 wait_s = max(0.0, deadline - started_s)
                 if self._may_share(started_s, wait_s):
@@ -239,8 +251,7 @@ class FeedReader:
                 failure = error
                 await self._requests.pause(RETRY_S)
             self._check_progress(failure, monotonic() - started_s)
-            is_swept = self._swept_s is not None and not self._position.until
-            if monotonic() >= deadline and (failure or is_swept):
+            if monotonic() >= deadline and (failure or self._has_finished_sweep):
                 return
 
     def _check_progress(self, failure: DynamoError | None, took_s: float) -> None:
@@ -249,15 +260,17 @@ class FeedReader:
             self._stuck_s = 0.0
             return
         self._stuck_s += took_s
-        if self._stuck_s >= self._timeout_s and (failure or not self._position.until):
+        if self._stuck_s >= self._timeout_s and (failure or not self._is_in_sweep):
             self._stuck_s = 0.0
             raise failure or QuorumNotMet(self._problem, required=0, outcome="not_applied")
 
     def _may_share(self, now_s: float, wait_s: float) -> bool:
-        position = self._position
-        if now_s < self._alone_until_s or self._has_failed or position.backlog.partitions:
+        """Return whether to read the next page from a sweep that is shared with other readers."""
+        if now_s < self._alone_until_s or self._has_failed or self._position.backlog.partitions:
             return False
-        return self._is_sharing if position.until else self._swept_s is not None and wait_s > 0
+        if self._is_in_sweep:
+            return self._is_sharing  # A sweep continues in the way that it has started.
+        return self._has_finished_sweep and wait_s > 0
 
     async def _read_shared_page(self, wait_s: float) -> None:
         requests, limits = self._requests, self._limits
@@ -286,7 +299,7 @@ class FeedReader:
 
     async def _read_own_page(self, wait_s: float) -> None:
         self._is_sharing = False
-        if self._swept_s is not None and not self._position.until:
+        if self._swept_s is not None and not self._is_in_sweep:
             await self._wait(self._swept_s, wait_s)
         await self._read_page(min(self._timeout_s, REQUEST_S))
 
@@ -300,6 +313,7 @@ class FeedReader:
         """Wait for up to ``wait_s`` until another sweep is worthwhile."""
         requests, position = self._requests, self._position
         if (early_s := swept_s + SWEEP_S - requests.monotonic()) > 0:
+            # The pause is random, and lasts half of its maximum on average.
             await requests.pause(min(wait_s, 2 * early_s))
         if position.backlog.partitions:
             wait_s = min(wait_s, RETRY_S)
@@ -321,16 +335,23 @@ class FeedReader:
         self._accept(await self._ask(asked, timeout_s), started_s)
 
     def _accept(self, page: ChangePage, started_s: float) -> None:
+        """Advance past ``page``, and buffer its changes."""
         if page.problem:
             self._alone_until_s = self._requests.monotonic() + ALONE_S
-        if not self._position.until:
-            self._swept_s, self._is_idle = started_s, True
-        if not self._position.since:
+        if not self._is_in_sweep:  # The first page of a sweep.
+            self._swept_s = started_s
+            self._is_idle = True
+        if not self._position.since:  # A page of a new feed's first sweep.
             # A reader that resumes from here must also see the deletions of the first keys.
             self.cursor = self._cursors.encode(page.base)
-        self._is_idle &= not page.offsets
-        self._position, self._is_started, self._has_failed = page.next, True, False
-        if page.problem or not (page.next.until or page.next.backlog.partitions):
+        if page.offsets:
+            self._is_idle = False
+        self._position = page.next
+        self._is_started = True
+        self._has_failed = False
+        # A problem counts as solved only when a sweep ends without deferred partitions.
+        is_complete = not self._is_in_sweep and not page.next.backlog.partitions
+        if page.problem or is_complete:
             self._problem = page.problem
         self._buffer_changes(page)
 
@@ -346,6 +367,7 @@ class FeedReader:
         raise WrongState(f"change feeds need release 0.4 on every node: upgrade {names}")
 
     def _buffer_changes(self, page: ChangePage) -> None:
+        """Buffer the changes that are not repeats. The last one gets the whole page's cursor."""
         changes, cursor = self._decode(page, self._cursors)
         buffer, is_new = self._buffer, self._fingerprints.is_new
         buffer += [change for name, state, change in changes if is_new(name, state)]

@@ -149,9 +149,13 @@ def widened(known: Any, values: list[Any]) -> Any:
         return pyarrow.list_(widened(known.value_type, items))
     if not types.is_nested(known):
         return known
-    dicts = [each for each in values if type(each) is dict]
+    return _widened_struct_or_map(known, [each for each in values if type(each) is dict])
+
+
+def _widened_struct_or_map(known: Any, dicts: list[dict[Any, Any]]) -> Any:
     names = list(dict.fromkeys(chain.from_iterable(dicts)))
-    if known == pyarrow.struct([]) and names and type(names[0]) in SCALARS.keys() - {str}:
+    has_non_string_keys = bool(names) and type(names[0]) in SCALARS.keys() - {str}
+    if known == pyarrow.struct([]) and has_non_string_keys:
         known = pyarrow.map_(_type_of(names[0]), NULL)
     if types.is_map(known):
         items = [item for each in dicts for item in each.values()]
@@ -166,12 +170,14 @@ def widened(known: Any, values: list[Any]) -> Any:
 
 
 def _widened_decimal(known: Any, values: list[Any]) -> Any:
+    """Give ``known`` enough digits before and after the point, unless Arrow has too few."""
     whole, places = known.precision - known.scale, known.scale
-    for each in values:
-        if type(each) is Decimal and each.is_finite() and each:
-            _, digits, exponent = each.as_tuple()
-            zeros = len(digits) - len(bytes(digits).rstrip(b"\0"))
-            whole, places = max(whole, each.adjusted() + 1), max(places, -int(exponent) - zeros)
+    for value in values:
+        if type(value) is Decimal and value.is_finite() and value != 0:
+            _, digits, exponent = value.as_tuple()
+            trailing_zeros = len(digits) - len(bytes(digits).rstrip(b"\0"))
+            whole = max(whole, value.adjusted() + 1)
+            places = max(places, -int(exponent) - trailing_zeros)
     fits = whole + places <= DECIMAL_DIGITS_MAX
     return pyarrow.decimal256(whole + places, places) if fits else known
 
@@ -193,7 +199,9 @@ def exact_array(values: list[Any], field: Any) -> Any:
 
 
 def _check(values: list[Any], field: Any) -> None:
-    wanted, kinds = field.type, set(map(type, values))
+    """Raise `ValueError` if converting ``values`` for the Arrow ``field`` would lose data."""
+    wanted = field.type
+    kinds = set(map(type, values))
     if NoneType in kinds:
         if not field.nullable:
             raise ValueError(f"{field.name!r} is missing, but is not nullable")

@@ -36,7 +36,8 @@ class Sizing(NamedTuple):
         digits = narrow if is_narrow else max(DIGITS_128_MAX, whole + places)
         has_256_bits = self.is_for_engine or digits > DIGITS_128_MAX
         decimal = pyarrow.decimal256 if has_256_bits else pyarrow.decimal128
-        return decimal(digits, max(places, min(PLACES, digits - whole)))
+        scale = max(places, min(PLACES, digits - whole))
+        return decimal(digits, scale)
 
 
 def sized(kind: Any, sizing: Sizing) -> Any:

@@ -69,13 +69,16 @@ class ReadAhead:
         return page
 
     def _starts(self, later: range) -> list[tuple[int, bytes]]:
+        """Return the ``later`` partitions to read ahead, each with the start of its next page."""
         if not self._may_read_ahead or self._buffered_bytes >= AHEAD_BYTES:
             return []
-        starts = {
-            each: self._pages[each][-1].next_start if self._pages[each] else b""
-            for each in later[:AHEAD_PARTITIONS_MAX]
-        }
-        return [(each, start) for each, start in starts.items() if start is not None]
+        starts = []
+        for partition in later[:AHEAD_PARTITIONS_MAX]:
+            buffered = self._pages[partition]
+            start = buffered[-1].next_start if buffered else b""
+            if start is not None:
+                starts.append((partition, start))
+        return starts
 
     def _keep(self, partition: int, page: ScanPage) -> None:
         self._pages[partition].append(page)

@@ -256,9 +256,9 @@ class _Reader:
                 found = self._found.popleft()
                 record = decode_record(found.record)
                 live = record.values(found.now_ms)
-                if len(record.siblings) == len(live) == 1 and (
-                    type(live[0]) is Sibling or not data_type_of(live[0])
-                ):
+                has_one_value = len(record.siblings) == len(live) == 1
+                # Testing the class first saves a call for nearly every record.
+                if has_one_value and (type(live[0]) is Sibling or not data_type_of(live[0])):
                     try:
                         yield found, decode(live[0].value or b"")
                         continue
@@ -304,7 +304,8 @@ class _Reader:
         if self._requests is None:
             requests = open_source(self._selection.bucket.source)
             weakref.finalize(self, requests.close)
-            self._bucket, self._requests = self._selection.bucket.on(requests), requests
+            self._bucket = self._selection.bucket.on(requests)
+            self._requests = requests
         return self._requests
 
     def _page(self, requests: WorkerRequests | LocalSource) -> Coroutine[Any, Any, ScanPage]:
@@ -314,13 +315,16 @@ class _Reader:
         return requests.read_page(first, keys.prefix, self._start, timeout_s, further)
 
     def _accept(self, page: ScanPage) -> None:
-        skipped, source = len(self._selection.keys.bucket), self._open()
+        """Buffer the records of ``page`` that belong to this part, and advance past the page."""
+        prefix_length = len(self._selection.keys.bucket)
+        source = self._open()
         requests = source.requests if isinstance(source, LocalSource) else source
         self._found += [
-            Found(key[skipped:], record, page.now_ms, b"", page.degraded)
+            Found(key[prefix_length:], record, page.now_ms, b"", page.degraded)
             for key, record in zip(page.keys, page.records, strict=True)
             if not page.further or requests.partition_of(key) in self._partitions
         ]
+        # A part has every `step`-th partition, so only some partitions of an arc are its own.
         covered = 1 + page.further // self._partitions.step
         self._is_sparse = page.further > 0 and len(page.keys) <= SPARSE_KEYS_MAX * covered
         self._start = page.next_start or b""

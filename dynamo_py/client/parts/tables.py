@@ -66,21 +66,27 @@ def infer_schema(
     renaming.check(given.keys() - {key})
     declared = renaming.declared_columns()
     declared.pop(key, None)
-    found = {key: SCALARS[str], **declared}
-    sizing, count = decimals.Sizing(is_for_engine), 0
+    column_types = {key: SCALARS[str], **declared}
+    sizing = decimals.Sizing(is_for_engine)
+    rows_count = 0
     for chunk in chunks:
-        rows, count = _Rows(chunk, key, renaming), count + len(chunk)
+        rows = _Rows(chunk, key, renaming)
+        rows_count += len(chunk)
         if bytes in map(type, rows.keys):
-            found[key] = SCALARS[bytes]
+            column_types[key] = SCALARS[bytes]
         for name in rows.names:
-            if name != key and (columns is None or name in columns):
-                known = found.get(name, NULL)
-                found[name] = known if name in given else widened(known, rows.column(name))
-                kind = given[name] if name in given else decimals.sized(found[name], sizing)
-                rows.array(pyarrow.field(name, kind))  # Fail before any worker starts.
-    if count and (sample is None or count < sample):
+            if name == key or (columns is not None and name not in columns):
+                continue
+            known = column_types.setdefault(name, NULL)
+            if name in given:
+                kind = given[name]
+            else:
+                column_types[name] = widened(known, rows.column(name))
+                kind = decimals.sized(column_types[name], sizing)
+            rows.array(pyarrow.field(name, kind))  # Fail before any worker starts.
+    if rows_count and (sample is None or rows_count < sample):
         sizing = decimals.Sizing(is_for_engine, has_seen_all_keys=True)
-    inferred = {name: decimals.sized(kind, sizing) for name, kind in found.items()}
+    inferred = {name: decimals.sized(kind, sizing) for name, kind in column_types.items()}
     return _selected(pyarrow.schema(inferred | given), columns)
 
 
@@ -100,18 +106,18 @@ class _Renaming:
         self._asked = asked
         self._others: dict[type, dict[str, str]] = {}
         """For each class, the attribute for each name that was asked for and is no default name."""
+        self._replaced: set[str] = set()
+        """The default names of the fields that were asked for only under their other name."""
         for member in self._model.members():
-            missing = asked - column_names(member)
+            not_default = asked - column_names(member) - {""}
             for field, _ in member.fields:
-                for name in missing & {field.attribute, field.stored} - {""}:
+                names = {field.attribute, field.stored}
+                for name in names & not_default:
                     kind = dict if member.is_a(dict) else member.kind or object
                     self._others.setdefault(kind, {})[name] = field.attribute
-        self._replaced = {
-            column_name(member.kind, field)
-            for member in self._model.members()
-            for field, _ in member.fields
-            if member.kind and {field.attribute, field.stored} & asked
-        } - asked
+                if member.kind and names & asked:
+                    self._replaced.add(column_name(member.kind, field))
+        self._replaced -= asked
         self.is_needed = bool(self._others)
 
     def check(self, names: set[str]) -> None:
@@ -134,13 +140,17 @@ class _Renaming:
     def declared_columns(self) -> dict[str, Any]:
         """Return the model's columns. A type is `NULL` if it has to be inferred from the values."""
         model, *others = self._model.members()
-        found = {}
-        for field, shape in () if others else model.fields:
+        if others:  # The model is a union.
+            return {}
+        columns = {}
+        for field, shape in model.fields:
             default = column_name(model.kind or object, field)
-            for name in (default, field.attribute, field.stored):
-                if name in self._asked or (name and name == default and name not in self._replaced):
-                    found[name] = _declared_type(shape)
-        return found
+            if default in self._asked or (default and default not in self._replaced):
+                columns[default] = _declared_type(shape)
+            for name in (field.attribute, field.stored):
+                if name in self._asked:
+                    columns[name] = _declared_type(shape)
+        return columns
 
     def row_of(self, value: Any) -> Mapping[str, Any]:
         """Return the cells of a value by column."""
@@ -176,9 +186,11 @@ def record_batches(
     _check_names(columns, key)
     if not isinstance(schema, pyarrow.Schema):
         raise InvalidRequest(f"schema: pass a pyarrow.Schema, not a {type(schema).__name__}")
-    schema, remaining = _selected(schema, columns), iter(chunks)
+    schema = _selected(schema, columns)
+    remaining = iter(chunks)
     renaming = _Renaming(model, set(schema.names) - {key})
-    for chunk in chain([next(remaining, {})], remaining):
+    first = next(remaining, {})
+    for chunk in chain([first], remaining):
         rows = _Rows(chunk, key, renaming)
         if columns is None:
             rows.require_columns(set(schema.names))
@@ -188,12 +200,16 @@ def record_batches(
 def _check_names(columns: object, key: object) -> None:
     if not isinstance(key, str):
         raise InvalidRequest(f"key: pass a name for the column of keys, not {key!r}")
-    if columns is not None and not (
+    if columns is not None and not _is_list_of_distinct_names(columns):
+        raise InvalidRequest(f"columns: pass a list of distinct names, not {columns!r}")
+
+
+def _is_list_of_distinct_names(columns: object) -> bool:
+    return (
         isinstance(columns, list | tuple)
         and set(map(type, columns)) == {str}
         and len(set(columns)) == len(columns)
-    ):
-        raise InvalidRequest(f"columns: pass a list of distinct names, not {columns!r}")
+    )
 
 
 def _selected(schema: Any, columns: Sequence[str] | None) -> Any:
@@ -234,6 +250,7 @@ class _Rows:
         try:
             return exact_array(values, field)
         except MISFITS:
+            # Find the row at fault, so that the error can name its key.
             for at, value in enumerate(values):
                 try:
                     exact_array([value], field)
@@ -243,11 +260,14 @@ class _Rows:
             raise
 
     def _key_values(self, wanted: Any) -> list[Any]:
+        """Return the column of keys, after checking that no field of that name is overwritten."""
         name = self._key_column
-        for at, row in enumerate(self._rows if name in self.names else ()):
-            if row.get(name, self.keys[at]) != self.keys[at]:
-                text = f"has a field {name!r} that differs from the key"
-                raise self._error(at, name, f'{text}: rename the column of keys, as in key="_key"')
+        if name in self.names:
+            for at, (key, row) in enumerate(zip(self.keys, self._rows, strict=True)):
+                if row.get(name, key) != key:
+                    text = f"has a field {name!r} that differs from the key"
+                    advice = 'rename the column of keys, as in key="_key"'
+                    raise self._error(at, name, f"{text}: {advice}")
         is_binary = wanted in (pyarrow.binary(), pyarrow.large_binary())
         return list(map(key_bytes, self.keys)) if is_binary else self.keys
 

@@ -60,10 +60,13 @@ def more_informative(one: DynamoError | None, other: DynamoError) -> DynamoError
     """
     if one is None:
         return other
-    both = (one, other)
-    reasons = [error.reasons for error in both if isinstance(error, NodeUnavailable)]
-    if len(reasons) == len(both) and all(reasons):
-        return no_node_answered(reasons[0] | reasons[1])
+    if (
+        isinstance(one, NodeUnavailable)
+        and isinstance(other, NodeUnavailable)
+        and one.reasons
+        and other.reasons
+    ):
+        return no_node_answered(one.reasons | other.reasons)
     return min(other, one, key=_information_rank)
 
 
@@ -77,7 +80,9 @@ def _information_rank(error: DynamoError) -> tuple[int, int]:
     rank = next((rank for rank, kind in kinds if isinstance(error, kind)), len(_INFORMATIVE))
     if isinstance(error, NodeUnavailable):
         return rank, len(error.reasons)
-    return rank, -len(error.acked) if isinstance(error, QuorumNotMet) else 0
+    if isinstance(error, QuorumNotMet):
+        return rank, -len(error.acked)
+    return rank, 0
 
 
 def timed_out(timeout_s: float) -> DeadlineExceeded:

@@ -60,7 +60,8 @@ async def overwrite_in_bulk(
     lazily, and ``left`` returns the call's remaining timeout.
     """
     outcomes: dict[int, Stored | DynamoError | Attempted] = {}
-    batches, lanes = by_node(requests, writes, _partition_and_size), requests.writes.lanes
+    batches = by_node(requests, writes, _partition_and_size)
+    lanes = requests.writes.lanes
 
     async def send_batches() -> None:
         for batch in batches:
@@ -102,11 +103,15 @@ async def _send(
         reply = await ask_for(requests, message, timeout_s=timeout_s)
     except DynamoError as error:  # A retryable error means that all nodes were tried.
         return [failed(value, error, is_final=error.retryable) for value in values]
-    failures = map(to_error, reply.failures)
-    return [
-        stored or failed(value, (failure := next(failures)), is_final=not failure.retryable)
-        for value, stored in zip(values, reply.stored, strict=True)
-    ]
+    failures = map(to_error, reply.failures)  # One for each value that was not stored, in order.
+    outcomes: list[Stored | DynamoError | Attempted | None] = []
+    for value, stored in zip(values, reply.stored, strict=True):
+        if stored is not None:
+            outcomes.append(stored)
+        else:
+            failure = next(failures)
+            outcomes.append(failed(value, failure, is_final=not failure.retryable))
+    return outcomes
 
 
 def by_node(
@@ -118,11 +123,12 @@ def by_node(
     """
     waiting: dict[str, list[T]] = {}
     waiting_bytes: dict[str, int] = {}
-    last, coordinator = -1, ""
+    last_partition, coordinator = -1, ""
     for item in items:
         partition, size_bytes = partition_and_size(item)
-        if partition != last:
-            last, coordinator = partition, requests.coordinator_of(partition)
+        if partition != last_partition:
+            last_partition = partition
+            coordinator = requests.coordinator_of(partition)
         # Send an oversized item by itself, so that it does not hold memory while a batch fills.
         if size_bytes > MESSAGE_BYTES_MAX:
             yield [item]

@@ -40,7 +40,8 @@ class FirstTwoEqual:
                     answer(found)
                     return
             self._copies.append(reply)
-        if not self._left or self._left + len(self._copies) < 2:
+        may_still_match = self._left and self._left + len(self._copies) >= 2
+        if not may_still_match:
             self._answer = None
             answer(reply)
 

@@ -89,9 +89,10 @@ class Distances(Latencies[str]):
         self._answers += 1
         node.answers += 1
         node.window += 1
-        if took_s >= node.window_s and now < node.window_ends_s and node.answers > TRIALS:
+        keeps_floor = took_s >= node.window_s and now < node.window_ends_s
+        if keeps_floor and node.answers > TRIALS:
             return  # The usual case: the floor stays as it is.
-        if node.answers == TRIALS:
+        if node.answers == TRIALS:  # The floor is now reliable, so no further trial is needed.
             node.trials = TRIALS
         if took_s < node.window_s:
             node.window_s = took_s
@@ -109,7 +110,9 @@ class Distances(Latencies[str]):
                     other.trials = min(other.trials, TRIALS - 1)
         self._set_floor(name, node, node.window_s)
         node.window_s = math.inf
-        node.window, node.window_ends_s, node.trials = 0, now + WINDOW_S, TRIALS
+        node.window = 0
+        node.window_ends_s = now + WINDOW_S
+        node.trials = TRIALS
 
     def _set_floor(self, name: str, node: _Floor, floor_s: float) -> None:
         """Update `far`. The other nodes matter only if the lowest floor may have changed."""
@@ -119,7 +122,7 @@ class Distances(Latencies[str]):
             return
         is_far = node.answers >= TRIALS and floor_s > _far_above_s(self._lowest_s)
         if is_far != (name in self.far):
-            self.far ^= {name}
+            self.far = self.far | {name} if is_far else self.far - {name}
 
     def _add_floor(self, name: str, now: float) -> _Floor:
         if len(self._floors) >= PEERS_MAX:
@@ -165,12 +168,11 @@ class Distances(Latencies[str]):
         """
         if self.far.isdisjoint(names):
             return super().slow(names, now)
-        return self.slow_among(
-            {
-                name: max(self.expected_s(name, now), self.floor_s(name) if name in self.far else 0)
-                for name in names
-            }
-        )
+        expected_s = {}
+        for name in names:
+            floor_s = self.floor_s(name) if name in self.far else 0
+            expected_s[name] = max(self.expected_s(name, now), floor_s)
+        return self.slow_among(expected_s)
 
     def trial(self, first: str, others: Iterable[str], now: float) -> str | None:
         """Return the node from ``others`` that is due for a trial request, or None.
@@ -184,6 +186,7 @@ class Distances(Latencies[str]):
         if chosen.floor_s < NEAR_S:
             # A far node may only have been busy. Without a trial it would never get its load back.
             others = [name for name in others if name in self.far]
+        # Prefer a node that is not measured yet, and then the node that has been idle for longest.
         oldest, oldest_s = None, now - RETRIAL_S
         for name in others:
             if name == first or self.in_flight(name):

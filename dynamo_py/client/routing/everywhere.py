@@ -33,7 +33,7 @@ async def confirm_prefix(requests: Requests, prefix: bytes, *, timeout_s: float 
 
 async def _confirm(requests: Requests, asked: ConfirmEverywhere, timeout_s: float) -> None:
     # The node looks the bucket's quorum up, because this client may not know it yet.
-    may_be_in_bucket = not (asked.w or is_strong(asked.prefix)) and requests.has_other_regions
-    if may_be_in_bucket or asked.w == EVERYWHERE:
+    uses_bucket_quorum = not asked.w and not is_strong(asked.prefix)
+    if asked.w == EVERYWHERE or (uses_bucket_quorum and requests.has_other_regions):
         with suppress(ProtocolError):  # No node that answers runs release 0.5 yet.
             await ask_for(requests, asked, timeout_s=timeout_s)

@@ -116,7 +116,8 @@ class GetWindow:
             if self._split_off or not self._in_flight:
                 return
             if not self._replies:
-                self._idle.append(woken := self._new_future())
+                woken = self._new_future()
+                self._idle.append(woken)
                 await woken.wait()
 
     async def _work(self) -> None:
@@ -135,7 +136,8 @@ class GetWindow:
 
     def _wake_one(self) -> None:
         if self._idle:
-            self._idle.pop()(_WAKE_UP)
+            future = self._idle.pop()
+            future(_WAKE_UP)
 
 
 class SentGets:
@@ -165,8 +167,10 @@ class SentGets:
 
     def skip_measuring(self) -> None:
         """Leave these gets out of the node's latency, because they wait for a new link."""
-        sent_s, count, self._counted = self._sent_s, self._counted, 0
-        self._measured.end(self._address, sent_s, sent_s, is_answered=False, count=count)
+        count, self._counted = self._counted, 0
+        self._measured.end(
+            self._address, self._sent_s, self._sent_s, is_answered=False, count=count
+        )
 
     def on_reply(self, index: int, reply: Message | DynamoError) -> None:
         """Handle the reply to the get at ``index``, or its error."""
@@ -184,7 +188,8 @@ class SentGets:
     def _measure(self, *, is_answered: bool) -> None:
         if not self._counted:
             return
-        ended, self._counted = self._counted - self._unanswered, self._unanswered
+        ended = self._counted - self._unanswered
+        self._counted = self._unanswered
         self._measured.end(
             self._address, self._sent_s, self._monotonic(), is_answered=is_answered, count=ended
         )

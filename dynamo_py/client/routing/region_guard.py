@@ -61,11 +61,11 @@ class RegionGuard:
 
     def mismatch(self, addresses: Iterable[str]) -> WrongState | None:
         """Return an error if one of the addresses has only led to another region."""
-        regions = {
-            address: region
-            for address in addresses
-            if (region := self.name if address in self._accepted else self._rejected.get(address))
-        }
+        regions = {}
+        for address in addresses:
+            region = self.name if address in self._accepted else self._rejected.get(address)
+            if region:
+                regions[address] = region
         if set(regions.values()) <= {self.name}:
             return None
         found = ", ".join(f"{address} is in {name}" for address, name in regions.items())

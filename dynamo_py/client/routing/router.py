@@ -134,9 +134,8 @@ class Routing:
         if order is None:
             primaries = self._addresses_of(self._lists.of_partition(partition).primaries)
             in_my_order = sorted(primaries, key=self._rank.__getitem__)
-            order = sorted(
-                chain(in_my_order, self._fallbacks(partition)), key=self._down.__contains__
-            )
+            candidates = chain(in_my_order, self._fallbacks(partition))
+            order = sorted(candidates, key=self._down.__contains__)  # The nodes that are down last.
             order += self._given
             self._orders[partition] = order
         return order
@@ -144,7 +143,8 @@ class Routing:
     def primaries_up(self, partition: int) -> list[str]:
         """Return the primaries that are not marked as down. They are the start of `order`."""
         primaries = self._addresses_of(self._lists.of_partition(partition).primaries)
-        return self.order(partition)[: sum(address not in self._down for address in primaries)]
+        up_count = sum(address not in self._down for address in primaries)
+        return self.order(partition)[:up_count]
 
     def arbiters(self, partition: int) -> Iterator[str]:
         """Return the primaries that are not marked as down, in an order that all clients
@@ -157,8 +157,8 @@ class Routing:
         list."""
         found = self._comparable.get(partition)
         if found is None:
-            count = len(self._lists.of_partition(partition).primaries)
-            found = self.primaries_up(partition) if count // 2 + 1 == 2 else []
+            majority = len(self._lists.of_partition(partition).primaries) // 2 + 1
+            found = self.primaries_up(partition) if majority == 2 else []
             self._comparable[partition] = found
         return found
 
@@ -166,7 +166,8 @@ class Routing:
         up_count = 0
         for address in self._addresses_of(self._lists.fallbacks(partition)):
             yield address
-            up_count += address not in self._down
+            if address not in self._down:
+                up_count += 1
             if up_count == FALLBACKS_MAX:
                 return
 
@@ -286,14 +287,18 @@ class Router:
         else:
             order = self.routing.order(partition) or self.addresses
         if avoid_until:
-            order = sorted(order, key=avoid_until.__contains__)
+            order = sorted(order, key=avoid_until.__contains__)  # The avoided addresses last.
         if partition is None or measured is None:
             return order
         if order[0] in measured.far:
             order = self._nearest_first(partition, order, measured)
         if measured.in_flight(order[0]) < IN_FLIGHT_MAX:
             return order
+        return self._least_busy_first(partition, order, measured)
+
+    def _least_busy_first(self, partition: int, order: list[str], measured: Distances) -> list[str]:
         usable = sorted(self._usable(partition), key=order.index) or order
+        # All primaries below the limit rank equally, so `min` chooses the first of them.
         chosen = min(
             usable, key=lambda address: max(measured.in_flight(address), IN_FLIGHT_MAX - 1)
         )
@@ -346,11 +351,11 @@ class Router:
         if gets.far:
             primaries = gets.nearest_first(primaries)
         is_hedged = may_hedge and now < self._stats.hedged_until_s
-        if gets.in_flight(primaries[0]) and not (
+        if gets.in_flight(primaries[0]):
             # A stalled primary still owes the reply to an earlier get.
-            is_hedged and sum(map(gets.in_flight, primaries)) == 1
-        ):
-            return []
+            is_only_stalled_get = is_hedged and sum(map(gets.in_flight, primaries)) == 1
+            if not is_only_stalled_get:
+                return []
         quick = []
         for address in primaries:
             if address in gets.far and gets.floor_s(address) >= SLOW_S:
@@ -366,8 +371,10 @@ class Router:
             return quick
         usable = [address for address in primaries if avoid_until.get(address, now) <= now]
         free = [address for address in usable if not gets.in_flight(address)][:3]
-        is_one_spare = len(free) == 3 or all(address in quick for address in free)
-        return free if is_one_spare else []
+        # With three primaries, the get need not wait for the slowest. Two must both be fast.
+        if len(free) == 3 or all(address in quick for address in free):
+            return free
+        return []
 
     @property
     def gets(self) -> Distances:

@@ -33,11 +33,13 @@ class _Steps:
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """See `Asker.ask`."""
         is_change = changes_state(message) and not isinstance(message, _ABOUT_CUTS)
-        self.changes += is_change
+        if is_change:
+            self.changes += 1
         try:
             return await self._requests.ask(message, timeout_s=timeout_s)
         except DynamoError as error:
-            self.changes -= is_change and error.outcome == "not_applied"
+            if is_change and error.outcome == "not_applied":
+                self.changes -= 1
             raise
 
 

@@ -59,15 +59,19 @@ class ArcWidth:
         """Learn from the first page of the arc ``asked``."""
         covered = 1 + advance.further
         self._has_seen_arc |= covered > 1
-        if advance.next_start is not None:
+        if advance.next_start is not None:  # The arc did not fit into one page.
             self.partitions = covered
-        elif len(asked) > 1 and not self._has_seen_arc:
-            self.partitions, self._singles_left = 1, SINGLE_PAGES
+        elif len(asked) > 1 and not self._has_seen_arc:  # Probably a node of an older release.
+            self.partitions = 1
+            self._singles_left = SINGLE_PAGES
         elif covered == 1 and self._singles_left:
             self._singles_left -= 1
-        elif covered < len(asked) or 2 * covered >= self.partitions:  # A remnant says little.
-            growth = WANTED_FILL / max(advance.fill, WANTED_FILL / GROWTH_MAX)
-            self.partitions = max(1, int(covered * growth))
+        else:
+            # A short arc, such as the last of a scan, says little about the density of keys.
+            is_remnant = covered >= len(asked) and 2 * covered < self.partitions
+            if not is_remnant:
+                growth = WANTED_FILL / max(advance.fill, WANTED_FILL / GROWTH_MAX)
+                self.partitions = max(1, int(covered * growth))
 
     def unread(self, partitions: range, read: Mapping[int, int]) -> Iterator[range]:
         """Yield the arcs between the pages in ``read``, which maps partitions to ``further``."""
@@ -86,9 +90,13 @@ class ArcQueue:
     def __init__(self, partitions: int, starts: Mapping[int, bytes | None]) -> None:
         """``starts`` has the position of each started partition, or None if it is finished."""
         self._width = ArcWidth(partitions)
-        fresh = self._width.unread(range(partitions), dict.fromkeys(starts, 0))
-        started = [(at, at + 1, start) for at, start in starts.items() if start is not None]
-        self._waiting = sorted([*((arc.start, arc.stop, b"") for arc in fresh), *started])
+        unstarted = self._width.unread(range(partitions), dict.fromkeys(starts, 0))
+        self._waiting = [(arc.start, arc.stop, b"") for arc in unstarted]
+        """A heap of arcs: the first partition, the end, and the key after which they start."""
+        for partition, start in starts.items():
+            if start is not None:
+                self._waiting.append((partition, partition + 1, start))
+        self._waiting.sort()
 
     def __bool__(self) -> bool:
         """Return whether any partition is waiting."""

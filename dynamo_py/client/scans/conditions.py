@@ -92,12 +92,14 @@ def find_message(
             )
         first = _bound(prefix)
         last = first.term + b"\xff"  # UTF-8 never contains this byte.
-        lows, highs = [*lows, first], [*highs, _Bound("text", last, last)]
+        lows = [*lows, first]
+        highs = [*highs, _Bound("text", last, last)]
     common = min(len(lows), len(highs))
     if [each.term for each in highs[:common]] < [each.term for each in lows[:common]]:
         call = f"find({field!r}, {to!r}, {value!r})"
         raise InvalidRequest(f"the lesser value comes first, also in reverse: {call}")
-    types = [*declared, *[None] * (count - len(declared))]
+    undeclared = [None] * (count - len(declared))
+    types = [*declared, *undeclared]
     conditions = _conditions(lows, highs, types)
     return Find(bucket, field, *_range_of(lows, highs), reverse=reverse, conditions=conditions)
 
@@ -146,11 +148,14 @@ def _reject_naive_times(values: Sequence[object]) -> None:
 def _bounds(field: str, given: object, *, is_range: bool) -> list[_Bound]:
     """Return the bounds of the leading fields. In a range, a final None leaves its field open."""
     count = len(fields_of(field))
-    is_tuple = isinstance(given, tuple) or (count > 1 and isinstance(given, list))
-    values = list(given) if isinstance(given, tuple | list) and is_tuple else [given]
+    if isinstance(given, tuple) or (count > 1 and isinstance(given, list)):
+        values = list(given)
+    else:
+        values = [given]
     if len(values) > count:
+        noun = "fields" if count > 1 else "field"
         raise InvalidRequest(
-            f"find: got {len(values)} values, but {field} has {count} field{'s' * (count > 1)};"
+            f"find: got {len(values)} values, but {field} has {count} {noun};"
             f" a compound index joins up to {FIELDS_MAX} fields with +"
         )
     if values and (values[-1] is ANY or (is_range and values[-1] is None)):
@@ -218,5 +223,11 @@ def _order_of(declared: object, *, is_first: bool) -> str:
 
 def _range_of(lows: Sequence[_Bound], highs: Sequence[_Bound]) -> tuple[bytes, bytes]:
     """Return the first field's range for release 0.3. An open end stays within the other's type."""
-    low, high = (bounds[0].term if bounds else b"" for bounds in (lows, highs))
-    return low or high[:1], high or (low and bytes([low[0] + 1]))
+    low = lows[0].term if lows else b""
+    high = highs[0].term if highs else b""
+    # The first byte of a term is its type.
+    if not low:
+        return high[:1], high
+    if not high:
+        return low, bytes([low[0] + 1])
+    return low, high

@@ -104,8 +104,10 @@ class IndexScan(Scanned):
     def _cursor_after(self, last: bytes) -> str:
         postponed = self._resolved.postponed_at(last) if self._resolved else []
         postponed += self._unread
-        # Earlier releases read only cursors without postponed keys.
-        packed = _encode((_digest(self._asked), last, *([postponed] if postponed else ())))
+        if postponed:
+            packed = _encode((_digest(self._asked), last, postponed))
+        else:  # Earlier releases read only cursors without postponed keys.
+            packed = _encode((_digest(self._asked), last))
         return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
     async def _fetch_next(self) -> None:
@@ -118,7 +120,8 @@ class IndexScan(Scanned):
                 self._refresh = None
         except (DeadlineExceeded, QuorumNotMet) as error:
             # A node that is given almost no time reports that its replicas have not answered.
-            if self._is_building and not (isinstance(error, QuorumNotMet) and error.down):
+            are_replicas_down = isinstance(error, QuorumNotMet) and error.down
+            if self._is_building and not are_replicas_down:
                 raise self._still_building() from error
             raise
         finally:
@@ -129,6 +132,10 @@ class IndexScan(Scanned):
             if not left():
                 raise self._still_building()
             return
+        self._accept(page)
+
+    def _accept(self, page: FoundPage) -> None:
+        """Buffer the matches of ``page``, and choose the start and the size of the next page."""
         self._has_matches |= bool(page.keys)
         if warning := page.warning or self._misspelling(page):
             self.warning = warning
@@ -147,14 +154,16 @@ class IndexScan(Scanned):
             self._last = self._start
         self._is_degraded |= page.degraded
         is_large = sum(map(len, page.records)) >= LARGE_PAGE_BYTES
-        self._page_keys = min(PAGE_KEYS, len(page.keys) + 1 if is_large else self._page_keys * 2)
+        wanted_keys = len(page.keys) + 1 if is_large else self._page_keys * 2
+        self._page_keys = min(PAGE_KEYS, wanted_keys)
 
     async def _read_postponed(self, left: Countdown) -> None:
         """Read the keys that the cursor names, because the nodes will not return them again."""
         resolved, requests = self._resolved, self._requests
         if resolved is None:
             self._unread = []
-        if resolved is None or not self._unread:
+            return
+        if not self._unread:
             return
         keys = iter(list(self._unread))
 

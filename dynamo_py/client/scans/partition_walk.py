@@ -84,11 +84,14 @@ class PartitionWalk:
 
     async def run(self, step: Step, positions: Positions = MappingProxyType({})) -> None:
         """Call ``step`` for each page after ``positions``. Its first error ends the walk."""
-        stride = len(self._prefixes)
-        starts: list[dict[int, bytes | None]] = [{} for _ in self._prefixes]
+        starts_by_prefix: list[dict[int, bytes | None]] = [{} for _ in self._prefixes]
         for number, start in positions.items():
-            starts[number % stride][number // stride] = start
-        queues = {at: ArcQueue(self.progress.partitions, each) for at, each in enumerate(starts)}
+            partition, prefix_index = divmod(number, len(self._prefixes))
+            starts_by_prefix[prefix_index][partition] = start
+        queues = {
+            prefix_index: ArcQueue(self.progress.partitions, starts)
+            for prefix_index, starts in enumerate(starts_by_prefix)
+        }
         errors: list[DynamoError] = []
         self._report()
         self._count_finished(sum(start is None for start in positions.values()))
@@ -114,7 +117,8 @@ class PartitionWalk:
                     has_idle_task = True
                     return
                 arc, start = queues[index].take()
-                number, further = arc.start * len(queues) + index, len(arc) - 1
+                number = arc.start * len(queues) + index
+                further = len(arc) - 1
                 keys = WalkedRange(number, arc.start, self._prefixes[index], further, len(queues))
                 try:
                     reached = await step(keys, start)
@@ -125,7 +129,9 @@ class PartitionWalk:
                     return
                 advance = reached if isinstance(reached, Advance) else Advance(reached)
                 queues[index].put_back(arc, start, advance)
-                is_over |= has_idle_task and advance.further < further
+                has_requeued_partitions = advance.further < further
+                if has_idle_task and has_requeued_partitions:
+                    is_over = True
                 if advance.next_start is None:
                     self._count_finished(1 + advance.further)
 

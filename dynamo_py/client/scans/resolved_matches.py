@@ -86,8 +86,11 @@ class ResolvedMatches:
     def forget_until(self, position: bytes) -> None:
         """Free the keys up to ``position``, which the caller has reached."""
         if position:
-            moves = self._moves.items()
-            self._moves = {key: move for key, move in moves if self._is_after(move[1], position)}
+            self._moves = {
+                key: (source, target)
+                for key, (source, target) in self._moves.items()
+                if self._is_after(target, position)
+            }
 
     def _placed(self, found: Found) -> Found | None:
         """Return ``found`` at the position of its resolved value, or None if it does not match."""
@@ -100,8 +103,10 @@ class ResolvedMatches:
         steps = FilteredSearch(fields, self._asked).filtered_steps(
             found.key, resolution.values, limit=1
         )
-        (entries,) = deque(steps, maxlen=1)
-        return found._replace(position=entries[0], result=resolution.result) if entries else None
+        (entries,) = deque(steps, maxlen=1)  # Only the last step has the result.
+        if not entries:
+            return None
+        return found._replace(position=entries[0], result=resolution.result)
 
     def _postpone(self, placed: Found, source: bytes) -> None:
         self._postponed[placed.key] = placed

@@ -81,15 +81,22 @@ def scan_range(
         key_prefix = max(key_prefix, _group_of(*bounds.values()), key=len)
     if len(bounds) == 2:  # Every key between the two bounds starts with their common prefix.
         key_prefix = _common_prefix(low, high)
-    found = ScanRange(bucket + key_prefix, low and bucket + low, high and bucket + high, reverse)
-    if reverse and not found.is_in_group:
+    keys = ScanRange(
+        bucket + key_prefix,
+        low=bucket + low if low else b"",
+        high=bucket + high if high else b"",
+        reverse=reverse,
+    )
+    if reverse and not keys.is_in_group:
         raise _no_order(bucket, key_prefix)
-    return found
+    return keys
 
 
 def _common_prefix(one: bytes, other: bytes) -> bytes:
-    pairs = enumerate(zip(one, other, strict=False))
-    return one[: next((at for at, (a, b) in pairs if a != b), min(len(one), len(other)))]
+    for length, (byte, other_byte) in enumerate(zip(one, other, strict=False)):
+        if byte != other_byte:
+            return one[:length]
+    return one[: len(other)]
 
 
 def _group_of(first: bytes, *others: bytes) -> bytes:
@@ -141,7 +148,7 @@ def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple
     not belong to this scan.
     """
     found = _decoded(cursor)
-    if len(found) == 2:
+    if len(found) == 2:  # A cursor from before release 0.3.
         partition, start = found
         if asked.reverse or (start and not start.startswith(asked.prefix)):
             raise _of_another_scan()
@@ -157,7 +164,8 @@ def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple
         return partition, last
     # The data has moved to a cluster with a different number of partitions. Restart at the
     # beginning of the old partition, because repeating keys is better than missing some.
-    return partition - partition % max(1, requests.partitions // partitions), b""
+    new_per_old = max(1, requests.partitions // partitions)
+    return partition - partition % new_per_old, b""
 
 
 def _decoded(cursor: str) -> tuple[int, bytes] | tuple[int, int, bytes]:

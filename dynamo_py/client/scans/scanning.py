@@ -7,7 +7,7 @@ the next key.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -113,25 +113,25 @@ class BucketScan(Scanned):
     async def _read_ahead(self) -> None:
         """Fetch the current partition's next page, and prefetch later partitions up to the
         limits."""
-        turn, left = self._partition, Countdown(self._requests, self._left_s)
+        left = Countdown(self._requests, self._left_s)
+        current = self._partition
         count = 1 if self._has_enough else self._concurrency
-        keeps_prefetching = count == CONCURRENT_PARTITIONS_MAX > 1
-        resumed = [range(turn, turn + 1)] if self._start else []
-        read = {partition: page.further for partition, page in self._ahead.items()}
-        fresh = self._width.unread(range(turn + len(resumed), self._partitions_end), read)
-        waiting = chain(resumed, fresh)
+        keeps_prefetching = count > 1 and count == CONCURRENT_PARTITIONS_MAX
+        arcs = self._unread_arcs()
         pages = queued = 0
 
         async def read_in_turn() -> None:
             nonlocal pages, queued
-            for arc in waiting:
-                start = self._start if arc.start == turn else b""
+            for arc in arcs:
+                start = self._start if arc.start == current else b""
                 started_s = self._requests.monotonic()
                 page = await self._page(arc, start, left())
                 took_s = self._requests.monotonic() - started_s
                 self._fastest_s = min(self._fastest_s, took_s)
                 has_queued = took_s > self._fastest_s + QUEUED_S
-                pages, queued = pages + 1, queued + has_queued
+                pages += 1
+                if has_queued:
+                    queued += 1
                 self._ahead[arc.start] = page
                 self._ahead_keys += len(page.found)
                 self._ahead_bytes += page.size_bytes
@@ -140,13 +140,27 @@ class BucketScan(Scanned):
                     break
 
         try:
-            await (self._requests.in_parallel(read_in_turn, count) if count > 1 else read_in_turn())
+            if count > 1:
+                await self._requests.in_parallel(read_in_turn, count)
+            else:
+                await read_in_turn()
         finally:
             if self._left_s is not None:
                 self._left_s = left()
         self._page_keys = min(PAGE_KEYS, self._page_keys * 2)
+        self._adapt_concurrency(is_crowded=2 * queued > pages)
+
+    def _unread_arcs(self) -> Iterator[range]:
+        """Return the arcs to request, in order. A partition that has been started is read alone."""
+        first = self._partition
+        resumed = [range(first, first + 1)] if self._start else []
+        prefetched = {partition: page.further for partition, page in self._ahead.items()}
+        unstarted = range(first + len(resumed), self._partitions_end)
+        return chain(resumed, self._width.unread(unstarted, prefetched))
+
+    def _adapt_concurrency(self, *, is_crowded: bool) -> None:
+        """Choose the next round's concurrency. ``is_crowded`` means that most pages have queued."""
         fitting = max(1, AHEAD_BYTES_MAX // max(1, self._largest_bytes))
-        is_crowded = 2 * queued > pages
         allowed = max(1, self._concurrency // 2) if is_crowded else self._concurrency_max + 1
         self._concurrency_max = min(CONCURRENT_PARTITIONS_MAX, allowed)
         self._concurrency = min(self._concurrency_max, 4 * self._concurrency, fitting)

@@ -63,7 +63,8 @@ async def count_buckets(
     requests: Requests, *, timeout_s: float, names_only: bool, on_progress: OnProgress | None
 ) -> BucketSizes:
     """Count the keys of all buckets. ``timeout_s`` applies to each request."""
-    found, walk = BucketSizes(), PartitionWalk(requests, [b""], on_progress=on_progress)
+    found = BucketSizes()
+    walk = PartitionWalk(requests, [b""], on_progress=on_progress)
 
     async def count(part: WalkedRange, start: bytes) -> Advance:
         message = CountKeys(part.partition, start, names_only, further=part.further)
@@ -73,7 +74,8 @@ async def count_buckets(
             size.keys += keys
             size.bytes += size_bytes
             walk.progress.keys += keys
-        found.uncounted_partitions += not page.complete
+        if not page.complete:
+            found.uncounted_partitions += 1
         return advance_of(page)
 
     await walk.run(count)
@@ -144,8 +146,9 @@ class RecordPages:
                 if not error.retryable or self._is_over:
                     raise
             else:
-                if not page.degraded or page.is_damaged or self.is_degraded or self._is_over:
-                    records_in(page)
+                may_improve = page.degraded and not page.is_damaged and not self.is_degraded
+                if not may_improve or self._is_over:
+                    records_in(page)  # Rejects the page of a node that is too old.
                     self.is_degraded |= page.degraded
                     self.is_cut &= page.is_cut
                     self._waits_until_s = requests.monotonic() + self._wait_s
@@ -195,6 +198,7 @@ async def await_commits(
                 return advance_of(probe)._replace(next_start=None)
         return advance_of(await ask(scan))
 
+    # Only strong keys can be held, so a wider prefix is narrowed to those keys.
     narrowed = (STRONG_KEYS if STRONG_KEYS.startswith(each) else each for each in prefixes)
     if strong := [each for each in narrowed if each.startswith(STRONG_KEYS)]:
         await PartitionWalk(requests, strong).run(settle)
@@ -249,7 +253,7 @@ async def delete_keys(
             damaged.add(partition)
         elif not incomplete and requests.monotonic() < waits_until_s[partition]:
             await requests.pause(BEHIND_PAUSE_S)
-            return Advance(start)
+            return Advance(start)  # Read the same page again.
         else:
             incomplete.add(partition)
         return advance_of(page, PAGE_KEYS)
@@ -285,11 +289,12 @@ async def delete_each(
     Otherwise, the tombstone becomes a sibling of the new write, and hides it if the bucket uses
     last-write-wins.
     """
-    seen, deleted = iter(keys), 0
+    remaining = iter(keys)
+    deleted = 0
 
     async def delete_in_turn() -> None:
         nonlocal deleted
-        for key, context in seen:
+        for key, context in remaining:
             quorum = wire.Quorum() if is_strong(key) else MAJORITY
             put = wire.Put(key, None, context, b"", 0, quorum, requests.ring_digest)
             if if_unchanged and not is_strong(key):  # Strong deletes are conditional anyway.

@@ -34,25 +34,41 @@ def written_range(field: str, value: str | None, start: str | None, to: str | No
     """
     if value is not None and start is not None:
         raise InvalidRequest("find: give either a value or the start of a range, not both")
-    written = (start or None if value is None else value, to or None)
-    low, high = ([] if text is None else _values(field, text) for text in written)
+    low_text = value if value is not None else (start or None)
+    high_text = to or None
+    low = [] if low_text is None else _values(field, low_text)
+    high = [] if high_text is None else _values(field, high_text)
     if len(low) == len(high) == 1 and (_is_plain(low[0]) or _is_plain(high[0])):
         # In a range such as 01000 to 19999, both ends are texts.
-        for end, text in zip((low, high), written, strict=True):
-            if type(end[0]) is DecimalText:
-                end[0] = text
-    for at, pair in enumerate(list(zip_longest(low, high))):
-        if not any(map(_is_plain, pair)):  # From 2027-01-05 to 2027-02 is a range of texts too.
-            low[at : at + 1] = map(_time, low[at : at + 1])
-            high[at : at + 1] = map(_time, high[at : at + 1])
+        if _starts_with_decimal_text(low):
+            low[0] = low_text
+        if _starts_with_decimal_text(high):
+            high[0] = high_text
+    _convert_times(low, high)
     is_exact = start is None and to is None
     # A large number stands for a decimal and for a slightly different float. Cover both.
-    if is_exact and low and type(low[0]) is DecimalText and _as_float(low[0]) != low[0]:
-        is_exact, high = False, list(low)
-    for end, outermost in ((low, min), (high, max)):
-        if end and type(end[0]) is DecimalText:
-            end[0] = outermost(end[0], _as_float(end[0]))
+    if is_exact and _starts_with_decimal_text(low) and _as_float(low[0]) != low[0]:
+        is_exact = False
+        high = list(low)
+    if _starts_with_decimal_text(low):
+        low[0] = min(low[0], _as_float(low[0]))
+    if _starts_with_decimal_text(high):
+        high[0] = max(high[0], _as_float(high[0]))
     return [tuple(low), ANY if is_exact else tuple(high)]
+
+
+def _starts_with_decimal_text(values: list[Any]) -> bool:
+    return bool(values) and type(values[0]) is DecimalText
+
+
+def _convert_times(low: list[Any], high: list[Any]) -> None:
+    """Replace the texts that stand for times with `datetime` objects, in both ends of a range."""
+    for index, pair in enumerate(list(zip_longest(low, high))):
+        if any(map(_is_plain, pair)):  # From 2027-01-05 to 2027-02 is a range of texts.
+            continue
+        for end in (low, high):
+            if index < len(end):
+                end[index] = _time(end[index])
 
 
 def written_value(field: str, text: str) -> WrittenValue:
@@ -65,10 +81,11 @@ def written_where(
 ) -> dict[str, object]:
     """Return the ``where`` for texts that are each either ``FIELD=VALUE`` or a JSON object."""
     where: dict[str, object] = {}
-    for name, value in (pair for text in texts for pair in _pairs(text)):
-        if name in where:
-            raise InvalidRequest(f"where: {name} is given twice")
-        where[name] = None if value == "null" else parse(name, value)
+    for text in texts:
+        for name, value in _pairs(text):
+            if name in where:
+                raise InvalidRequest(f"where: {name} is given twice")
+            where[name] = None if value == "null" else parse(name, value)
     return where
 
 
@@ -88,6 +105,7 @@ def _pairs(text: str) -> list[tuple[str, str]]:
 
 
 def _values(field: str, text: str) -> list[Any]:
+    """Parse one end of a range, and return a value for each leading field of the index."""
     # A text is a number only if the index takes it for a number too. "12e4567890123" is not.
     if isinstance(number := parse_text(text), DecimalText):
         return [number]
@@ -107,7 +125,9 @@ def _values(field: str, text: str) -> list[Any]:
         return [_Word(text)]
     if is_compound and isinstance(value, list):
         return [_Word(each) if isinstance(each, str) else each for each in value]
-    return [value if isinstance(value, str | bool) and text == text.strip() else _Word(text)]
+    if isinstance(value, str | bool) and text == text.strip():  # A quoted text, true or false.
+        return [value]
+    return [_Word(text)]
 
 
 def _as_float(number: Decimal) -> Decimal:
@@ -124,7 +144,8 @@ def _parsed_time(value: object) -> TimeText | None:
     if type(value) is not _Word:
         return None
     # A URL turns the + of an offset into a space.
-    parsed = parse_text(value[:11] + value[11:].replace(" ", "+"))
+    date_length = len("2027-01-05T")
+    parsed = parse_text(value[:date_length] + value[date_length:].replace(" ", "+"))
     return parsed if isinstance(parsed, TimeText) else None
 
 

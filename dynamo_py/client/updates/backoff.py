@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from dynamo_py.client.routing.requests import ATTEMPT_S_MIN, ATTEMPT_SHARE
 
 PAUSE_S_MIN = 0.004
@@ -29,7 +31,7 @@ def pause_s_max(conflicts: int, attempt_s: float, left_s: float) -> float:
     ``attempt_s`` is the duration of the last attempt, and ``left_s`` the remaining timeout. Two
     attempts conflict if they overlap, so the pause starts at twice the duration of an attempt.
     """
-    doubled_s = max(attempt_s, PAUSE_S_MIN / 2) * (1 << min(conflicts, 16))
+    doubled_s = max(attempt_s, PAUSE_S_MIN / 2) * math.pow(2, min(conflicts, 16))
     bound_s = max(PAUSE_S_MAX, attempt_s * ATTEMPTS_PER_PAUSE_MAX)
     return min(doubled_s, bound_s, left_s * TIMEOUT_SHARE_MAX)
 
@@ -45,7 +47,7 @@ def transaction_pause_s_max(
     """
     if left_s < timeout_s / 2:
         return pause_s_max(1, attempt_s, left_s)
-    quadrupled_s = max(attempt_s, PAUSE_S_MIN / 2) * (1 << 2 * min(conflicts, 8))
+    quadrupled_s = max(attempt_s, PAUSE_S_MIN / 2) * math.pow(4, min(conflicts, 8))
     bound_s = max(TRANSACTION_PAUSE_S_MAX, attempt_s * ATTEMPTS_PER_PAUSE_MAX)
     return min(quadrupled_s, bound_s, left_s / 2)
 

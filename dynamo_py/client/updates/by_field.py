@@ -6,14 +6,14 @@ found by comparing values as the codec shows them, so that a model's defaults ar
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from dynamo_py.causality import EMPTY, Record, decode_record
+from dynamo_py.causality import EMPTY, Record, Sibling, decode_record
 from dynamo_py.causality.field_changes import (
     Baseline,
     Digests,
@@ -54,8 +54,9 @@ def fetched_by_field(key: str | bytes, reply: wire.Fetched, codec: Codec) -> Fet
     """Build the result of a get, with the merged value and a context that has its baseline."""
     record = _record_in(reply)
     values = live_values(record, reply.now_ms)
-    has_one_form = codec.mark is None or len({mark_of(each.value or b"") for each in values}) < 2
-    merged = merged_by_field(values, members_of if has_one_form else partial(_in_own_form, codec))
+    has_one_form = codec.mark is None or _have_one_form(values)
+    split = members_of if has_one_form else partial(_in_own_form, codec)
+    merged = merged_by_field(values, split)
     found = None
     if len(merged) < len(values):
         data = merged[0].value or b""
@@ -74,6 +75,11 @@ def fetched_by_field(key: str | bytes, reply: wire.Fetched, codec: Codec) -> Fet
     return replace(found, context=Context(with_baseline(found.context.data, baseline)))
 
 
+def _have_one_form(values: Sequence[Sibling]) -> bool:
+    """Return whether all values have the same mark (see `dynamo_py.client.values.stored_forms`)."""
+    return len({mark_of(each.value or b"") for each in values}) < 2
+
+
 def _with_value(encoded: Fetched, value: Any, codec: Codec) -> Fetched:
     chosen = replace(encoded.siblings[-1], value=value, ttl=ttl_of(encoded))
     found = without_unreadable_losers(replace(encoded, chosen=()), codec.decode)
@@ -83,16 +89,19 @@ def _with_value(encoded: Fetched, value: Any, codec: Codec) -> Fetched:
 def _in_own_form(codec: Codec, data: bytes) -> Members | None:
     """Split a value, and convert the fields that the model knows to the model's stored form."""
     try:
-        stored, own = members_of(data), members_of(codec.encode(codec.decode(data))) or {}
+        stored = members_of(data)
+        own = members_of(codec.encode(codec.decode(data))) or {}
     except InvalidRequest:
         return None
-    return stored and {name: own.get(name, text) for name, text in stored.items()}
+    if stored is None:
+        return None
+    return {name: own.get(name, text) for name, text in stored.items()}
 
 
 def merged_data(reply: wire.Fetched) -> list[bytes]:
     """Return the stored JSON from which an update takes the fields that its model does not know."""
     values = live_values(_record_in(reply), reply.now_ms)
-    if len({mark_of(each.value or b"") for each in values}) < 2:
+    if _have_one_form(values):
         values = merged_by_field(values)
     return [each.value or b"" for each in values]
 
@@ -127,14 +136,20 @@ async def prepared_put(
     """
     if members_of(data) is None:
         return data, None
-    before = split_context(context)[1] or await _read_baseline(context, codec, read)
+    _, before = split_context(context)
+    if before is None:
+        before = await _read_baseline(context, codec, read)
     if codec.digests is None or not before.digests:
         return data, recorded(before, codec, value, data)
     if (digests := codec.digests(value)) is None:
         return data, None
-    unknown = _unknown_to(codec.model, {*before.times.by_id, *before.digests} - digests.keys())
+    # Two kinds of field must not count as changed: stored fields that the model does not know, and
+    # new fields that the model has filled in with their defaults.
+    stored_ids = {*before.times.by_id, *before.digests}
+    unknown = _unknown_to(codec.model, stored_ids - digests.keys())
     unset = set(_defaults(codec, data, digests, before.digests))
-    if unknown or not unset.isdisjoint(before.times.by_id) or _has_nested_class(codec.model):
+    hides_stored_field = not unset.isdisjoint(before.times.by_id)
+    if unknown or hides_stored_field or _has_nested_class(codec.model):
         data = _with_stored_fields(codec, data, merged_data(await read()), unset)
     before = before._replace(digests=_without(before.digests, unknown))
     return data, change_of(before, _without(digests, unset), data)
@@ -174,7 +189,8 @@ def _has_nested_class(model: object) -> bool:
 
 def _with_stored_fields(codec: Codec, data: bytes, stored: list[bytes], unset: set[bytes]) -> bytes:
     """Copy the ``unset`` fields and the unknown fields from the ``stored`` values that fit."""
-    members, readable = members_of(data) or {}, []
+    members = members_of(data) or {}
+    readable = []
     for each in stored:
         if own := _in_own_form(codec, each):
             members |= {name: text for name, text in own.items() if field_id(name) in unset}
@@ -201,14 +217,19 @@ def replacement(codec: Codec, value: Any, data: bytes) -> FieldChange | None:
 
 def _defaults(codec: Codec, data: bytes, digests: Digests, old: Digests) -> Digests:
     """Return the digests of the new fields that the model would fill in with the same content."""
-    members, found = members_of(data) or {}, {}
-    names = [name for name in members if field_id(name) not in old]
-    for name in names if len(names) <= DEFAULT_CHECKS_MAX else ():
+    members = members_of(data) or {}
+    new_names = [name for name in members if field_id(name) not in old]
+    if len(new_names) > DEFAULT_CHECKS_MAX:
+        return {}
+    defaults = {}
+    for name in new_names:
+        # Leave the field out, and see how the model fills it in.
         others = {other: text for other, text in members.items() if other != name}
         filled = _digests_of_stored(codec, object_of(others, mark_of(data))) or {}
-        if (each := field_id(name)) in filled and filled[each] == digests.get(each):
-            found[each] = filled[each]
-    return found
+        field = field_id(name)
+        if field in filled and filled[field] == digests.get(field):
+            defaults[field] = filled[field]
+    return defaults
 
 
 def with_change(done: Stored, change: FieldChange | None) -> Stored:

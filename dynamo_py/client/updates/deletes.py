@@ -23,9 +23,9 @@ read, because caches do that all the time."""
 
 def must_repeat(key: bytes, found: Fetched, quorum: Quorum, bucket: BucketProperties) -> bool:
     """Return whether the deletion that a read has found must be replicated again."""
-    has_quorum = (quorum.answers or bucket.w) not in _MET_OTHERWISE or any(
-        (quorum.durable, quorum.primaries, bucket.dw, bucket.pw)
-    )
+    w = quorum.answers or bucket.w
+    has_dw_or_pw = any((quorum.durable, quorum.primaries, bucket.dw, bucket.pw))
+    has_quorum = w not in _MET_OTHERWISE or has_dw_or_pw
     return has_quorum and found.record is not None and not is_strong(key)
 
 

@@ -62,25 +62,37 @@ async def change_expiry(
 
     ``left`` returns the seconds that are left of the call's timeout.
     """
-    if put.is_decided:
-        try:
-            await writes.put(ask, put, left())
-        except ConditionFailed as error:
-            if error.outcome == "unknown":
-                raise
-            return False
-        return True
+    if not put.is_decided:
+        return await _change_ordinary(ask, writes, put, left, is_last_write_wins=is_last_write_wins)
+    try:
+        await writes.put(ask, put, left())
+    except ConditionFailed as error:
+        if error.outcome == "unknown":
+            raise
+        return False
+    return True
+
+
+async def _change_ordinary(
+    ask: Ask, writes: Writes, put: wire.Put, left: Callable[[], float], *, is_last_write_wins: bool
+) -> bool:
+    """Implement `change_expiry` for an ordinary bucket: read the key, and retry after conflicts."""
     get = wire.Get(put.key, wire.Quorum(), put.ring)
     found = expected(wire.Fetched, await ask(get, timeout_s=left()), get)
-    seen, timestamp, may_be_applied = NOTHING_SEEN, 0, False
-    started_ms, conflicts = found.now_ms, 0
+    started_ms = found.now_ms
+    seen = NOTHING_SEEN
+    timestamp = 0
+    conflicts = 0
+    may_be_applied = False
     while visible_values(record := _record_in(found), found.now_ms, is_last_write_wins):
         seen = seen.merge(record.context())
         latest = max(timestamp, seen.timestamp, record.expiry_timestamp())
         timestamp = later(timestamp_at(found.now_ms), latest)
-        value, context = timestamp.to_bytes(TIMESTAMP_BYTES, "big"), seen
+        value = timestamp.to_bytes(TIMESTAMP_BYTES, "big")
+        context = seen
         if conflicts >= EXACT_ATTEMPTS:
-            until = timestamp_at(found.now_ms + max(0, found.now_ms - started_ms) + 1)
+            elapsed_ms = max(0, found.now_ms - started_ms)
+            until = timestamp_at(found.now_ms + elapsed_ms + 1)
             context = replace(seen, timestamp=max(seen.timestamp, until))
         attempt = replace(put, value=value, context=encode_context(context))
         try:
@@ -90,7 +102,8 @@ async def change_expiry(
             if current is None:
                 raise with_final_outcome(error, has_earlier_attempt=may_be_applied) from None
             # There is no need to back off, because this call never makes another write fail.
-            found, may_be_applied = current, may_be_applied or error.outcome == "unknown"
+            found = current
+            may_be_applied |= error.outcome == "unknown"
             conflicts += 1
         else:
             return True
@@ -99,8 +112,11 @@ async def change_expiry(
 
 def ttl_of(found: Fetched) -> float | None:
     """Return the seconds until the last value expires, or None if there is no such time."""
-    left = [each.ttl for each in (found.siblings if found.chosen is None else found.chosen)]
-    return None if None in left else max(filter(None, left), default=None)
+    shown = found.siblings if found.chosen is None else found.chosen
+    ttls = [sibling.ttl for sibling in shown]
+    if None in ttls:
+        return None
+    return max(filter(None, ttls), default=None)
 
 
 def has_expired_value(found: wire.Fetched) -> bool:

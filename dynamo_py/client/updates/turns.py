@@ -71,19 +71,21 @@ class CommitTurn:
         table, monotonic = self._table, self._requests.monotonic
         if self.is_taken or table.process != process_id():  # The function may have forked.
             return []
-        deadline, wakeup = monotonic() + wait_s, self._requests.wakeup()
+        deadline = monotonic() + wait_s
+        wakeup = self._requests.wakeup()
         with table.lock:
             self._wakeup = wakeup
-            self._queues = queues = {k: table.queues.setdefault(k, _TurnQueue()) for k in keys}
+            queues = {key: table.queues.setdefault(key, _TurnQueue()) for key in keys}
+            self._queues = queues
             for queue in queues.values():
                 queue.turns[self] = None
-            commits = {key: queue.commits for key, queue in queues.items()}
+            commits_before = {key: queue.commits for key, queue in queues.items()}
             self._start_if_first()
         while (check_s := self._skip_stalled()) is not None:
             if (now_s := monotonic()) >= deadline:
                 return None
             await wakeup.wait(max(0.0, min(check_s, deadline) - now_s) + TICK_S)
-        return [key for key, queue in queues.items() if queue.commits != commits[key]]
+        return [key for key, queue in queues.items() if queue.commits != commits_before[key]]
 
     def leave(self, written: Collection[bytes] = ()) -> None:
         """Leave all queues, after a commit of the keys ``written``. Safe to call more than once."""
@@ -91,7 +93,8 @@ class CommitTurn:
         if table.process != process_id():
             return
         with table.lock:
-            queues, self._queues, self._ends_s = self._queues, {}, math.inf
+            queues, self._queues = self._queues, {}
+            self._ends_s = math.inf
             for key in written:
                 if key in table.queues:
                     table.queues[key].commits += 1

@@ -153,12 +153,14 @@ class Update:
         return updated(by_field.with_change(done, self._field_change), self._value)
 
     async def _apply(self, *, merges_siblings: bool) -> Stored:
-        ticket, outer = self._ticket, _changing.get()
+        """Join the key's queue, follow its steps, and return the result of the write."""
+        ticket = self._ticket
+        outer = _changing.get()
         # An update called from inside another update's function must not queue, because the outer
         # update holds the turn.
         is_nested = outer is not None and outer.changing_since_s != math.inf
         self._queues.join(self._target.routing_key, ticket, is_private=is_nested)
-        unwritten = None
+        unwritten = None  # The read, if the update ends without a write.
         try:
             while (step := ticket.step) is not NextStep.DONE:
                 if step is NextStep.CHANGE:
@@ -175,7 +177,7 @@ class Update:
             raise
         if self._kept is not None:
             return nothing_deleted(self._kept)
-        if unwritten is not None:
+        if unwritten is not None:  # The function has deleted a key that has no value.
             key, properties = self._target.routing_key, self._target.properties
             await confirm_deletion(
                 self._requests, key, unwritten, wire.Quorum(), properties, timeout_s=self._left()
@@ -224,16 +226,21 @@ class Update:
         ticket = self._ticket
         queue = ticket.queue
         current = queue.round
-        if ticket.number > 1 or queue.conflicts:
+        is_first_attempt_in_queue = ticket.number == 1 and not queue.conflicts
+        if not is_first_attempt_in_queue:
             await self._back_off(current)
         if current.read is None:
-            arrivals, current.started_s = queue.arrivals, self._requests.monotonic()
+            arrivals = queue.arrivals
+            current.started_s = self._requests.monotonic()
             current.read = await self._read()
             current.arrivals_before_read = arrivals
-        if queue.last_writes_s[0] and self._is_too_late_to_write():
+        has_timed_two_writes = queue.last_writes_s[0] != 0
+        if has_timed_two_writes and self._is_too_late_to_write():
             raise self._timed_out()
-        draft, self._error, self._value = current.draft, None, None
-        self._deletes_nothing, self._field_change = False, None
+        draft = current.draft
+        # Discard the results of this update's previous attempt.
+        self._error = self._value = self._field_change = None
+        self._deletes_nothing = False
         ticket.changing_since_s = self._requests.monotonic()
         token = _changing.set(ticket)
         try:
@@ -344,21 +351,28 @@ class Update:
     def _draft(
         self, value: Any, before: Draft, replaced: Sequence[bytes], baseline: Baseline | None
     ) -> Draft:
+        """Return the draft that stores ``value``. Without a new TTL, it keeps the expiry time."""
         if value is DELETE:
             return Draft(None, 0, before.context)
         data = self._target.encoded(value, replaced)
         self._value = self._decoded(data)
-        change = baseline and by_field.recorded(baseline, self._target.codec(), self._value, data)
-        before, self._field_change = replace(before, data=data, change=change), change
-        if self._ttl_ms or self._target.properties.ttl_ms:
-            seen = IF_NOT_EXPIRED if before.checks_expiry else None
-            return replace(before, ttl_ms=self._ttl_ms, expiry_seen=seen, expires_ms=None)
-        return before
+        change = None
+        if baseline is not None:
+            change = by_field.recorded(baseline, self._target.codec(), self._value, data)
+        self._field_change = change
+        draft = replace(before, data=data, change=change)
+        has_new_ttl = self._ttl_ms or self._target.properties.ttl_ms
+        if has_new_ttl:
+            seen = IF_NOT_EXPIRED if draft.checks_expiry else None
+            return replace(draft, ttl_ms=self._ttl_ms, expiry_seen=seen, expires_ms=None)
+        return draft
 
     async def _write(self) -> None:
         """Write the round's draft, and report the result to the queue."""
-        queue, key = self._ticket.queue, self._target.key
-        arrivals, draft = queue.arrivals, queue.start_write()
+        queue = self._ticket.queue
+        key = self._target.key
+        arrivals = queue.arrivals
+        draft = queue.start_write()
         if draft is None:
             return
         try:

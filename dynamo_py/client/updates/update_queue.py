@@ -196,12 +196,14 @@ class KeyQueue:
                 ticket.queue.changed(ticket, draft)
                 return
             current = self.round
-            ticket.step, ticket.has_changed = NextStep.WAIT, draft is not None
+            ticket.step = NextStep.WAIT
+            ticket.has_changed = draft is not None
             current.members.append(ticket)
             if draft is not None:
                 if current.draft is None and self._waiting and not ticket.is_solitary:
                     self._invite(ticket)
-                current.draft, current.changes = draft, current.changes + 1
+                current.draft = draft
+                current.changes += 1
             ticket.changes_seen = current.changes
             if current.invited or current.is_void or len(current.members) > 1:
                 self._pass_turn()
@@ -209,7 +211,9 @@ class KeyQueue:
                 ticket.step = NextStep.WRITE
 
     def _invite(self, first: Ticket) -> None:
-        current, left_s = self.round, first.left()
+        """Choose the waiting updates that may join the round that ``first`` has started."""
+        current = self.round
+        left_s = first.left()
         low_s, high_s = left_s / TIMEOUT_RATIO_MAX, left_s * TIMEOUT_RATIO_MAX
         suitable = (t for t in self._waiting if not t.is_solitary and low_s <= t.left() <= high_s)
         current.invited = list(islice(suitable, self._members_max - 1))[::-1]
@@ -239,7 +243,8 @@ class KeyQueue:
             if not self._waiting:
                 self._close()
                 return
-            self.conflicts, self._members_max = 0, min(2 * self._members_max, MEMBERS_MAX)
+            self.conflicts = 0
+            self._members_max = min(2 * self._members_max, MEMBERS_MAX)
             self._end_round()
 
     def conflicted(self, found: Fetched | None, arrivals_before_write: int) -> None:
@@ -248,7 +253,9 @@ class KeyQueue:
             current = self.round
             assert current.sent_s is not None, "the write was started"
             now_s = self._table.monotonic()
-            if current.sent_s - current.invited_s > now_s - current.sent_s:
+            collecting_s = current.sent_s - current.invited_s
+            writing_s = now_s - current.sent_s
+            if collecting_s > writing_s:
                 # Collecting the changes took longer than writing them. Such a round would always
                 # lose against a client that makes single updates.
                 self._shrink_rounds()
@@ -334,6 +341,7 @@ class KeyQueue:
         self.round = following
 
     def _pass_turn(self) -> None:
+        """Give the turn to the next update, or close the queue if none is left."""
         if self.round.is_void:
             if self.round.members:
                 self._shrink_rounds()  # Otherwise frequent cancellations could void every round.
@@ -342,6 +350,7 @@ class KeyQueue:
             self._continue_round()
         elif self._waiting:
             ticket, _ = self._waiting.popitem(last=False)
+            # An update must not use a read that started before the update arrived.
             if self.round.read is not None and ticket.number > self.round.arrivals_before_read:
                 self.round = Round()
             self._give_turn(ticket, NextStep.CHANGE)
@@ -354,6 +363,7 @@ class KeyQueue:
             del self._table.queues[self._key]
 
     def _continue_round(self) -> None:
+        """Let the next invited update make its change. If none is left, start the write."""
         current = self.round
         while current.invited and self._table.monotonic() <= current.closes_s:
             ticket = current.invited.pop()

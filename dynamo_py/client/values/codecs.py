@@ -69,9 +69,10 @@ def _only_bytes(value: Any) -> bytes:
     if not isinstance(value, _BYTES):
         refuse_non_value(value)
         why = "" if _is_json_encodable(value) else _why_no_json(value)
+        advice = f". For that one, {why}" if why else ""
         raise InvalidRequest(
             f"a value is bytes, not {type(value).__name__}; for other types name a codec:"
-            f' store.bucket("name", codec="json"){why and f". For that one, {why}"}'
+            f' store.bucket("name", codec="json"){advice}'
         )
     return bytes(value)
 

@@ -117,7 +117,8 @@ class _Checker:
             return
         if shape in self._checks:
             try:
-                self._checks[shape](type(value))(value)
+                check_value = self._checks[shape](type(value))
+                check_value(value)
             except (ValueError, TypeError) as error:
                 raise BrokenConstraint(str(error)) from None
         if shape.options:

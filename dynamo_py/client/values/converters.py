@@ -221,8 +221,11 @@ def explain(error: Exception) -> tuple[str, str]:
     parts = _MSGSPEC_ERROR.fullmatch(str(error))
     if parts is None or not isinstance(error, msgspec.MsgspecError):
         return _explain_pydantic(error)
-    named = _MSGSPEC_FIELD.fullmatch(parts[1])
-    return ".".join(filter(None, (parts[2], named and named[1]))), parts[1]
+    reason, path = parts.groups()
+    steps = [path]
+    if named := _MSGSPEC_FIELD.fullmatch(reason):  # The path leads only to the field's object.
+        steps.append(named[1])
+    return ".".join(filter(None, steps)), reason
 
 
 def _pydantic_1_converter(model: Any) -> Converter:

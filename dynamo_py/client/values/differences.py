@@ -33,11 +33,7 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
     if read is _ABSENT:
         return path, "the model has no such field or key, or does not store it"
     if isinstance(written, set | frozenset) and written == read:
-        # Equal sets can still differ, because the ``==`` of an element may compare only an id.
-        equal = {each: each for each in read}
-        objects = (each for each in written if type(each) not in _PLAIN)
-        differences = (first_difference(each, equal[each], path) for each in objects)
-        return next(filter(None, differences), None)
+        return _difference_in_equal_sets(written, read, path)
     before, after = _parts(written), _parts(read)
     if before is None or after is None:
         return None if _is_equivalent(written, read) else (path, _reason(written, read))
@@ -55,6 +51,17 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
         inner = f"{path}[{name}]" if isinstance(name, int) else f"{path}.{name}".removeprefix(".")
         difference = first_difference(*compared, inner)
         if difference and not _is_only_validated(written, name, part, other):
+            return difference
+    return None
+
+
+def _difference_in_equal_sets(written: Any, read: Any, path: str) -> tuple[str, str] | None:
+    """Compare the elements of two equal sets, because an element's ``==`` may test only an id."""
+    counterparts = {element: element for element in read}
+    for element in written:
+        if type(element) in _PLAIN:
+            continue
+        if difference := first_difference(element, counterparts[element], path):
             return difference
     return None
 
@@ -116,8 +123,12 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _field_names(kind: Any) -> tuple[str, ...] | None:
-    fields = None if issubclass(kind, tuple) or is_pydantic_1(kind) else fields_of_class(kind)
-    return None if fields is None else tuple(f.attribute for f in fields if not f.is_computed)
+    if issubclass(kind, tuple) or is_pydantic_1(kind):
+        return None
+    fields = fields_of_class(kind)
+    if fields is None:
+        return None
+    return tuple(field.attribute for field in fields if not field.is_computed)
 
 
 def _kind(value: Any) -> type:

@@ -53,11 +53,7 @@ def load_exact_decimals(
     if not any(map(_rounded, _leaves(stored))):
         return value
     read = parse_exactly(dump(value))
-    decimals = set()
-    for leaf in _leaves(read):
-        if isinstance(leaf, str):  # pydantic writes a `Decimal` as a string.
-            with suppress(InvalidOperation, TypeError):
-                decimals.add(Decimal(leaf))
+    decimals = _decimals_in(read)
     floats = _count_floats(read)
 
     def decimals_among(numbers: list[Any]) -> list[Any]:
@@ -67,14 +63,26 @@ def load_exact_decimals(
         with suppress(Exception):  # A validator may raise anything.
             if _count_floats(parse_exactly(dump(load(_quoted(stored, texts))))) == floats:
                 return numbers
-        half = len(numbers) // 2
-        return decimals_among(numbers[:half]) + decimals_among(numbers[half:]) if half else []
+        if len(numbers) == 1:
+            return []
+        half = len(numbers) // 2  # Bisect to find the numbers that belong to other types.
+        return decimals_among(numbers[:half]) + decimals_among(numbers[half:])
 
     numbers = list(_candidates(stored, read, decimals))
     if not numbers:
         return load(data)  # `dump` has exhausted the iterators in the first instance.
     texts = {id(each): bytes(each).decode() for each in decimals_among(numbers)}
     return load(_quoted(stored, texts))
+
+
+def _decimals_in(document: Any) -> set[Decimal]:
+    """Return the strings in ``document`` that are numbers, as pydantic writes a `Decimal`."""
+    decimals = set()
+    for leaf in _leaves(document):
+        if isinstance(leaf, str):
+            with suppress(InvalidOperation, TypeError):
+                decimals.add(Decimal(leaf))
+    return decimals
 
 
 def _count_floats(document: Any) -> int:

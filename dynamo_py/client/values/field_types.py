@@ -27,8 +27,12 @@ def _declared_types(model: TypeShape, index: str) -> tuple[type | None, ...]:
     for field in fields_of(index):
         paths = ((field,), *paths_of(field))
         shapes = [each for path in paths for each in _at(model, path, by_attribute=True)]
-        kinds = (kind for kind in (Decimal, str) if any(each.kind is kind for each in shapes))
-        found.append(next(kinds, None))
+        if any(shape.kind is Decimal for shape in shapes):
+            found.append(Decimal)
+        elif any(shape.kind is str for shape in shapes):
+            found.append(str)
+        else:
+            found.append(None)
     return tuple(found)
 
 
@@ -48,6 +52,7 @@ def _why_not_stored(model: TypeShape, index: str) -> str:
 
 
 def _explained(model: TypeShape, missing: str) -> str:
+    """Explain the first step of the path ``missing`` that the model does not store."""
     path = paths_of(missing)[-1]
     depth = next(depth for depth in range(len(path)) if not _at(model, path[: depth + 1]))
     for owner in _at(model, path[:depth]):
@@ -73,18 +78,19 @@ def _at(model: TypeShape, path: Sequence[str], *, by_attribute: bool = False) ->
 
 def _elements(shape: TypeShape) -> list[TypeShape]:
     """Return the members of a type, with each list replaced by its elements."""
-    found = shape.members()
-    for each in found:
-        if not each.is_a(Mapping):
-            found += [
-                inner for item in each.items for inner in item.members() if inner not in found
-            ]
-    return [each for each in found if each.is_a(Mapping) or not each.items]
+    shapes = shape.members()
+    for container in shapes:  # The list grows, so nested lists are visited too.
+        if not container.is_a(Mapping):
+            inner = [member for item in container.items for member in item.members()]
+            shapes += [member for member in inner if member not in shapes]
+    return [each for each in shapes if each.is_a(Mapping) or not each.items]
 
 
 def _named(owner: TypeShape, name: str, by_attribute: bool) -> Iterator[TypeShape]:
     """Yield the type of the field that is stored under ``name``, if there can be one."""
-    stored = [shape for field, shape in owner.fields if field.stored == name]
-    yield from stored or (s for f, s in owner.fields if by_attribute and f.attribute == name)
+    shapes = [shape for field, shape in owner.fields if field.stored == name]
+    if not shapes and by_attribute:
+        shapes = [shape for field, shape in owner.fields if field.attribute == name]
+    yield from shapes
     if owner.is_open or name == owner.tag_field:
         yield owner.items[-1] if owner.items else shape_of(object)

@@ -106,6 +106,7 @@ class _Model:
         return with_mark(self._checked(value, self._converters.own), self.mark)
 
     def _checked(self, value: Any, converter: Converter) -> bytes:
+        """Encode ``value``. Raises `InvalidRequest` unless a read would return the same data."""
         dump, load = converter
         try:
             read = load(dump(value))
@@ -128,7 +129,9 @@ class _Model:
         )
 
     def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
-        form_of, own = self._converters.form_of, self.mark
+        """See `Codec.keep_unknown`."""
+        form_of = self._converters.form_of
+        own = self.mark
         if len(set(map(form_of, replaced))) > 1:
             replaced = list(filter(self._has_unknown_fields, replaced))
         form = merged_form(map(form_of, replaced)) or own

@@ -36,8 +36,19 @@ from dynamo_py.client.values.shapes import (
 _PICKLERS = ("cloudpickle", "ray.cloudpickle")
 """The modules with which the engines pickle classes by value."""
 _STRUCT_OPTIONS = (
-    *("frozen", "eq", "order", "cache_hash", "gc", "weakref", "dict", "repr_omit_defaults"),
-    *("array_like", "omit_defaults", "forbid_unknown_fields", "tag", "tag_field"),
+    "frozen",
+    "eq",
+    "order",
+    "cache_hash",
+    "gc",
+    "weakref",
+    "dict",
+    "repr_omit_defaults",
+    "array_like",
+    "omit_defaults",
+    "forbid_unknown_fields",
+    "tag",
+    "tag_field",
 )
 _STRUCT_INTERNALS = ("__struct_", "__msgspec_", "__annotat", "__slot", "__orig_bases__", "_abc_")
 """The prefixes of the attributes that a struct gets when its class is created."""
@@ -97,7 +108,8 @@ def model_recipe(build: Callable[[Any], Any], model: object) -> tuple[object, ..
                 return _struct_recipe(value)
             return super().reducer_override(value)
 
-    Pickler(by_value := io.BytesIO()).dump(model)
+    by_value = io.BytesIO()
+    Pickler(by_value).dump(model)
     try:
         by_name = pickle.dumps(model)
     except (pickle.PicklingError, AttributeError):
@@ -126,14 +138,9 @@ def _struct_recipe(kind: Any) -> tuple[object, ...]:
     hints = get_type_hints(kind, include_extras=True)
     annotations = {name: hints[name] for name in inspect.get_annotations(kind)}
     fields = {
-        each.name: {"name": each.encode_name}
-        | {
-            option: getattr(each, option)
-            for option in ("default", "default_factory")
-            if getattr(each, option) is not msgspec.NODEFAULT
-        }
-        for each in msgspec.structs.fields(kind)
-        if each.name in annotations
+        field.name: _field_options(field)
+        for field in msgspec.structs.fields(kind)
+        if field.name in annotations
     }
     config = kind.__struct_config__
     options = {name: getattr(config, name) for name in _STRUCT_OPTIONS}
@@ -147,6 +154,16 @@ def _struct_recipe(kind: Any) -> tuple[object, ...]:
     bases = vars(kind).get("__orig_bases__", kind.__bases__)
     arguments = kind.__name__, bases, options, fields, attributes
     return _new_struct, arguments, (None, {"__annotations__": annotations})
+
+
+def _field_options(field: msgspec.structs.FieldInfo) -> dict[str, Any]:
+    """Return the arguments with which `msgspec.field` declares ``field`` again."""
+    options: dict[str, Any] = {"name": field.encode_name}
+    if field.default is not msgspec.NODEFAULT:
+        options["default"] = field.default
+    if field.default_factory is not msgspec.NODEFAULT:
+        options["default_factory"] = field.default_factory
+    return options
 
 
 def _new_struct(

@@ -64,8 +64,9 @@ def _accept_names(fields: list[Any]) -> None:
     """
     paths = {f["name"]: _paths_of(f.get("validation_alias") or f["name"]) for f in fields}
     aliases = {path[0] for name in paths for path in paths[name] if path[0] != name}
+    has_clash = not aliases.isdisjoint(paths)
     for field in fields:
-        if not aliases.isdisjoint(paths):
+        if has_clash:
             field.pop("validation_alias", None)
             field.pop("serialization_alias", None)
         elif field.get("validation_alias"):

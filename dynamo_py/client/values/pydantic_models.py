@@ -66,11 +66,7 @@ def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[
     # Warnings are off, because the caller checks the result.
     dump: Callable[..., bytes] = partial(to_json, by_alias=True, warnings=False)
     # A class that does not ignore extra fields cannot read its computed fields.
-    closed = [
-        next((inner for inner in _schemas_in(each) if inner.get("type") in _OBJECTS), {})
-        for each in schemas
-        if each.get("config", {}).get("extra_fields_behavior") in ("forbid", "allow")
-    ]
+    closed = [_field_list_of(each) for each in schemas if _minds_extra_fields(each)]
     unreadable = {(name, alias) for name, alias, is_read in _aliases_in(schemas) if not is_read}
     if unreadable and any(is_read for _, _, is_read in _aliases_in(closed)):
         dump = partial(dump, by_alias=False)  # Such a class cannot read a field under two names.
@@ -80,10 +76,20 @@ def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[
     if not closed and all(each.get("type") != "json" for each in schemas):
         return dump
     others = (each for each in schemas if all(each is not other for other in closed))
-    if computed := set().union(*map(_computed_names, others)):
+    computed = {name for each in others for name in _computed_names(each)}
+    if computed:
         names = [_stored_names(each) for each in closed if _computed_names(each)]
         return partial(_dump_readable_computed, dump, computed, names)
     return partial(dump, round_trip=True)
+
+
+def _minds_extra_fields(schema: _Schema) -> bool:
+    return schema.get("config", {}).get("extra_fields_behavior") in ("forbid", "allow")
+
+
+def _field_list_of(schema: _Schema) -> _Schema:
+    """Return the inner schema that lists the fields of a class, or an empty schema."""
+    return next((inner for inner in _schemas_in(schema) if inner.get("type") in _OBJECTS), {})
 
 
 def _aliases_in(schemas: list[_Schema]) -> Iterator[tuple[str, str, bool]]:
@@ -143,10 +149,13 @@ def _dump_readable_computed(
 def _schemas_in(schema: object) -> Iterator[_Schema]:
     """Yield the schemas of all types and fields in a core schema."""
     if isinstance(schema, dict):
-        if is_schema := isinstance(schema.get("type"), str):  # Otherwise, it has fields by name.
+        is_schema = isinstance(schema.get("type"), str)  # Otherwise, it has fields by name.
+        if is_schema:
             yield schema
-        schema = [each for name, each in schema.items() if not (is_schema and name in NOT_SCHEMAS)]
-    if isinstance(schema, list | tuple):
+        for name, each in schema.items():
+            if not (is_schema and name in NOT_SCHEMAS):
+                yield from _schemas_in(each)
+    elif isinstance(schema, list | tuple):
         for each in schema:
             yield from _schemas_in(each)
 
@@ -175,5 +184,9 @@ def _computed_names(schema: _Schema) -> set[str]:
 
 def _stored_names(schema: _Schema) -> set[str]:
     """Return the names in the usual output of a class."""
-    fields = (pair for pair in _fields_in(schema) if not pair[1].get("serialization_exclude"))
-    return {_stored_name(*pair) for pair in fields} | _computed_names(schema)
+    stored = {
+        _stored_name(name, field)
+        for name, field in _fields_in(schema)
+        if not field.get("serialization_exclude")
+    }
+    return stored | _computed_names(schema)

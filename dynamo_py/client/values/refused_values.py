@@ -47,7 +47,9 @@ def reason_and_advice(
         return ""
     if isinstance(part, datetime) and can_encode(datetime.fromtimestamp(0, UTC)):
         return f"{path} has no time zone: use datetime.now(UTC), or {path}.astimezone()"
-    options = [f"store {instead}"] if (instead := _conversion(path, part)) else []
+    options = []
+    if conversion := _conversion(path, part):
+        options.append(f"store {conversion}")
     if cbor_can_encode is not None and cbor_can_encode(part):
         options.append('use codec="cbor", which takes it')
     if path == "value" and any(hasattr(type(part), name) for name in _MODEL_ATTRIBUTES):

@@ -22,13 +22,18 @@ def with_sorted_sets(shapes: Sequence[TypeShape], document: Any) -> Any:
     arrays = [kind for kind in kinds if any(map(kind.is_a, (AbstractSet, list, tuple)))]
     arrays += [kind for kind in kinds if kind.items and not (kind in arrays or kind.is_a(Mapping))]
     elements = [
-        with_sorted_sets([kind.items[at % len(kind.items)] for kind in arrays if kind.items], each)
-        for at, each in enumerate(document)
+        with_sorted_sets(_of_element(arrays, index), each) for index, each in enumerate(document)
     ]
     is_set = arrays and all(kind.is_a(AbstractSet) for kind in arrays)
     return sorted(elements, key=canonical_json) if is_set else elements
 
 
+def _of_element(arrays: Sequence[TypeShape], index: int) -> list[TypeShape]:
+    """Return an element's possible types. A list has one type, and a tuple one for each index."""
+    return [kind.items[index % len(kind.items)] for kind in arrays if kind.items]
+
+
 def _of_field(kinds: Sequence[TypeShape], name: str) -> list[TypeShape]:
+    """Return the possible types of the entry ``name``, as a field or as a value of a mapping."""
     declared = [shape for kind in kinds for field, shape in kind.fields if field.stored == name]
     return declared + [shape for kind in kinds if kind.is_a(Mapping) for shape in kind.items[1:]]

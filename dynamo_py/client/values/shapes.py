@@ -72,7 +72,7 @@ class TypeShape:
 
     def _reachable(self, *, is_deep: bool) -> list[TypeShape]:
         found, seen = [self], {self}
-        for shape in found:
+        for shape in found:  # A breadth-first search: the list grows during the loop.
             inner = [*shape.items, *(each for _, each in shape.fields)] if is_deep else []
             for each in (*shape.options, *inner):
                 if each not in seen:
@@ -102,9 +102,11 @@ class TypeShape:
             return any(each.holds(value) for each in self.options)
         if self.metadata:
             return value in self.metadata
-        return (dict if is_typed_dict(self.kind) else self.kind) in type(value).__mro__ or (
-            bool(self.items) and isinstance(value, self.kind)
-        )
+        runtime_class = dict if is_typed_dict(self.kind) else self.kind
+        if runtime_class in type(value).__mro__:
+            return True
+        # An abstract container, such as `Sequence`, is not among the bases of `list`.
+        return bool(self.items) and isinstance(value, self.kind)
 
     def elements(self, value: Any) -> Iterator[tuple[TypeShape, Any]]:
         """Yield the elements of a container, or the values of a mapping, with their types."""
@@ -131,7 +133,8 @@ def _cached_shape(model: object) -> TypeShape:
 
 def _shape(annotation: Any, named: list[tuple[object, TypeShape]]) -> TypeShape:
     """``named`` has the shapes of the classes and aliases so far, which may refer to themselves."""
-    shape, arguments = TypeShape(), get_args(annotation)
+    shape = TypeShape()
+    arguments = get_args(annotation)
     origin = get_origin(annotation) or annotation
     if origin is Annotated:
         shape.options, shape.metadata = [_shape(arguments[0], named)], arguments[1:]
@@ -181,13 +184,12 @@ def _variables(annotation: Any) -> dict[object, Any]:
 
 
 def _bound(annotation: Any, variables: dict[object, Any]) -> Any:
+    """Replace the type variables in ``annotation`` with their values."""
     if isinstance(annotation, TypeVar):
         return variables.get(annotation, annotation.__bound__ or Any)
-    if (
-        variables
-        and get_origin(annotation)
-        and (names := getattr(annotation, "__parameters__", ()))
-    ):
+    if not variables or not get_origin(annotation):
+        return annotation
+    if names := getattr(annotation, "__parameters__", ()):
         with suppress(TypeError):
             return annotation[tuple(variables.get(name, Any) for name in names)]
     return annotation
@@ -265,11 +267,11 @@ def fields_of_class(kind: Any) -> tuple[Field, ...] | None:
     else:
         return None
     hints = annotations_of(kind)
-    own = (
-        Field(name, _stored_name(name, [*_metadata(hints.get(name)), each]), hints.get(name, Any))
-        for name, each in defaults.items()
-    )
-    return (*own, *_computed_fields(kind))
+    fields = []
+    for name, default in defaults.items():
+        stored = _stored_name(name, [*_metadata(hints.get(name)), default])
+        fields.append(Field(name, stored, hints.get(name, Any)))
+    return (*fields, *_computed_fields(kind))
 
 
 def _metadata(annotation: Any) -> tuple[object, ...]:

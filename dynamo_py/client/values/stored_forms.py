@@ -61,7 +61,7 @@ def keep_mark(data: bytes, replaced: Sequence[bytes]) -> bytes:
 def kinds_with_forms(model: TypeShape) -> set[type | None]:
     """Return the classes in a model whose form a new field in a plain class could change."""
     found = [model]
-    for shape in found:
+    for shape in found:  # The list grows during the loop.
         is_encoded = any(hasattr(each, "encoder") for each in shape.metadata)  # `Base64Bytes`.
         if not (is_encoded or is_from_pydantic(shape.kind)):
             inner = [*shape.options, *shape.items, *(each for _, each in shape.fields)]

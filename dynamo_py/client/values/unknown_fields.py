@@ -71,8 +71,11 @@ class _Order:
 
     def index_of(self, known: Any, group: list[Any]) -> int | None:
         """Return the index of the element in the group of ``known`` that has the same data."""
-        tests = (self._matches, self._can_replace)
-        return next((i for test in tests for i, new in enumerate(group) if test(known, new)), None)
+        for is_same in (self._matches, self._can_replace):  # The cheaper test comes first.
+            for index, new in enumerate(group):
+                if is_same(known, new):
+                    return index
+        return None
 
     def _can_replace(self, known: dict[str, Any], new: dict[str, Any]) -> bool:
         """Ask the model whether two objects are equal, because only it knows its sets."""
@@ -110,12 +113,15 @@ class _Order:
             for i, (before, read) in enumerate(zip(old, known, strict=True))
             if isinstance(before, dict) and isinstance(read, dict) and not _agree(before, read)
         ]
-        return all(
-            self._can_put_back(old, known, [i for n, i in enumerate(differing) if n >> bit & 1])
-            for bit in range(max(len(differing) - 1, 0).bit_length())
-        )
+        last_number = max(len(differing) - 1, 0)
+        for bit in range(last_number.bit_length()):
+            subset = [index for number, index in enumerate(differing) if number & (1 << bit)]
+            if not self._can_put_back(old, known, subset):
+                return False
+        return True
 
     def _can_put_back(self, old: list[Any], known: list[Any], indexes: list[int]) -> bool:
+        """Return whether the model reads the same instance with these old elements put back."""
         if not self._checks_left:
             return False
         self._checks_left -= 1
@@ -124,7 +130,8 @@ class _Order:
         for merge in (operator.or_, _merged):
             for i in indexes:
                 known[i] = merge(known[i], old[i])
-            mixed, known[:] = _format(self.document), original
+            mixed = _format(self.document)
+            known[:] = original
             if self._is_read_alike(mixed):
                 return True
         return False
@@ -252,6 +259,7 @@ class _Matching:
             self._follow_moves()
 
     def _pair(self, old: Any, known: Any, new: Any, *, has_moved: bool) -> None:
+        """Match a part with the part ``new``, and collect its unknown fields at any depth."""
         if type(old) is type(known) is type(new) is dict:
             # The model also reads a field that was stored by name, but writes it under its alias.
             names = {alias: self._aliases.get(alias) for alias in known if alias not in old}
@@ -296,6 +304,7 @@ class _Matching:
         self._arrived += [element for same in unmatched.values() for element in same]
 
     def _follow_moves(self) -> None:
+        """Match the objects that have left their places with the objects that have arrived."""
         # Comparing each departed object with all others would take quadratic time.
         groups: defaultdict[bytes, list[Any]] = defaultdict(list)
         for each in _objects_in(self._arrived):
@@ -330,16 +339,20 @@ class _Matching:
         Likewise, a new object may be the replaced object, or may only equal it.
         """
         sources = [(old, known) for old, known, _ in self._changed]
-        sources += [pair for pair in self._departed if type(pair[0]) is type(pair[1]) is dict]
-        if sources := [(old, known) for old, known in sources if old.keys() - known.keys()]:
-            results = {_format(new) for _, _, new in self._changed}
-            for old, known in sources:
-                if _format(known) in results:
-                    self.lost |= old.keys() - known.keys()
-            arrived = set(map(_format, _objects_in(self._arrived)))
-            for old, known, _ in self._changed:
-                if _format(known) in arrived:
-                    self.lost |= old.keys() - known.keys()
+        sources += [
+            (old, known) for old, known in self._departed if type(old) is type(known) is dict
+        ]
+        with_unknown = [(old, known) for old, known in sources if old.keys() - known.keys()]
+        if not with_unknown:
+            return
+        results = {_format(new) for _, _, new in self._changed}
+        for old, known in with_unknown:
+            if _format(known) in results:
+                self.lost |= old.keys() - known.keys()
+        arrived = set(map(_format, _objects_in(self._arrived)))
+        for old, known, _ in self._changed:
+            if _format(known) in arrived:
+                self.lost |= old.keys() - known.keys()
 
 
 def _objects_in(document: Any) -> Iterator[dict[str, Any]]:
