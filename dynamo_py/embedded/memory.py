@@ -105,7 +105,8 @@ class _ClientClock:
 def client_environment(node: Node | None) -> ClockAndRandom:
     """Return the clock and a new random generator for a client in the same process as ``node``."""
     real = clock_and_random()
-    if node is None or not isinstance(clock := node.environment.clock, MovableClock):
+    clock = None if node is None else node.environment.clock
+    if not isinstance(clock, MovableClock):
         return real
     return ClockAndRandom(_ClientClock(clock), real.random)
 
@@ -115,7 +116,8 @@ def advance_clock(node: Node | None, seconds: object) -> None:
 
     Raises `WrongState` for any other node. None stands for the node of a shared directory.
     """
-    if node is None or not isinstance(clock := node.environment.clock, MovableClock):
+    clock = None if node is None else node.environment.clock
+    if node is None or not isinstance(clock, MovableClock):
         raise WrongState("only the clock of an in-memory node (data_dir=None) can be advanced")
     if isinstance(seconds, timedelta):
         seconds = seconds.total_seconds()

@@ -114,11 +114,13 @@ async def open_node(
         async with shared_store(directory, codec) as store:
             yield EmbeddedNode(directory, store)  # noqa: ASYNC119 - `for_trio`
         return
-    config, environment = embedded_config(data_dir, seeds, fields), real_environment()
+    config = embedded_config(data_dir, seeds, fields)
+    environment = real_environment()
     if "log_level" in config.given:
         set_logging(config.log_level, config.log_format)
     opened: AbstractContextManager[NodeStorage]
-    if is_in_memory := config.data_dir == IN_MEMORY:
+    is_in_memory = config.data_dir == IN_MEMORY
+    if is_in_memory:
         environment = msgspec.structs.replace(environment, clock=MovableClock())
         opened = memory_storage(environment)
     else:

@@ -131,7 +131,9 @@ class EmbeddedRequests:
         await GetWindow(gets, self._start_gets, AwaitedReply).run(in_parallel)
 
     def _start_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:
-        quorum, timeout_s, ring = window.gets.quorum, window.gets.left(), self.ring_digest
+        quorum = window.gets.quorum
+        timeout_s = window.gets.left()
+        ring = self.ring_digest
         is_usable = not self.is_closed and self._process == process_id()
         ready = []
         for key, routing_key in keys:
@@ -139,6 +141,7 @@ class EmbeddedRequests:
             if is_usable and not (self.writes.unsettled and self.writes.must_settle_before(get)):
                 ready.append((get, partial(window.on_reply, key)))
             else:
+                # `ask` raises the right error, or first settles the key's earlier puts.
                 window.split_off(key, partial(self.ask, get, timeout_s=timeout_s))
         self._node.requests.start_gets(ready, timeout_s=timeout_s)
 

@@ -32,7 +32,8 @@ def embedded_config(
         raise InvalidRequest(f"data_dir: the path of a directory, not {data_dir!r}")
     if isinstance(seeds, str) or not isinstance(seeds, Iterable):
         raise InvalidRequest('seeds: a list of addresses: seeds=["127.0.0.1:7701"]')
-    seeds, directory = tuple(seeds), _directory(data_dir)
+    seeds = tuple(seeds)
+    directory = _directory(data_dir)
     defaults: dict[str, Any] = {
         "name": Path(data_dir or "").name[:NAME_CHARACTERS_MAX] or "node",
         "listen": None,
@@ -85,14 +86,15 @@ def _directory(data_dir: str | Path | None) -> str:
         return IN_MEMORY
     if str(data_dir) != IN_MEMORY:
         directory = data_directory(str(data_dir))
-    elif holds_node(Path(IN_MEMORY)):
-        # Earlier releases took the name literally, and a program may depend on the data there.
-        directory = IN_MEMORY
-        log.warning(
-            "this store is not in memory, because a data directory named :memory: exists; rename"
-            " the directory, or pass data_dir=None",
-            directory=os.path.abspath(directory),
-        )
-    else:
+        # A path such as ./:memory: must not be mistaken for `IN_MEMORY`.
+        return os.path.abspath(directory) if directory == IN_MEMORY else directory
+    if not holds_node(Path(IN_MEMORY)):
         return IN_MEMORY
-    return os.path.abspath(directory) if directory == IN_MEMORY else directory
+    # Earlier releases took the name literally, and a program may depend on the data there.
+    directory = os.path.abspath(IN_MEMORY)
+    log.warning(
+        "this store is not in memory, because a data directory named :memory: exists; rename"
+        " the directory, or pass data_dir=None",
+        directory=directory,
+    )
+    return directory

@@ -153,8 +153,10 @@ class OwnerProcess:
         self._read()
         self._ours.close()
         kind, _, message = self._output.lstrip(_SERVING).decode(errors="replace").partition(" ")
+        if kind == StorageError.__name__:
+            return StorageError(message)
         if kind:
-            return (StorageError if kind == StorageError.__name__ else WrongState)(message)
+            return WrongState(message)
         if status > 0:  # After a signal there is nothing to report, and another owner takes over.
             return WrongState(f"the node's process has exited with status {status}")
         return None
