@@ -162,7 +162,9 @@ class CacheEntries:
             done = self._put(key, held, value, ttl, if_absent=True)
             found = self._held(key)
             winner = found.winner
-            return len(found.record.siblings) < 2 or not winner or _covers(done, winner)
+            if len(found.record.siblings) < 2 or winner is None:
+                return True
+            return _covers(done, winner)  # Another client has written concurrently.
 
         return self._replace(key, add)
 
@@ -181,8 +183,8 @@ class CacheEntries:
             winner = held.winner
             if winner is None and must_exist:
                 raise KeyError(key)
-            left = ttl if winner is None else held.ttl_of(winner)
-            # The stamp lets a `set` or `touch` since the read override that TTL.
+            left_s = ttl if winner is None else held.ttl_of(winner)
+            # This timestamp lets a `set` or `touch` since the read override that TTL.
             seen = held.record.expiry_timestamp()
             if winner is not None and not held.is_counter:
                 # With only a TTL, the rewrite would delay the expiry, or undo it. Without the
@@ -193,9 +195,9 @@ class CacheEntries:
                 if not is_number(value):
                     total: int = value + amount
                     with _not_repeated(key):
-                        self._put(key, held, total, left, **kept)
+                        self._put(key, held, total, left_s, **kept)
                     return total
-                self._write(key, held, held.as_counter(value), left, **kept)
+                self._write(key, held, held.as_counter(value), left_s, **kept)
             # Pass the remaining TTL. If the counter has expired since the read, the new counter
             # then gets an expiry time too.
             with _not_repeated(key):
@@ -203,9 +205,9 @@ class CacheEntries:
                     routing_key(self._bucket.name, key),
                     encode_change(addition(amount)),
                     b"",
-                    ttl_ms=ttl_ms(left),
+                    ttl_ms=ttl_ms(left_s),
                     data_type=COUNTER,
-                    expiry_seen=seen if left else None,
+                    expiry_seen=seen if left_s else None,
                 ).amount
 
         return self._replace(key, add)
@@ -214,8 +216,9 @@ class CacheEntries:
         """Make a value expire ``ttl`` seconds from now, and return whether the key has a value."""
         # As in `set`, the bucket's TTL applies to a value that has none.
         bucket_ttl_ms = self._low_level.requests.properties_of(self._bucket.name).ttl_ms
+        bucket_ttl_s = bucket_ttl_ms / 1000 if bucket_ttl_ms else None
         try:
-            return self._bucket.expire(key, (bucket_ttl_ms / 1000 or None) if ttl is None else ttl)
+            return self._bucket.expire(key, bucket_ttl_s if ttl is None else ttl)
         except (WrongState, ProtocolError):
             return self._rewrite(key, ttl)
 
@@ -273,7 +276,8 @@ class CacheEntries:
         # majority of replicas, and nodes of release 0.2 or later.
         name = self._bucket.name
         is_everywhere = self._low_level.requests.properties_of(name).w == EVERYWHERE
-        with suppress(WrongState) if is_everywhere else suppress(QuorumNotMet, WrongState):
+        ignored = (WrongState,) if is_everywhere else (QuorumNotMet, WrongState)
+        with suppress(*ignored):
             self._low_level.delete_keys(bucket_prefix(name))
 
     def _value(self, entry: Sibling) -> Any:
@@ -284,9 +288,11 @@ class CacheEntries:
     def _replace(self, key: str, write: Callable[[HeldValue], T]) -> T:
         """Read ``key`` and pass its state to ``write``. Retry if another client has changed it."""
         requests = self._low_level.requests
-        left, started_s = Countdown(requests, RETRYING_S_MAX), requests.monotonic()
-        held, conflicts = self._held(key), 0
-        unchanged_left: Countdown | None = None
+        left = Countdown(requests, RETRYING_S_MAX)
+        started_s = requests.monotonic()
+        held = self._held(key)
+        conflicts = 0
+        unchanged_left: Countdown | None = None  # Runs while the reads show no change.
         while True:
             try:
                 return write(held)
@@ -332,7 +338,8 @@ class CacheEntries:
         self, key: str, value: bytes, ttl: float | None, held: HeldValue | None, **options: Any
     ) -> Stored:
         """Replace the values in ``held`` with raw bytes. ``options`` go to `LowLevelClient.put`."""
-        routing, context = routing_key(self._bucket.name, key), held.context if held else b""
+        routing = routing_key(self._bucket.name, key)
+        context = held.context if held else b""
         data = RAW.encode(value)
         return stored(self._low_level.put(routing, data, context, ttl_ms=ttl_ms(ttl), **options))
 

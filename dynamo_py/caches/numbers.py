@@ -39,9 +39,8 @@ def with_value(state: TypeState, value: int, at: int) -> TypeState:
     """Return the counter ``state`` after assigning it ``value`` at the timestamp ``at``."""
     parts = {actor: part for actor, part in state.parts.items() if actor != ASSIGNING_ACTOR}
     at = later(at, state.seen(ASSIGNING_ACTOR))
-    return TypeState(
-        {**parts, ASSIGNING_ACTOR: ActorEntries(at, {"": (at, value - TypeState(parts).amount())})}
-    )
+    own_sum = value - TypeState(parts).amount()
+    return TypeState({**parts, ASSIGNING_ACTOR: ActorEntries(at, {"": (at, own_sum)})})
 
 
 class HeldValue(msgspec.Struct, frozen=True):

@@ -26,8 +26,10 @@ _stores: dict[tuple[Any, ...], Store] = {}
 
 def location_of(nodes: Nodes | None, url: str | None) -> Nodes:
     """Return the first option that is set. The defaults are ``DYN_URL`` and a local node."""
-    if (given := url if nodes is None else nodes) is not None:
-        return given
+    if nodes is not None:
+        return nodes
+    if url is not None:
+        return url
     if url := _url_of_environment():
         return url
     listed = separated(os.environ.get("DYN_NODES", ""))
