@@ -66,13 +66,14 @@ class ResultBackend(KeyValueStoreBackend):
         self._retry_policy = {**self.retry_policy, **transport.get("retry_policy", {})}
         self._ttl_s = self.expires or None
         self._failure_ttl_s = self._ttl_setting("result_failure_expires", self._ttl_s)
-        self._chord_ttl_s = self._ttl_setting(
-            "result_chord_expires", self._ttl_s and max(self._ttl_s, CHORD_TTL_S_MIN)
-        )
+        default_chord_ttl_s = max(self._ttl_s, CHORD_TTL_S_MIN) if self._ttl_s else None
+        self._chord_ttl_s = self._ttl_setting("result_chord_expires", default_chord_ttl_s)
 
     def _ttl_setting(self, name: str, default_s: float | None) -> float | None:
         given = self.app.conf.get(name)
-        return default_s if given is None else self.prepare_expires(given, float) or None
+        if given is None:
+            return default_s
+        return self.prepare_expires(given, float) or None
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the store's URL, by default without its password, as in a worker's banner."""
@@ -211,6 +212,10 @@ class ResultBackend(KeyValueStoreBackend):
                 raise _chord_error(f"Dependency {task_id} raised {value!r}", value)
         if not has_shape:
             return list(values.values())
+        return self._in_shape_of_header(chord, values)
+
+    def _in_shape_of_header(self, chord: ChordTracker, values: dict[str, Any]) -> list[Any]:
+        """Arrange the results, which are given by task ID, in the header's order and nesting."""
 
         def nested(result: Any) -> Any:
             if isinstance(result, GroupResult):

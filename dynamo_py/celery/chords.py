@@ -112,9 +112,9 @@ class ChordTracker:
         """Start a new run if the chord has finished, unless it has sent this same callback."""
 
         def restarted(summary: ChordSummary | None) -> ChordSummary | Unchanged:
-            if not (summary and summary.claim) or (
-                callback_id and summary.callback_id == callback_id
-            ):
+            if summary is None or not summary.claim:
+                return UNCHANGED
+            if callback_id and summary.callback_id == callback_id:
                 return UNCHANGED
             return ChordSummary(run=summary.run + 1)
 
@@ -143,9 +143,8 @@ class ChordTracker:
         order: list[tuple[float, bool, str]] = []
         for shard in self._all_shards(summary).values():
             for task_id, position in shard.returned.items():
-                order.append(
-                    (inf if position is None else position, task_id in shard.added, task_id)
-                )
+                rank = inf if position is None else position
+                order.append((rank, task_id in shard.added, task_id))
         if len(order) < sum(returned for returned, _ in summary.counts.values()):
             return None
         return [task_id for _, _, task_id in sorted(order)]
@@ -176,13 +175,18 @@ class ChordTracker:
         return shards
 
     def _record(self, task_id: str, edit: Callable[[_Shard], object]) -> ChordSummary:
+        """Apply ``edit`` to the task's shard, and pass the new totals up to the summary."""
+
         def edited(shard: _Shard | None) -> _Shard | Unchanged:
-            if shard and not shard.accepts(task_id):
+            if shard is None:
+                shard = _Shard()
+            elif not shard.accepts(task_id):
                 return UNCHANGED
-            edit(shard := shard or _Shard())
+            edit(shard)
             return shard
 
         def record_under(key: str, digits: int) -> tuple[int, int]:
+            """Return the totals of the shard ``key``. If it is full, ``digits`` picks a child."""
             shard = self._shards.update(key, edited, ttl=self._ttl_s).value
             assert shard is not None
             if shard.accepts(task_id):

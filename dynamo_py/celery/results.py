@@ -47,7 +47,8 @@ class TaskResults:
 
     def read_many(self, keys: Sequence[str]) -> list[bytes | None]:
         """Like `read`, for many keys concurrently."""
-        return [self._payload(*each) for each in zip(keys, self._fetch(keys), strict=True)]
+        pairs = zip(keys, self._fetch(keys), strict=True)
+        return [self._payload(key, found) for key, found in pairs]
 
     def write(self, key: str, payload: bytes, state: str, ttl_s: float | None) -> None:
         """Replace the payload of ``key``, unless it was written with the state ``SUCCESS``."""
@@ -58,9 +59,10 @@ class TaskResults:
         if len(payload) > PIECE_BYTES_MAX:
             starts = range(0, len(payload), PIECE_BYTES_MAX)
             header = _Header(state, self._new_id(), len(starts))
+            piece_ttl_s = ttl_s + PIECE_MARGIN_S if ttl_s else ttl_s
             for piece_key, start in zip(header.piece_keys(key), starts, strict=True):
                 piece = payload[start : start + PIECE_BYTES_MAX]
-                self._bucket.put(piece_key, piece, ttl=ttl_s and ttl_s + PIECE_MARGIN_S)
+                self._bucket.put(piece_key, piece, ttl=piece_ttl_s)
             payload = b""
         value = msgspec.json.encode(header) + b"\n" + payload
         self._bucket.put(key, value, context=found, ttl=ttl_s)
@@ -68,12 +70,15 @@ class TaskResults:
 
     def delete(self, keys: Sequence[str]) -> None:
         """Delete keys. Their pieces go first, so that a repeated call still finds all of them."""
-        found = zip(keys, self._fetch(keys), strict=True)
-        self._bucket.delete_many([piece for each in found for piece in _piece_keys(*each)])
+        pieces = []
+        for key, found in zip(keys, self._fetch(keys), strict=True):
+            pieces += _piece_keys(key, found)
+        self._bucket.delete_many(pieces)
         self._bucket.delete_many(keys)
 
     def _fetch(self, keys: Sequence[str]) -> list[Fetched[bytes]]:
-        by_key, fetched = self._bucket.get_many(keys), []
+        by_key = self._bucket.get_many(keys)
+        fetched = []
         for key in keys:
             if isinstance(found := by_key[key], DynamoError):
                 raise found
