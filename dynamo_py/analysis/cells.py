@@ -31,7 +31,8 @@ _NANOSECONDS = (
 
 def cells_of(table: Any, name: str) -> list[Any]:
     """Return a column of an Arrow table or a pandas frame. Raises `InvalidRequest` for a loss."""
-    is_arrow, column = isinstance(table, pyarrow.Table), table[name]
+    is_arrow = isinstance(table, pyarrow.Table)
+    column = table[name]
     try:
         if is_arrow:
             return _arrow_cells(column, table.schema.field(name))
@@ -76,7 +77,9 @@ def _converter(field: Any) -> _Convert:
         convert = _zoned_time
     else:
         convert = _as_py
-    return convert if convert is _as_py else lambda each: convert(each) if each.is_valid else None
+    if convert is _as_py:
+        return _as_py
+    return lambda scalar: convert(scalar) if scalar.is_valid else None
 
 
 def _for_type(kind: Any) -> _Convert:
@@ -84,6 +87,7 @@ def _for_type(kind: Any) -> _Convert:
 
 
 def _nested(kind: Any) -> _Convert:
+    """Return the function for the scalars of a type that contains other types."""
     if types.is_dictionary(kind) or types.is_run_end_encoded(kind):
         decoded = _for_type(kind.value_type)
         return _as_py if decoded is _as_py else lambda scalar: decoded(scalar.value)
@@ -218,22 +222,25 @@ def _from_numpy(cell: Any) -> Any:
 
     if type(cell).__name__ == "MaskedConstant":
         return None
-    if hasattr(cell, "__len__") and cell.shape == () and cell.dtype.kind not in "SUV":
+    kind = cell.dtype.kind
+    is_string_or_record = kind in "SUV"
+    if hasattr(cell, "__len__") and cell.shape == () and not is_string_or_record:
         return _python_value(cell[()])  # An array without dimensions.
     if cell.dtype.names:
         return {name: _python_value(cell[name]) for name in cell.dtype.names}
-    if cell.dtype.kind in "Mm":
+    if kind == "M":  # datetime64
+        moment = _python_value(pandas.Timestamp(cell))
         is_day = cell.dtype.name == "datetime64[D]"
-        convert = pandas.Timestamp if cell.dtype.kind == "M" else pandas.Timedelta
-        value = _python_value(convert(cell))
-        return value.date() if value and is_day else value
-    if cell.dtype.kind == "f":
-        if cell != cell:
+        return moment.date() if moment and is_day else moment
+    if kind == "m":  # timedelta64
+        return _python_value(pandas.Timedelta(cell))
+    if kind == "f":
+        if cell != cell:  # NaN
             return None
         if float(cell) != cell:
             raise ValueError("a number has more digits than a float: convert it to float64")
         return float(cell)
-    return _python_value(complex(cell) if cell.dtype.kind == "c" else cell.item())
+    return _python_value(complex(cell) if kind == "c" else cell.item())
 
 
 def _from_pandas(cell: Any) -> Any:

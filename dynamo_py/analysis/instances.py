@@ -91,16 +91,21 @@ def _with_stored_names(shapes: list[TypeShape], cell: Any) -> Any:
     if isinstance(cell, list):
         items = [item for member in members for item in member.items]
         return [_with_stored_names(items, each) for each in cell]
-    entries = [item for member in members if member.is_a(Mapping) for item in member.items[1:]]
+    mappings = [member for member in members if member.is_a(Mapping)]
+    mapping_values = [item for mapping in mappings for item in mapping.items[1:]]
     fields = [pair for member in members for pair in member.fields]
     renamed = {}
     for name, each in cell.items():
-        named = [(f, shape) for f, shape in fields if name in (f.attribute, f.stored)]
+        named = [
+            (field, shape) for field, shape in fields if name in (field.attribute, field.stored)
+        ]
         if named and all(field.is_computed for field, _ in named):
             continue
         aliases = {field.stored or name for field, _ in named}
-        stored = aliases.pop() if len(aliases) == 1 and aliases.isdisjoint(cell) else name
-        renamed[stored] = _with_stored_names([shape for _, shape in named] or entries, each)
+        has_one_unused_alias = len(aliases) == 1 and aliases.isdisjoint(cell)
+        stored = aliases.pop() if has_one_unused_alias else name
+        inner_shapes = [shape for _, shape in named] or mapping_values
+        renamed[stored] = _with_stored_names(inner_shapes, each)
     return renamed
 
 
@@ -110,14 +115,16 @@ def _has_cells(read: Any, row: Any) -> bool:
         return len(read) == len(row) and all(map(_has_cells, read, row))
     if not (isinstance(read, dict) and isinstance(row, dict)):
         return bool(read == row)
-    added = [name for name in read if name not in row and type(name) is not ComputedName]
-    if row.keys() - read.keys() and any(read[name] is not None for name in added):
+    computed = {name for name in read if type(name) is ComputedName}
+    added = read.keys() - row.keys() - computed
+    omitted = row.keys() - read.keys()
+    if omitted and any(read[name] is not None for name in added):
         return False  # A default may have replaced a null whose column is named after an alias.
-    cells = row.keys() - {name for name in read if type(name) is ComputedName}
-    return all(_has_cells(read.get(name), row[name]) for name in cells)
+    return all(_has_cells(read.get(name), row[name]) for name in row.keys() - computed)
 
 
 def _validated(typed: Codec, key: str | bytes, row: Any, document: bytes) -> Any:
+    """Decode ``document``, a JSON form of ``row``. Raises `InvalidRequest` if data is lost."""
     document = with_mark(document, typed.mark)  # Without a mark, the model would guess the form.
     try:
         instance = typed.decode(document)
