@@ -78,6 +78,8 @@ class DiskHealth:
         """The error with which writes are rejected, or None if they are accepted."""
         self._takes_deletes = False
         """Whether changes that free disk space are accepted while other writes are rejected."""
+        self._frozen: _StoreFrozen | None = None
+        """Set between `freeze` and `unfreeze`. It outlasts any failure of the disk in that time."""
         self._refused_at = -math.inf
         self._unmeasured_bytes = 0
         """Number of bytes written since the free disk space was last checked."""
@@ -101,6 +103,8 @@ class DiskHealth:
         A nearly full disk still accepts changes that free space, and the few small changes that a
         node needs to keep running.
         """
+        if self._frozen is not None:
+            raise copied(self.refusal or self._frozen, is_applied=False)
         if self.refusal is not None and not (
             self._takes_deletes and all(map(self._is_delete, changes))
         ):
@@ -135,12 +139,14 @@ class DiskHealth:
         self._refused_at = self._now()
 
     def freeze(self, reason: str) -> None:
-        """Reject all writes until `unfreeze`, unless writes are already being rejected."""
+        """Reject all writes until `unfreeze`, even if a failing disk recovers in the meantime."""
+        self._frozen = _StoreFrozen(reason)
         if self.refusal is None:
-            self.refuse(_StoreFrozen(reason))
+            self.refuse(self._frozen)
 
     def unfreeze(self) -> None:
         """Undo `freeze`."""
+        self._frozen = None
         if isinstance(self.refusal, _StoreFrozen):
             self.refusal = None
 
@@ -165,7 +171,7 @@ class DiskHealth:
         except StorageError as error:
             self.refuse(error)
         else:
-            self.refusal = None
+            self.refusal = self._frozen
             log.info("disk takes writes again")
 
 

@@ -446,6 +446,31 @@ async def test_a_full_disk_refuses_until_a_probe_finds_room(
         assert engine.get(Space.META, -1, b"probe") is None, "the test row is removed"
 
 
+@pytest.mark.parametrize("error", [DiskFull("no room"), StorageError("I/O error")])
+@pytest.mark.parametrize("fails_first", [True, False])
+async def test_a_frozen_store_takes_no_writes_although_its_disk_recovers(
+    autojump_clock: trio.testing.MockClock, error: StorageError, fails_first: bool
+):
+    engine, outcomes = RecordingEngine(), Outcomes()
+    engine.failures = [error]
+    committer = build_committer(engine, Gate())
+    async with running(committer):
+        committer.submit([put(b"a")], outcomes.of("a"))
+        if fails_first:
+            await trio.sleep(PROBE_INTERVAL_S / 2)
+        committer.disk.freeze("frozen")
+        for _ in range(3):
+            await trio.sleep(PROBE_INTERVAL_S / 4)
+            for change in (put(b"b"), remove(b"b")):
+                with pytest.raises(StorageError):
+                    committer.submit([change], outcomes.of("b"))
+            await trio.sleep(PROBE_INTERVAL_S)
+        committer.disk.unfreeze()
+        committer.submit([put(b"c")], outcomes.of("c"))
+        await committer.drain()
+    assert outcomes.kinds == [("a", type(error)), ("c", None)]
+
+
 async def test_a_nearly_full_disk_takes_deletes_and_nothing_is_dropped(
     autojump_clock: trio.testing.MockClock,
 ):
