@@ -122,12 +122,10 @@ class RollbackDetection:
         Raises `StorageError`, in which case the next call repeats all steps of the check.
         """
         if self._replicas.is_suspended:
-            await RollbackInquiry(self._answers, self._membership, self.remote_check).run()
-            verdict = rules.verdict(
-                self._answers.facts(),
-                is_region_open=self._view.regions.is_open(self._view.region),
-                holds_replicas=bool(self._replicas.held()),
-            )
+            verdict = await self._reach_verdict()
+            if verdict.is_too_old != rules.is_too_old(self._answers.facts()):
+                # A late reply has brought a watermark. A discard needs further answers.
+                verdict = await self._reach_verdict()
             await self._recover(verdict)
             await self._store_result(verdict)
             self._replicas.resume()
@@ -139,8 +137,14 @@ class RollbackDetection:
         if not self._replicas.is_suspended:
             self._reporter.report()
 
-    async def _recover(self, verdict: rules.Verdict) -> None:
-        """Do the work that ``verdict`` calls for. A current directory needs none."""
+    async def _reach_verdict(self) -> rules.Verdict:
+        """Ask the other nodes and judge the directory. After a rollback, stop being a sponsor."""
+        await RollbackInquiry(self._answers, self._membership, self.remote_check).run()
+        verdict = rules.verdict(
+            self._answers.facts(),
+            is_region_open=self._view.regions.is_open(self._view.region),
+            holds_replicas=bool(self._replicas.held()),
+        )
         if verdict.is_rolled_back:
             log.error(
                 "rolled back: the data directory is empty, or older than what this node had; it has"
@@ -149,13 +153,17 @@ class RollbackDetection:
                 recorded=verdict.recorded,
             )
             await self._sponsors.on_rollback(discards=verdict.is_too_old)
+        return verdict
+
+    async def _recover(self, verdict: rules.Verdict) -> None:
+        """Do the work that ``verdict`` calls for. A current directory needs none."""
+        if verdict.is_rolled_back:
             self._actions.restart_bootstrap()
         if verdict.may_need_refill:
             self._add_remote_sources()
         if verdict.has_lost_records:
             self._replicas.mark_lost(range(self._view.ring.partitions))
-        # Decide this again, because a late reply may have brought a watermark since the verdict.
-        if rules.is_too_old(self._answers.facts()):
+        if verdict.is_too_old:
             await self._discard_old_data()
         if verdict.is_rolled_back:
             await self._actions.follow_clocks()

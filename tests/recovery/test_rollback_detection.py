@@ -332,6 +332,37 @@ async def test_a_majority_has_sent_its_table_before_anything_is_discarded(start,
     assert found.discarded != []
 
 
+async def test_a_late_watermark_makes_the_node_wait_for_tables_too(
+    start, autojump_clock, monkeypatch
+):
+    found = start(3, recorded={1: RECORDED})
+    members = found.members
+    late_replies = []
+    announced = []
+    answer = members.ask
+
+    def ask(view, node, message, *, wait_s, on_reply):
+        if node == members.ids[2] and isinstance(message, AskWatermark):
+            late_replies.append(on_reply)
+        else:
+            answer(view, node, message, wait_s=wait_s, on_reply=on_reply)
+
+    async def on_rollback(sponsors, *, discards):
+        announced.append(discards)
+        if late_replies:
+            late_replies.pop()(Watermark(RECORDED))
+
+    members.ask = ask
+    members.tables = dict.fromkeys(members.ids, GONE)
+    monkeypatch.setattr(NoSponsors, "on_rollback", on_rollback)
+    await trio.sleep(30)
+    assert found.discarded == []
+    members.tables.clear()
+    await found.rollback_detection.confirmed.wait()
+    assert announced == [False, True]
+    assert len(found.discarded) == 1
+
+
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_nothing_is_discarded_until_another_holder_answers_or_all_are_removed(
     start, autojump_clock, caplog, is_lost
