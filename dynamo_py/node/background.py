@@ -126,7 +126,9 @@ class Background:
         self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
         self._construct_ring_changes(in_sync_replicas)
         self._takeover = Takeover(membership, self.target_ring, answering_at)
-        self._departure = Departure(membership, links, is_empty=self._may_leave, on_left=on_left)
+        self._departure = Departure(
+            membership, links, replica.hints, is_empty=self._may_leave, on_left=on_left
+        )
         self._construct_checks(proposals, in_sync_replicas, peers, progress)
 
     def _construct_checks(

@@ -3,7 +3,7 @@
 1. An operator runs `dyn-cli cluster leave`, which sets the node's state to `LEAVING`.
 2. The node transfers its tokens to other members (sender.py).
 3. It hands over its replicas, change logs and hints (`Cleanup`, `FormerLogs`, `HintDelivery`).
-4. It stores the state `REMOVED`, which is final, and tells another member.
+4. It stops accepting hints, stores the state `REMOVED`, which is final, and tells another member.
 5. Its process exits.
 
 Step 4 waits for that member's reply, because the other members cannot ask this node after it has
@@ -22,6 +22,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.hints import Hints
 
 CHECK_S = 0.2
 """Interval at which a leaving node checks whether it is empty, and retries a failed
@@ -37,6 +38,7 @@ class Departure:
         self,
         membership: Membership,
         links: Links,
+        hints: Hints,
         *,
         is_empty: Callable[[], bool],
         on_left: Callable[[], None],
@@ -48,6 +50,7 @@ class Departure:
         """
         self._membership = membership
         self._links = links
+        self._hints = hints
         self._is_empty = is_empty
         self._on_left = on_left
 
@@ -77,7 +80,14 @@ class Departure:
         state = self._membership.state
         me = self._membership.view.me
         assert not state.placement.partitions_of(me), "a primary stays in the cluster"
-        await state.decide(members=[state.removal_of(me)])
+        # A coordinator with an older ring still uses this node as a fallback. A hint that arrived
+        # from now on would count towards W, but this node might exit before delivering it.
+        self._hints.is_closed = True
+        try:
+            await state.decide(members=[state.removal_of(me)])
+        except DynamoError:
+            self._hints.is_closed = False  # This node is still a member, and may remain one.
+            raise
         while not await self._announce():  # noqa: ASYNC110 - the other members have to change
             await trio.sleep(CHECK_S)
         self._on_left()

@@ -11,11 +11,12 @@ import trio.testing
 
 from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED
 from dynamo_py.cluster.state import load
-from dynamo_py.errors import NodeUnavailable
+from dynamo_py.errors import NodeUnavailable, Overloaded, StorageError
 from dynamo_py.ownership_transfer.leave import Departure
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.wire.peer.membership import Table, TableEntry
 from planted_bugs import with_planted_bugs
+from single_steps import merge_one
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
 
@@ -59,6 +60,7 @@ def start(make_membership, make_home, nursery, autojump_clock):
         departure = Departure(
             cast(Any, membership),
             cast(Any, found.links),
+            home.replica.hints,
             is_empty=lambda: found.is_empty,
             on_left=on_left,
         )
@@ -151,12 +153,47 @@ async def test_the_last_member_leaves_without_an_answer(start, member, autojump_
     assert found.left == 1
 
 
+async def test_a_node_takes_no_hint_while_it_stores_its_removal(start, member, node_id):
+    async def store_slowly(members):
+        await trio.sleep_forever()
+
+    found = start()
+    found.state.decide = store_slowly
+    leave(found, member)
+    await trio.sleep(1)
+    with pytest.raises(Overloaded, match="leaving"):
+        merge_one(found.home.replica, 0, b"k", found.home.record(0), hinted_for=node_id(1))
+    assert found.home.replica.hints.get(0, b"k") is None
+
+
+async def test_a_node_that_cannot_store_its_removal_takes_hints_again(
+    make_home, make_membership, member, node_id
+):
+    async def fail(members):
+        raise StorageError("full")
+
+    home = make_home([1, 2, 1, 2])
+    membership = make_membership([1, 2, 1, 2], home=home)
+    membership.state.merge([], [member(0, state=LEAVING, version=2)])
+    membership.state.decide = fail
+    hints = home.replica.hints
+    departure = Departure(membership, None, hints, is_empty=lambda: True, on_left=ignore)
+    with pytest.raises(StorageError):
+        await departure.run()
+    merge_one(home.replica, 0, b"k", home.record(0), hinted_for=node_id(1))
+    assert hints.targets() == (node_id(1),)
+
+
 @with_planted_bugs
 async def test_an_empty_primary_stays_in_the_cluster(make_membership, member, autojump_clock):
     membership = make_membership([1, 0, 1, 2])
     membership.state.merge([], [member(0, state=LEAVING, version=2)])
     departure = Departure(
-        membership, Others(membership.state), is_empty=lambda: True, on_left=ignore
+        membership,
+        Others(membership.state),
+        SimpleNamespace(),
+        is_empty=lambda: True,
+        on_left=ignore,
     )
     with trio.move_on_after(1):
         await departure.run()
