@@ -37,7 +37,7 @@ def test_no_test_is_lost_or_repeated(items, workers):
 
 def test_all_workers_but_one_begin_with_tests_that_wait_and_all_end_with_short_tests():
     pages = [Item("tests/docs/test_a.py", f"page {n}", "long") for n in range(2)]
-    cluster = [Item("tests/e2e/test_b.py", f"cluster {n}") for n in range(2)]
+    cluster = [Item("tests/e2e/test_b.py", f"cluster {n}", "long") for n in range(2)]
     short = [Item("tests/ring/test_c.py", f"short {n}") for n in range(8)]
     long = [Item("tests/ring/test_d.py", f"long {n}", "long") for n in range(3)]
     assert shares_of([*pages, *cluster, *short, *long], 3) == [

@@ -55,11 +55,18 @@ def shares_of(items: list[pytest.Item], workers: int) -> list[list[pytest.Item]]
 
 
 def _deal(items: list[pytest.Item], shares: list[list[pytest.Item]]) -> None:
-    """Add the tests to the shares in turn: long tests singly, and other tests by file, because the
-    tests of a file may share a cluster."""
-    groups = groupby(items, lambda item: item.nodeid if _is_long(item) else item.path)
-    for number, (_, group) in enumerate(groups):
+    """Add groups of tests to the shares in turn."""
+    for number, (_, group) in enumerate(groupby(items, _group_of)):
         shares[number % len(shares)] += group
+
+
+def _group_of(item: pytest.Item) -> object:
+    """Keep the tests of a file together, because they may share a cluster or an extracted release.
+
+    Outside of ``tests/e2e``, a long test costs far more than its fixtures, and is dealt singly.
+    """
+    is_single = _is_long(item) and not item.nodeid.startswith("tests/e2e/")
+    return item.nodeid if is_single else item.path
 
 
 def _is_long(item: pytest.Item) -> bool:
