@@ -50,6 +50,7 @@ NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
     (inspect.IntType(ge=0), "uint"),
     (inspect.IntType(ge=0, le=2**53), "span"),
     (inspect.IntType(ge=0, le=2**62), "stamp"),
+    (inspect.IntType(ge=0, le=2**48 - 1), "sequence"),
     (inspect.IntType(ge=1, le=16), "replica count"),
     (inspect.FloatType(), "float"),
     (inspect.BytesType(max_length=2048), "bitmap"),

@@ -26,6 +26,7 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, get_ar
 import msgspec
 from msgspec import Meta
 
+from dynamo_py.causality.write_ids import STRONG_SEQUENCE_BYTES
 from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX
 from dynamo_py.wire.rights import ANY_USER, Need, Rights
 
@@ -39,6 +40,8 @@ Counter = Annotated[int, Meta(ge=0)]
 Span = Annotated[int, Meta(ge=0, le=2**53)]
 """A duration or a point in time, in milliseconds. The upper limit ensures that its sum with the
 current time fits into 64 bits."""
+StrongSequence = Annotated[int, Meta(ge=0, le=2 ** (8 * STRONG_SEQUENCE_BYTES) - 1)]
+"""The sequence number of a write to a strong key, which must fit into a write id."""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

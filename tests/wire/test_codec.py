@@ -276,6 +276,7 @@ def test_a_node_id_has_sixteen_bytes(length):
         ("Put", "attempt", -1),
         ("Put", "ttl_ms", -1),
         ("Put", "ttl_ms", 2**53 + 1),
+        ("ConfirmBatch", "retry_floor", 2**48),
         ("Scan", "partition", -1),
         ("ReplicaPut", "partition", -1),
         ("Hello", "role", "x" * 65),

@@ -17,6 +17,7 @@ from dynamo_py.wire.messages import (
     Message,
     NodeId,
     Request,
+    StrongSequence,
     message,
     node_request,
     only_if,
@@ -49,7 +50,7 @@ class Promised(Message, frozen=True):
     of a routing key and a record."""
     next_start: bytes | None
     """The ``start`` to send for the next page of proposals, or None if this is the last page."""
-    retry_floor: Counter = 0
+    retry_floor: StrongSequence = 0
     """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
     home: HomeState = HomeState()
     """The home region as the node knows it. Like a promise, it binds the node's successors."""
@@ -90,7 +91,7 @@ class Ballots(Message, frozen=True):
     ballots: list[Counter | None]
     """The promised ballot of each partition in request order, or 0 if the node has promised none.
     It is None if the node has a different placement for that partition."""
-    retry_floor: Counter = 0
+    retry_floor: StrongSequence = 0
     """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
     home: HomeState = HomeState()
     """The home region as the node knows it. Like a promise, it binds the node's successors."""

@@ -9,6 +9,7 @@ from dynamo_py.wire.messages import (
     Request,
     RoutingKey,
     Span,
+    StrongSequence,
     message,
     node_request,
 )
@@ -23,7 +24,7 @@ class FencedReplica(Message, frozen=True):
     """The node's state of the home. If it has a later term, the other fields are not set."""
     ballot: Counter = 0
     """The highest ballot that the node has promised in the partition."""
-    retry_floor: Counter = 0
+    retry_floor: StrongSequence = 0
     """The highest retry floor that the node knows."""
     records: list[tuple[RoutingKey, bytes]] = []
     """The routing keys and the records that may not have reached the new home."""

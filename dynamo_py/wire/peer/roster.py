@@ -9,7 +9,16 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo_py.wire.client.values import Put, Stored
-from dynamo_py.wire.messages import Counter, Done, Message, NodeId, Request, message, node_request
+from dynamo_py.wire.messages import (
+    Counter,
+    Done,
+    Message,
+    NodeId,
+    Request,
+    StrongSequence,
+    message,
+    node_request,
+)
 from dynamo_py.wire.peer.replicas import ReplicaAcks, ReplicaPut
 
 
@@ -55,7 +64,7 @@ class RosterShared(Message, frozen=True):
     """The watermarks of the sender, and of the members that list a requested partition."""
     progress: Counter
     """The progress that the sender has last reported by gossip."""
-    retry_floor: Counter
+    retry_floor: StrongSequence
     """The node's retry floor for strong writes."""
     is_cleared: bool = False
     """Whether the node may send records to other regions, because they have checked it."""

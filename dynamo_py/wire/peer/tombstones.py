@@ -23,7 +23,16 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from dynamo_py.wire.messages import Counter, Done, Message, NodeId, Request, message, node_request
+from dynamo_py.wire.messages import (
+    Counter,
+    Done,
+    Message,
+    NodeId,
+    Request,
+    StrongSequence,
+    message,
+    node_request,
+)
 
 
 @node_request(62, changes_state=False)
@@ -127,7 +136,7 @@ class Confirm(Request[Confirmed], frozen=True):
     sequences: list[tuple[NodeId, Counter]]
     """Each member's id and the ``sequence`` from its `Inspection`. The receiver stores these as
     watermarks before it replies."""
-    retry_floor: Counter = 0
+    retry_floor: StrongSequence = 0
     """The highest sequence number of any strong write whose receipt is about to be removed. A
     receipt is the stored result of a write, which lets nodes recognize a retry. The receiver stores
     this *retry floor* before it replies."""
@@ -251,7 +260,7 @@ class ConfirmBatch(Request[Confirmed], frozen=True):
     """The hash of the list of members, which all participants reported in their `Inspection`."""
     sequences: list[tuple[NodeId, Counter]]
     """The watermarks of the participants of these partitions. See `Confirm.sequences`."""
-    retry_floor: Counter
+    retry_floor: StrongSequence
     """See `Confirm.retry_floor`."""
     processes: list[Counter]
     """The ``process`` from the `Inspection` of each node in ``sequences``, or empty in a cluster
