@@ -118,7 +118,8 @@ class Connections:
     def join(self, membership: Membership, second_cluster: SecondCluster) -> None:
         """Start acting as a member of a cluster."""
         self.handshakes.join(membership, self.links, second_cluster)
-        state, me = membership.state, membership.view.me
+        state = membership.state
+        me = membership.view.me
         self.removal.on_final_refusal.subscribe(lambda: state.merge([], [state.removal_of(me)]))
 
     async def run(self) -> None:

@@ -179,7 +179,8 @@ def _use_batch_scheduling() -> None:
 
 
 async def _run_until_signal(node: Node, signals: StopSignals) -> None:
-    started, stopped = trio.Event(), trio.Event()
+    started = trio.Event()
+    stopped = trio.Event()
     signals.stop = _call_in_loop(stopped.set)
     async with background() as waiting:
         waiting.start_soon(_collect_all_periodically)

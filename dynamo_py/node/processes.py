@@ -133,7 +133,8 @@ class _Processes:
                 if not each.pid:
                     _exit_with_parent(parent)
                     return each.config
-                each.started_s, each.status = self._monotonic(), 0
+                each.started_s = self._monotonic()
+                each.status = 0
         return None
 
     def stop(self, number: signal.Signals) -> None:
@@ -141,7 +142,8 @@ class _Processes:
         self._is_stopping = True
         for each in self._all:
             if each.pid is None:
-                each.due_s, each.status = math.inf, 0
+                each.due_s = math.inf
+                each.status = 0
             else:
                 os.kill(each.pid, number)
 
@@ -162,7 +164,8 @@ class _Processes:
             return
         # Shells report a signal as 128 plus its number.
         ended.status = code if code > 0 else 128 - code
-        node, how = ended.config.name, code if code > 0 else signal.Signals(-code).name
+        node = ended.config.name
+        how = code if code > 0 else signal.Signals(-code).name
         if self._is_stopping:
             log.error("node has not stopped as it should", node=node, status=how)
             return

@@ -66,11 +66,13 @@ class NodeReports:
 
     def _blocked_work(self) -> list[str]:
         """Return a warning for each kind of work that waits for a member that is down."""
-        view, replicas = self._membership.view, self._in_sync_replicas
+        view = self._membership.view
+        replicas = self._in_sync_replicas
         if not (down := view.nodes.keys() - view.up):
             return []
         sources = {node for each in replicas.incomplete() for node in replicas.sources(each)}
-        awaited, receivers = {"copying": sources}, self._background.cleanup.awaited()
+        awaited = {"copying": sources}
+        receivers = self._background.cleanup.awaited()
         if view.me in view.nodes and view.nodes[view.me].membership == LEAVING:
             awaited["leaving"] = receivers.union(self._copies.replica.hints.targets())
         else:
@@ -82,7 +84,8 @@ class NodeReports:
         ]
 
     def _all_warnings(self, damage: str) -> list[Reason]:
-        store, connections = self._copies.store, self._connections
+        store = self._copies.store
+        connections = self._connections
         security = connections.security.warnings(connections.ports.addresses)
         storage = filter(None, [store.disk.why_broken, store.why_hung, damage])
         return [
@@ -92,7 +95,8 @@ class NodeReports:
         ]
 
     def _out_of_sync(self) -> list[int]:
-        replicas, damage = self._in_sync_replicas, self._background.scrubber.damage
+        replicas = self._in_sync_replicas
+        damage = self._background.scrubber.damage
         if replicas.is_suspended:
             return []
         if not (damage.parts or damage.is_all_distrusted):
@@ -101,8 +105,10 @@ class NodeReports:
 
     def stats(self) -> NodeFacts:
         """Return the stats that this node contributes to the cluster's status."""
-        view, store = self._membership.view, self._copies.store
-        stored, is_spare = store.stats(), self._background.target_ring.is_spare
+        view = self._membership.view
+        store = self._copies.store
+        stored = store.stats()
+        is_spare = self._background.target_ring.is_spare
         damage = self._background.scrubber.damage.summary()
         giving = self._background.blocked_transfers()
         warnings = self._all_warnings(damage)
@@ -134,6 +140,7 @@ class NodeReports:
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics of this node's storage and cluster membership, by name."""
-        commits, nodes_up = self._copies.store.statistics(), len(self._membership.view.up)
+        commits = self._copies.store.statistics()
+        nodes_up = len(self._membership.view.up)
         alarms = self._connections.timestamps.refused
         return metrics_of(self.stats(), commits, nodes_up=nodes_up, clock_alarms=alarms)

@@ -203,7 +203,8 @@ def _store_at(path: Path) -> Path:
     if path.exists() and any(map(path.match, (*names, KEPT_STORES, MOVING_STORES))):
         return path
     # If the main file is lost, the names of the other files still show the engine.
-    current = path / next((name for name in names if any(path.glob(f"{name}*"))), DATABASE_FILE)
+    with_files = (name for name in names if any(path.glob(f"{name}*")))
+    current = path / next(with_files, DATABASE_FILE)
     aside = sorted([*path.glob(KEPT_STORES), *path.glob(MOVING_STORES)])
     if aside and aside[-1].match(MOVING_STORES) and not current.exists():
         current = aside.pop()
@@ -243,7 +244,8 @@ def _identity_in(state: Table, stated: NodeIdentity, tables: SortedTables) -> No
 
 def _check_directories(store: Path, new: Path) -> NodeIdentity | None:
     """Return the identity beside ``store``, or None if it is lost."""
-    damaged, identity = store.parent, None
+    damaged = store.parent
+    identity = None
     with suppress(DamagedStore):
         identity = read_identity(damaged)
     if identity is None and not store.exists():
@@ -285,7 +287,9 @@ def _partition_count(tables: SortedTables, default: int) -> int:
     """Return a number of partitions for which each record is in its key's partition."""
     counts = PARTITION_COUNTS
     for partition, key in tables.keys(Space.RECORDS):
-        counts = [each for each in counts if partitions_of([key], each) == [partition]] or counts
+        fitting = [each for each in counts if partitions_of([key], each) == [partition]]
+        if fitting:  # A record that fits no count rules nothing out.
+            counts = fitting
         if len(counts) == 1:
             break
     return default if default in counts else counts[-1]

@@ -31,7 +31,8 @@ class DiskMeter:
     """Measures the disk of ``store``, whose files are in ``directory`` if they are real."""
 
     def __init__(self, store: Committer, directory: Path | None) -> None:
-        self._store, self._directory = store, directory
+        self._store = store
+        self._directory = directory
         self._free: deque[tuple[float, int]] = deque(maxlen=SAMPLES_MAX)
         self._long_commit_s = 0.0
 
@@ -44,7 +45,8 @@ class DiskMeter:
         store = self._store
         # A failure reaches the report through the store's own state.
         with trio.move_on_after(HUNG_S), suppress(DynamoError):
-            for _ in range(0 if store.why_hung else RECENT_COMMITS):
+            commits = 0 if store.why_hung else RECENT_COMMITS
+            for _ in range(commits):
                 took_s = await self._timed_commit()
                 self._long_commit_s = took_s if took_s >= LONG_COMMIT_S else 0.0
             self._long_commit_s = 0.0  # The median is up to date now.
@@ -52,14 +54,16 @@ class DiskMeter:
     async def _timed_commit(self) -> float:
         """Sync a commit, and return the mean duration of the commits that ended meanwhile."""
         durations = self._store.durations
-        count, sum_s = durations.total, durations.sum_s
+        count = durations.total
+        sum_s = durations.sum_s
         self._store.submit([PROBE_REMOVAL], None)
         await self._store.drain(durable=True)
         return (durations.sum_s - sum_s) / max(1, durations.total - count)
 
     def report(self) -> DiskVitals:
         """Return the current measurements."""
-        store, (used_bytes, free_bytes) = self._store, self._space()
+        store = self._store
+        used_bytes, free_bytes = self._space()
         rate = steady_fall(self._free)
         return DiskVitals(
             round(max(store.recent_commit_s, self._long_commit_s) * 1000),

@@ -30,7 +30,8 @@ PINGS_MAX = 128
 """Number of pings that a probe divides among the members."""
 PINGS_MIN = 3
 """Number of pings for each probed member of a large cluster."""
-PROBED_UP_MAX, PROBED_DOWN_MAX = 12, 4
+PROBED_UP_MAX = 12
+PROBED_DOWN_MAX = 4
 """Maximum numbers of members that are up and down in a probe of a large cluster."""
 SAMPLES_MAX = 6
 """Number of samples of a link's counters that are kept. They cover a minute."""
@@ -42,7 +43,8 @@ class LinkMeter:
     """Measures the links that one node has opened."""
 
     def __init__(self, links: Links, view: Callable[[], ClusterView]) -> None:
-        self._links, self._view = links, view
+        self._links = links
+        self._view = view
         self._samples: dict[Link, deque[PathStats]] = {}
         self._round_trips_s: dict[bytes, float] = {}
         """The fastest ping of the latest probe, for each member that has answered."""
@@ -63,20 +65,25 @@ class LinkMeter:
 
     def sample(self) -> None:
         """Record the counters of the open links, and forget the closed links."""
-        before, self._samples = self._samples, {}
+        before = self._samples
+        self._samples = {}
         for _, link in self._open_links():
             samples = before.get(link) or deque([PathStats()], maxlen=SAMPLES_MAX)
             samples.append(link.connection.path_stats())
             self._samples[link] = samples
 
     def _recent(self, link: Link) -> PathStats:
-        first, now = self._samples.get(link, [PathStats()])[0], link.connection.path_stats()
-        packets, lost = max(0, now.packets - first.packets), max(0, now.lost - first.lost)
+        first = self._samples.get(link, [PathStats()])[0]
+        now = link.connection.path_stats()
+        packets = max(0, now.packets - first.packets)
+        lost = max(0, now.lost - first.lost)
         return now._replace(packets=packets, lost=min(packets, lost))
 
     def forget_probe(self) -> None:
         """Discard the results of the latest probe."""
-        self._round_trips_s, self._silent, self._skipped = {}, {}, set()
+        self._round_trips_s = {}
+        self._silent = {}
+        self._skipped = set()
 
     async def probe(self, is_regional: bool) -> None:
         """Ping the members, also those that are down: gossip may not know yet that one is back.
@@ -90,9 +97,11 @@ class LinkMeter:
             for node, seen in members.items()
             if node != view.me and not self._needs_no_link(seen)
         ]
-        used, pings = {seen.node for seen in others}, PINGS_MAX // max(1, len(others))
+        used = {seen.node for seen in others}
+        pings = PINGS_MAX // max(1, len(others))
         if is_large(members):
-            others, pings = self._choose_among(others), PINGS_MIN
+            others = self._choose_among(others)
+            pings = PINGS_MIN
         found: dict[bytes, float] = {}
 
         async def ping(seen: NodeView) -> None:
@@ -123,13 +132,16 @@ class LinkMeter:
         return [*up[:PROBED_UP_MAX], *down[:PROBED_DOWN_MAX]]
 
     def _needs_no_link(self, seen: NodeView) -> bool:
-        links, address = self._links, seen.peer_address
+        links = self._links
+        address = seen.peer_address
         is_tried = links.is_connected(address) or links.has_failed(address)
         return not is_tried and links.is_reachable(address) and self._view().is_up(seen.node)
 
     async def _ping(self, seen: NodeView, count: int) -> float:
         """Return the fastest of ``count`` round trips, or infinity if the member sends nothing."""
-        links, address, fastest_s = self._links, seen.peer_address, math.inf
+        links = self._links
+        address = seen.peer_address
+        fastest_s = math.inf
         link = links.link_to(address)
         received = link.received if link else 0
         with trio.move_on_after(PING_S):
@@ -141,9 +153,12 @@ class LinkMeter:
                     links.dial_again(address)
                     await trio.sleep(REDIAL_S)
                 else:
-                    fastest_s, count = min(fastest_s, trio.current_time() - started_s), count - 1
+                    fastest_s = min(fastest_s, trio.current_time() - started_s)
+                    count = count - 1
         # A ping may be queued behind other requests, whose replies show that the link works.
-        return min(fastest_s, PING_S) if link and link.received > received else fastest_s
+        if link and link.received > received:
+            return min(fastest_s, PING_S)
+        return fastest_s
 
     def unreachable(self) -> list[str]:
         """Return the names of the members that have been silent since the latest probe."""
@@ -155,13 +170,16 @@ class LinkMeter:
 
     def report(self) -> list[LinkVitals]:
         """Return the links that have lost the most packets, and the slowest ones in this region."""
-        local, ranked = self._view().local_nodes, []
+        local = self._view().local_nodes
+        ranked = []
         for seen, link in self._open_links():
             if seen.node in self._skipped:
                 continue  # The diagnosis would take this link for a working one.
             recent = self._recent(link)
             took_ms = round(self._round_trips_s.get(seen.node, 0) * 1000)
-            rank = round(recent.lost / max(1, recent.packets), 2), took_ms * (seen.node in local)
+            loss = round(recent.lost / max(1, recent.packets), 2)
+            local_ms = took_ms if seen.node in local else 0
+            rank = (loss, local_ms)
             ranked.append((rank, LinkVitals(seen.name, took_ms, recent.packets, recent.lost)))
         return sorted(each for _, each in sorted(ranked)[-REPORTED_MAX:])
 

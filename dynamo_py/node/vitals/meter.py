@@ -91,17 +91,17 @@ class VitalsMeter:
 
     def _note_progress(self) -> None:
         """Record the time if this node has no part in a change, or has made progress with it."""
-        view, background = self._membership.view, self._background
-        tokens = len(view.ring.tokens_of(view.me))
-        stored = self._store.stats() if self._is_handing_over() else None
-        left = (
-            background.sender.tokens_left and tokens,
-            len(self._replicas.incomplete()),
-            background.step_preparation.work,
-            stored and (stored.records, stored.hints),
-        )
+        view = self._membership.view
+        background = self._background
+        tokens = len(view.ring.tokens_of(view.me)) if background.sender.tokens_left else 0
+        rows = None
+        if self._is_handing_over():
+            stored = self._store.stats()
+            rows = (stored.records, stored.hints)
+        left = (tokens, len(self._replicas.incomplete()), background.step_preparation.work, rows)
         if left != self._work_left or not any(left):
-            self._work_left, self._progressed_s = left, self._clock.monotonic()
+            self._work_left = left
+            self._progressed_s = self._clock.monotonic()
 
     def _is_handing_over(self) -> bool:
         """Return whether this node is leaving, and has only replicas, logs or hints left."""
@@ -130,13 +130,17 @@ class VitalsMeter:
             self._lag_s = 0.0
         is_due = asked.probe_age_ms is not None and age_s * 1000 >= asked.probe_age_ms
         if is_due and not self._is_probing:
-            self._is_probing, self._is_regional, self._probed_s = True, asked.is_regional, now_s
+            self._is_probing = True
+            self._is_regional = asked.is_regional
+            self._probed_s = now_s
             self._probe_wanted.set()
         self._note_progress()
         return Vitals([self._with_security(self._report())])
 
     def _report(self) -> NodeVitals:
-        config, view, now_s = self._config(), self._membership.view, self._clock.monotonic()
+        config = self._config()
+        view = self._membership.view
+        now_s = self._clock.monotonic()
         damage = self._background.scrubber.damage
         purging = self._background.tombstone_collector.metrics()
         backup_age_s = max(0, self._clock.wall_ms() - self._backup.time_ms) // 1000
@@ -168,11 +172,13 @@ class VitalsMeter:
         )
 
     def _with_security(self, found: NodeVitals) -> NodeVitals:
-        security, addresses = self._connections.security, self._connections.ports.addresses
+        security = self._connections.security
+        addresses = self._connections.ports.addresses
         now_s = self._connections.environment.clock.wall_ms() / 1000
         certificates = []
         for each in security.expiring():
-            left_s, concern = round(each.expires_s - now_s), each.concern(now_s)
+            left_s = round(each.expires_s - now_s)
+            concern = each.concern(now_s)
             certificates.append(
                 ExpiringCertificate(each.file, each.subject, left_s, concern_line(concern), concern)
             )

@@ -91,7 +91,8 @@ class KnownUsers:
 
     def on_view(self, view: ClusterView) -> bool:
         """Update the users from a new cluster view, and return whether the access map changed."""
-        before, self.now = self.now, view.access if view.access.entries else self._first
+        before = self.now
+        self.now = view.access if view.access.entries else self._first
         return self.now is not before
 
 
@@ -157,7 +158,9 @@ class AccessControl:
 
     def is_valid(self, login: Login | None) -> bool:
         """Return whether a connection with this login may stay open."""
-        return not self._is_required() if login is None else self.authentication.is_valid(login)
+        if login is None:
+            return not self._is_required()
+        return self.authentication.is_valid(login)
 
     def record_join(self, link: Link, join: Join) -> None:
         """Record in the audit log that a node has joined the cluster through this node."""
@@ -266,8 +269,9 @@ class AccessControl:
 
     def check_bucket(self, user: str | None, bucket: str) -> None:
         """Raise `PermissionDenied` unless the user may read part of a bucket or bucket type."""
-        is_known = user is not None and user != OWNER
-        if is_known and not may_read_any(self.users.now.rights(str(user)), bucket):
+        if user is None or user == OWNER:
+            return
+        if not may_read_any(self.users.now.rights(user), bucket):
             raise PermissionDenied(f"{user} may read nothing in bucket {bucket!r}")
 
     def administers(self, user: str | None) -> Scopes:
@@ -276,9 +280,9 @@ class AccessControl:
         An anonymous client, which is possible only while security is optional, is an admin of
         everything.
         """
-        if user in (None, OWNER):
+        if user is None or user == OWNER:
             return ADMIN_OF_ALL
-        return self.users.now.rights(str(user)).admin
+        return self.users.now.rights(user).admin
 
     @property
     def why_closed(self) -> str:
@@ -339,8 +343,10 @@ def access_control_of(
     """
     if not config.security.directory:
         return None
-    clock, users = environment.clock, KnownUsers(_first_admin(config))
-    own_token, directory = "", storage.own_directory
+    clock = environment.clock
+    users = KnownUsers(_first_admin(config))
+    own_token = ""
+    directory = storage.own_directory
     if directory is not None:
         own_token = new_token()
         try:

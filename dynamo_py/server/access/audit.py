@@ -194,8 +194,10 @@ class AuditLog:
             for each in repeated.due(now_s, is_end=is_end):
                 self._add({**each.last, "times": each.count, "seconds": round(each.seconds)})
         self._wake = trio.Event()
-        lines, self._pending = self._pending, []
-        dropped, self._dropped = self._dropped, 0
+        lines = self._pending
+        self._pending = []
+        dropped = self._dropped
+        self._dropped = 0
         if lines and (path := self._path) is not None:
             gap: Fields = {"action": "audit", "outcome": "dropped", "times": dropped}
             data = b"".join([self._line(gap), *lines] if dropped else lines)
@@ -217,7 +219,8 @@ def append(path: Path, data: bytes) -> None:
         path.replace(path.with_name(f"{path.name}.1"))
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
-        before_bytes, rest = os.fstat(file).st_size, memoryview(data)
+        before_bytes = os.fstat(file).st_size
+        rest = memoryview(data)
         try:
             while rest:
                 rest = rest[os.write(file, rest) :]
@@ -247,7 +250,8 @@ def _as_change(added: AccessOutcome) -> ChangeUser | ChangeGrant:
     if added.kind == USER:
         return ChangeUser(ADD, added.user)
     if added.kind in (PASSWORD, TOKEN):
-        return ChangeUser(CHANGE, added.user, "*" * (added.kind == PASSWORD), added.scope.hex())
+        password = "*" if added.kind == PASSWORD else ""  # The line only names the credential.
+        return ChangeUser(CHANGE, added.user, password, added.scope.hex())
     return ChangeGrant(added.user, added.kind, added.scope)
 
 

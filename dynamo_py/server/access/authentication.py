@@ -124,7 +124,8 @@ class _Check:
     """A password check in progress. Concurrent logins with the same credential share it."""
 
     def __init__(self, host: str, user: str) -> None:
-        self.of = host, user
+        self.host = host
+        self.user = user
         self.ended = trio.Event()
         self.is_correct: bool | None = None
         """The result, or None while the check is running or if it was cancelled."""
@@ -254,10 +255,12 @@ class Authentication:
         return dict(self._counts)
 
     def _refuse_if_many(self, host: str, user: str, credential: str) -> None:
-        failures_max, digest = self._failures_max(), self._digest(credential)
+        failures_max = self._failures_max()
+        digest = self._digest(credential)
         wait_s = self._failed.wait_s(host, user, failures_max)
         # Count pending checks too, so that guessing on many connections gains no extra attempts.
-        others = [key for key, check in self._checks.items() if check.of == (host, user)]
+        of_host = {key: check for key, check in self._checks.items() if check.host == host}
+        others = [key for key, check in of_host.items() if check.user == user]
         if wait_s or (digest not in others and len(others) >= failures_max):
             self._counts["logins_refused_total"] += 1
             raise Overloaded(
@@ -265,7 +268,7 @@ class Authentication:
                 f" most that may (security.failed_logins_max): try again in {wait_s or 1:.0f} s",
                 retry_after=wait_s or 1,
             )
-        if sum(check.of[0] == host for check in self._checks.values()) >= CHECKS_WAITING_MAX:
+        if len(of_host) >= CHECKS_WAITING_MAX:
             self._counts["logins_refused_total"] += 1
             raise Overloaded(
                 f"{CHECKS_WAITING_MAX} passwords from {host} wait to be checked here, the most that"
@@ -287,7 +290,8 @@ class Authentication:
         return blake2b(credential.encode(errors="replace"), key=self._key, digest_size=32).digest()
 
     async def _of_password(self, host: str, user: str, credential: str) -> Login | None:
-        held, digest = self._access().password(user), self._digest(credential)
+        held = self._access().password(user)
+        digest = self._digest(credential)
         # Check against a dummy hash, so that an unknown user takes as long as a wrong password.
         stored_hash = _format_hash(SCRYPT, bytes(16), bytes(32)) if held is None else held.secret
         check = _Check(host, user)
@@ -310,9 +314,9 @@ class Authentication:
                 return check.is_correct
         self._checks[digest] = new
         try:
-            async with self._turns.of(new.of[0]):
-                hosts = [check.of[0] for check in self._checks.values()]
-                niceness = NICENESS if hosts.count(new.of[0]) == 1 else NICENESS_OF_MANY
+            async with self._turns.of(new.host):
+                hosts = [check.host for check in self._checks.values()]
+                niceness = NICENESS if hosts.count(new.host) == 1 else NICENESS_OF_MANY
                 new.is_correct = await self._offload(
                     partial(is_password, password, stored_hash, niceness)
                 )
@@ -348,7 +352,8 @@ def is_password(password: str, hashed: str, niceness: int = NICENESS) -> bool:
 
 def _scrypt(password: str, salt: bytes, cost: tuple[int, int, int], niceness: int) -> bytes:
     n, r, p = cost
-    presented, memory = password.encode(errors="replace"), SCRYPT_BYTES_MAX
+    presented = password.encode(errors="replace")
+    memory = SCRYPT_BYTES_MAX
     work = partial(scrypt, presented, salt=salt, n=2**n, r=r, p=p, maxmem=memory, dklen=32)
     # Use a dedicated thread, so that no other work inherits its lowered priority.
     with ThreadPoolExecutor(1, initializer=_lower_priority, initargs=(niceness,)) as thread:

@@ -46,8 +46,10 @@ class Turns:
                     del self._waiting[host]
 
     def _start_next(self) -> None:
+        if not self._free:
+            return
         eligible = (host for host in self._waiting if self._working[host] < self._of_host)
-        host = next(eligible, None) if self._free else None
+        host = next(eligible, None)
         if host is not None:
             self._free -= 1
             self._working[host] += 1

@@ -67,10 +67,13 @@ class BucketRequests:
             await membership.catch_up(timeout_s / 4)
         self._check_releases(change)
         await membership.purge_deleted()  # Purging old entries may free space for this one.
-        compared, agreement = self._state.buckets, await membership.agreement(timeout_s / 8)
+        compared = self._state.buckets
+        agreement = await membership.agreement(timeout_s / 8)
         # Serialize changes, because only one of two changes with the same version would survive.
         async with self._lock:
-            known, view, now_ms = self._state.buckets, membership.view, self._wall_ms()
+            known = self._state.buckets
+            view = membership.view
+            now_ms = self._wall_ms()
             is_compared = known is compared
             entry = known.changed(
                 change,
@@ -95,7 +98,8 @@ class BucketRequests:
 
     def _check_releases(self, change: SetBucket) -> None:
         """Raise an error if a member's release does not support the change."""
-        view, single = self._membership.view, change.index_change
+        view = self._membership.view
+        single = change.index_change
         if change.w == EVERYWHERE:
             check_releases(view, 'buckets with w="everywhere"')
         added = set(change.indexed.split(",") if change.indexed else ())
@@ -105,17 +109,14 @@ class BucketRequests:
             # A member that has been down since this node started must not stop an application.
             if_unknown = "allow_if_down"
         added.difference_update(self._state.buckets.properties_of(change.bucket).indexes)
+        # Release 0.3 would answer queries on such an index with an empty result.
+        is_nested = not all(map(is_top_level, added))
         for is_asked, level, what in (
             (change.http, LEVEL_WITH_FIELDS, "these properties"),
             (change.resolver == BY_FIELD, LEVEL_WITH_FIELD_MERGE, "these properties"),
             (change.indexed or added, LEVEL_WITH_INDEX, "these properties"),
             (any(map(has_quoted_step, added)), LEVEL_WITH_QUOTED_STEPS, "quoted names in indexes"),
-            # Release 0.3 would answer queries on such an index with an empty result.
-            (
-                not all(map(is_top_level, added)),
-                LEVEL_WITH_CONDITIONS,
-                "nested and compound indexes",
-            ),
+            (is_nested, LEVEL_WITH_CONDITIONS, "nested and compound indexes"),
         ):
             if is_asked:
                 view.require_support(level, what, if_unknown=if_unknown)

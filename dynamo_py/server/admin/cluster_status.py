@@ -71,12 +71,11 @@ class ClusterStatus:
     def _record_states(self, view: ClusterView) -> None:
         now_s = self._monotonic()
         before = self._states
-        self._states = {
-            node: known
-            if (known := before.get(node)) is not None and known[0] == seen.state
-            else (seen.state, now_s)
-            for node, seen in view.nodes.items()
-        }
+        self._states = {}
+        for node, seen in view.nodes.items():
+            known = before.get(node)
+            is_unchanged = known is not None and known[0] == seen.state
+            self._states[node] = before[node] if is_unchanged else (seen.state, now_s)
 
     def _state_ms(self, node: bytes) -> int:
         _, since_s = self._states.get(node, ("", self._monotonic()))
@@ -117,7 +116,8 @@ def _is_agreed(view: ClusterView, stats: Stats) -> bool:
         (view.nodes[node].region, found.table_digest) for node, found in stats.items() if found
     }
     members = {found.members_digest for found in stats.values() if found}
-    return len(members) == 1 and len(tables) == len(dict(tables))
+    regions = {region for region, _ in tables}
+    return len(members) == 1 and len(tables) == len(regions)
 
 
 def _warnings(view: ClusterView, stats: Stats) -> list[Reason]:
@@ -219,8 +219,8 @@ def spare_warning(partitions: int) -> str:
 def _tombstone_waits(stats: Stats) -> list[Reason]:
     """Return each reason that blocks tombstone collection, with the number of keys."""
     keys: Counter[str] = Counter()
-    for found in stats.values():
-        for count, reason in found.forgetting if found else ():
+    for found in filter(None, stats.values()):
+        for count, reason in found.forgetting:
             keys[reason] += count
     return [sentences.tombstones_blocked(count, reason) for reason, count in sorted(keys.items())]
 

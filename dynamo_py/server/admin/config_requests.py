@@ -131,11 +131,14 @@ class RunningConfig:
         return value
 
     def _setting_in_force(self, name: str) -> SettingInForce:
-        setting, value = SETTINGS[name], value_of(self._config, name)
+        setting = SETTINGS[name]
+        value = value_of(self._config, name)
         set_by = self._config.given.get(name, "")
         held = self._in_force().get(name, value)
         if held != value:
-            value, set_by = held, "cluster" if setting.change.since else set_by
+            value = held
+            if setting.change.since:
+                set_by = "cluster"
         if value and is_secret(name):
             value = "(hidden)"
         default = "" if setting.default is msgspec.NODEFAULT else json.dumps(setting.default)

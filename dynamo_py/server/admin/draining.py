@@ -55,7 +55,8 @@ class Draining:
         requests in flight.
         """
         self._view = view
-        self._stats, self._vitals = stats, vitals
+        self._stats = stats
+        self._vitals = vitals
         self._hints = hints
         self._on_drained = on_drained
         self.is_drained = False
@@ -113,7 +114,8 @@ class Draining:
 
     def _remaining_hints(self) -> tuple[int, list[HintsLeft]]:
         """Return the number of hints still being delivered, and the hints that will stay here."""
-        view, found = self._view(), self._hints()
+        view = self._view()
+        found = self._hints()
         down = {seen.name for seen in view.nodes.values() if not view.is_up(seen.node)}
         undeliverable = [
             HintsLeft(k.target, k.hints, "is down") for k in found.kept if k.target in down
@@ -122,7 +124,8 @@ class Draining:
         count = sum(kept.hints for kept in others)
         now_s = trio.current_time()
         if count != self._delivering or now_s - self._counted_at_s >= STALLED_S:
-            self._delivering, self._changed_at_s = count, now_s
+            self._delivering = count
+            self._changed_at_s = now_s
         self._counted_at_s = now_s
         if now_s - self._changed_at_s >= STALLED_S:
             undeliverable += [HintsLeft(kept.target, kept.hints, "takes none") for kept in others]
@@ -151,7 +154,8 @@ def why_needed(
     own_lists = [primaries for primaries in lists if view.me in primaries]
     if not own_lists:
         return ""
-    short = sum(len(left.intersection(p)) < len(p) // 2 + 1 for p in own_lists)
+    # Count the partitions in which the nodes that are left are no majority.
+    short = sum(len(left.intersection(each)) <= len(each) // 2 for each in own_lists)
     names = ", ".join(sorted(f"{view.name_of(node)} {why}" for node, why in unavailable.items()))
     since = f", since {names}" if names else ""
     if short:

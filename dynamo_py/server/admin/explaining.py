@@ -57,6 +57,9 @@ async def explain(
     await fan_out(ask_one, list(view.local_nodes))
     order = dict.fromkeys([*primaries, *fallbacks, *view.local_nodes])
     newest = max(strong_records, key=lambda record: record.vector.number, default=Record())
+    coordinator = ""
+    if is_strong(key):
+        coordinator = next((view.name_of(node) for node in primaries if view.is_up(node)), "")
     return Explanation(
         position_of(key),
         partition,
@@ -64,7 +67,7 @@ async def explain(
         [view.name_of(node) for node in fallbacks],
         [holdings[node] for node in order if node in holdings],
         slow,
-        next((view.name_of(n) for n in primaries if is_strong(key) and view.is_up(n)), ""),
+        coordinator,
         sorted(undecided),
         _holder_in(newest, now_ms) if key.startswith(LOCK_PREFIX) else "",
         any(isinstance(each, Intent) for each in entries_in(newest)),
@@ -102,12 +105,18 @@ def _holding(
     role = "fallback" if node in view.ring.owners else "other"
     if view.is_primary(partition, node):
         role = "primary"
-    name, state = view.name_of(node), view.nodes[node].state
+    name = view.name_of(node)
+    state = view.nodes[node].state
     if not isinstance(answer, ReplicaRecord):
         why = "a damaged record" if answer is None else answer.message
         return Holding(name, role, state, why, False, [], 0, False, [])
     record = Record() if answer.record is None else decode_record(answer.record)
-    held = "nothing" if answer.record is None else "hint" if answer.hinted_for else "record"
+    if answer.record is None:
+        held = "nothing"
+    elif answer.hinted_for:
+        held = "hint"
+    else:
+        held = "record"
     return Holding(
         name,
         role,

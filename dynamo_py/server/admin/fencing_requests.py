@@ -102,15 +102,20 @@ class FencingRequests:
             view.require_support(LEVEL_WITH_STRONG, "fencing tokens", if_unknown="reject")
         promised: dict[int, _Promises] = {}
         roll_call = RollCall(self._peers, self._view)
-        highest, left, has_sent = 0, bitmap_of(range(view.ring.partitions)), False
+        highest = 0
+        left = bitmap_of(range(view.ring.partitions))
+        has_sent = False
+        # First ask each node for all of its partitions. Those that are left are asked one by one.
         if not view.members_known_to_lack(LEVEL_WITH_ARCS):
-            placement, has_sent = view.placement_in(_reachable_home(view, 0)), True
+            placement = view.placement_in(_reachable_home(view, 0))
+            has_sent = True
             needed = majority(placement.ring.replicas_in_force)
             highest, counted = await self._ask_arcs(view, placement, ballot)
             left &= ~in_at_least(needed, counted.values())
-            for node, its in counted.items() if ballot else ():
-                for at in members_of(its & ~left):
-                    promised.setdefault(at, _Promises({}, needed)).ballots[node] = ballot
+            if ballot:
+                for node, partitions in counted.items():
+                    for at in members_of(partitions & ~left):
+                        promised.setdefault(at, _Promises({}, needed)).ballots[node] = ballot
 
         async def ask(partition: int) -> None:
             nonlocal has_sent
@@ -134,7 +139,9 @@ class FencingRequests:
     ) -> tuple[int, dict[bytes, int]]:
         """Return the highest promise, and a bitmap of the partitions for which each node counts."""
         counted = dict.fromkeys(filter(view.is_up, placement.bitmaps), 0)
-        highest, width, ring = 0, placement.partitions, placement.ring_digest
+        highest = 0
+        width = placement.partitions
+        ring = placement.ring_digest
         if ballot:
             width = RAISED_PARTITIONS * len(placement.bitmaps) // placement.ring.replicas_in_force
 

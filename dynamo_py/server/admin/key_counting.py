@@ -60,9 +60,12 @@ class KeyCounting:
 
     async def _arc(self, view: ClusterView, asked: CountKeys) -> KeyCounts | None:
         """Count several partitions, or return None if the first one has to be counted alone."""
-        first, stop = asked.partition, asked.partition + 1 + asked.further
-        left, replies = bitmap_of(range(first, stop)), list[ShareCounts]()
-        nodes = *view.route(first).nearest_first, *view.ring.nodes
+        first = asked.partition
+        stop = asked.partition + 1 + asked.further
+        left = bitmap_of(range(first, stop))
+        replies: list[ShareCounts] = []
+        nodes = [*view.route(first).nearest_first, *view.ring.nodes]
+        # For each node, a bitmap of the partitions for which it has not been asked yet.
         usable = dict.fromkeys(_in_order(view, nodes), left)
         while shares := _shares(view, usable, left & bitmap_of(range(stop))):
             sent = {}
@@ -76,7 +79,8 @@ class KeyCounting:
                 except DynamoError:
                     del usable[node]
                     continue
-                left &= ~shares[node] | decode_bitmap(reply.unfit) << first
+                unfit = decode_bitmap(reply.unfit) << first
+                left &= ~shares[node] | unfit  # Another primary has to count the unfit partitions.
                 stop = min(stop, reply.stop)
                 replies.append(reply)
         stop = min(stop, lowest_of(left, stop))

@@ -28,15 +28,18 @@ def lost_majorities(
 def _in_region(
     view: ClusterView, stats: Mapping[bytes, NodeFacts | None], region: str
 ) -> Iterator[LostMajority]:
-    placement, nodes = view.placement_in(region), view.nodes_in(region)
+    placement = view.placement_in(region)
+    nodes = view.nodes_in(region)
     absent: defaultdict[int, list[bytes]] = defaultdict(list)
     down_for: dict[bytes, Collection[str]] = {}
     for node in nodes.keys() | placement.ring.nodes:
         facts = stats.get(node)
         if node not in nodes:  # It has been removed, but its tokens have not been taken over yet.
-            partitions, down_for[node] = placement.partitions_of(node), []
+            partitions = placement.partitions_of(node)
+            down_for[node] = []
         elif facts is None and not view.is_up(node):
-            partitions, down_for[node] = placement.partitions_of(node), [nodes[node].name]
+            partitions = placement.partitions_of(node)
+            down_for[node] = [nodes[node].name]
         elif facts is not None and (facts.starting or facts.out_of_sync):
             partitions = placement.partitions_of(node)
             if not facts.starting:
@@ -47,6 +50,7 @@ def _in_region(
             continue
         for partition in partitions:
             absent[partition].append(node)
+    # Count separately the partitions that are blocked by a member that is down.
     counts = Counter[bool]()
     involved: defaultdict[bool, set[bytes]] = defaultdict(set)
     for partition, missing in absent.items():

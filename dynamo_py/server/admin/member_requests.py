@@ -231,7 +231,8 @@ class MemberRequests:
             return self._changed([])
         removed = [entry.node for entry in entries if entry.state == REMOVED]
         may_tear = may_tear_transactions(self._membership.view, removed)
-        before, purge_warnings = state.members, _purge_warnings(self._membership.view, removed)
+        before = state.members
+        purge_warnings = _purge_warnings(self._membership.view, removed)
         await state.decide(members=entries)
         done = changes.differences(before, state.members)
         if may_tear:
@@ -265,11 +266,9 @@ class MemberRequests:
     ) -> None:
         view = self._membership.view
         for region in changes.changed_regions(before, after):
-            entry, was, then = (
-                before.regions[region],
-                before.in_region(region),
-                after.in_region(region),
-            )
+            entry = before.regions[region]
+            was = before.in_region(region)
+            then = after.in_region(region)
             changes.refuse_no_holders(then, entry.name if view.remote else "")
             if region != view.region and not view.is_reachable(region):
                 # Its nodes may be serving, and may be removing their other members right now.
@@ -298,8 +297,10 @@ class MemberRequests:
 
     async def _status(self, region: str, after: MemberMap) -> dict[bytes, MemberStatus]:
         view = self._membership.view
-        nodes, placement = view.nodes_in(region), view.placement_in(region)
-        removed, is_large = list(filter(after.is_removed, nodes)), self._membership.is_large
+        nodes = view.nodes_in(region)
+        placement = view.placement_in(region)
+        removed = list(filter(after.is_removed, nodes))
+        is_large = self._membership.is_large
         stats = await self._stats(region) if removed or not is_large else {}
         incomplete = {node: facts.incomplete for node, facts in stats.items()}
         if is_large:
@@ -318,7 +319,8 @@ class MemberRequests:
         If nothing is staged, return the transfers that are still outstanding in any region.
         """
         view = self._membership.view
-        members, after = view.members, changes.after_commit(view.members)
+        members = view.members
+        after = changes.after_commit(view.members)
         staged = changes.changed_regions(members, after)
         plans = {
             each.id: await self._plan_in(
@@ -338,8 +340,12 @@ class MemberRequests:
         self, view: ClusterView, region: str, after: MemberMap, replicas: int, *, is_sized: bool
     ) -> Plan:
         """Return the plan for changing one region to the members ``after`` and this N."""
-        now, after = view.placement_in(region).ring, after.in_region(region)
-        sizes, silent = await self._sizes(region) if is_sized else ({}, [])
+        now = view.placement_in(region).ring
+        after = after.in_region(region)
+        sizes: dict[int, int] = {}
+        silent: list[str] = []
+        if is_sized:
+            sizes, silent = await self._sizes(region)
         target = await self._target(now.owners, after, replicas)
         # The cluster starts to spread replicas over zones as soon as that changes the placement.
         can_spread = not view.members_that_may_lack(LEVEL_WITH_ZONE_SPREAD)

@@ -38,11 +38,10 @@ async def list_regions(peers: PeerAsking, view: ClusterView, asked: GetRegions) 
                 nursery.start_soon(compare, source.id, target.id)
         reports = await ask_members(peers, view, view.up, GetRegionReport())
     present = [_region(view, each, reports, undelivered[each.id]) for each in view.regions.present]
-    waiting = [
-        Region(name, WAITING, [join.name for join in joins], waiting_for=[advice])
-        for name, joins in waiting_nodes(view, reports.values()).items()
-        for advice in [f"its nodes wait for `dyn-cli region add {name}`"]
-    ]
+    waiting = []
+    for name, joins in waiting_nodes(view, reports.values()).items():
+        advice = f"its nodes wait for `dyn-cli region add {name}`"
+        waiting.append(Region(name, WAITING, [join.name for join in joins], waiting_for=[advice]))
     return Regions(present + waiting)
 
 
@@ -56,7 +55,8 @@ async def list_other_regions(peers: PeerAsking, view: ClusterView) -> RegionLags
 def _other_region(
     view: ClusterView, entry: RegionEntry, reports: Mapping[bytes, RegionReport]
 ) -> OtherRegion:
-    replicas, nodes = lowest_count(view, entry), view.nodes_in(entry.id).keys()
+    replicas = lowest_count(view, entry)
+    nodes = view.nodes_in(entry.id).keys()
     if entry.state == FILLING:
         return OtherRegion(entry.name, replicas, 0, is_reachable=True, has_reported=True)
     is_reachable = view.is_reachable(entry.id)
@@ -101,10 +101,11 @@ def _region(
     if names := ", ".join(sorted(map(view.name_of, silent & view.nodes.keys()))):
         reasons.append(f"the lag may be higher, because of missing reports from {names}")
     blocked = max((report.blocked.get(entry.id, "") for report in reports.values()), default="")
-    if entry.id == view.regions.next_home != view.regions.deciding:
-        reasons.append(f"region {entry.name} is becoming the home{blocked and f': {blocked}'}")
+    obstacle = f": {blocked}" if blocked else ""
+    if entry.id == view.regions.next_home and entry.id != view.regions.deciding:
+        reasons.append(f"region {entry.name} is becoming the home{obstacle}")
     if not view.regions.is_open(entry.id):
-        reasons.append(f"region {entry.name} is {entry.state}{blocked and f': {blocked}'}")
+        reasons.append(f"region {entry.name} is {entry.state}{obstacle}")
     return Region(
         entry.name,
         entry.state,

@@ -95,7 +95,8 @@ class RegionRequests:
 
     async def _set_home(self, asked: SetHome) -> list[str]:
         view = self._membership.view
-        regions, entry = view.regions, view.regions.require(asked.name)
+        regions = view.regions
+        entry = view.regions.require(asked.name)
         if entry.id == regions.next_home:
             return []
         if entry.state != ACTIVE:
@@ -114,7 +115,8 @@ class RegionRequests:
         return [f"region {entry.name} {verb} the home of strong buckets"]
 
     async def _add(self, asked: AddRegion) -> list[str]:
-        state, view = self._membership.state, self._membership.view
+        state = self._membership.state
+        view = self._membership.view
         if existing := view.regions.named(asked.name):
             _check_repeated(existing, asked)
             return []
@@ -126,7 +128,8 @@ class RegionRequests:
         await self._check_reachable(joins)
         entry = view.regions.new_entry(asked.name, replicas)
         members = [member_entry(view.members, join, entry.id) for join in joins]
-        start, among = (joins[0].node,) * state.partitions, claimants(MemberMap(members))
+        start = (joins[0].node,) * state.partitions
+        among = claimants(MemberMap(members))
         owners = await self._offload(partial(ring.claim, start, among, replicas))
         if state.members is not view.members or state.placement.unspread_partitions:
             text = "the members are changing: run `dyn-cli cluster wait`, and try again"
@@ -156,14 +159,17 @@ class RegionRequests:
         with trio.move_on_after(DIAL_S):
             await for_each(joins, dial, at_once=len(joins))
         if failed := [join for join in joins if join.node in problems]:
-            view, first = self._membership.view, failed[0]
+            view = self._membership.view
+            first = failed[0]
             raise WrongState(
                 f"{view.name_of(view.me)} cannot connect to {_names(failed)} ({first.peer_address}:"
                 f" {problems[first.node]}): check --peer-advertise, firewalls and certificates"
             )
 
     async def _remove(self, asked: RemoveRegion) -> list[str]:
-        state, view, name = self._membership.state, self._membership.view, asked.name
+        state = self._membership.state
+        view = self._membership.view
+        name = asked.name
         regions = view.regions
         if regions.uses_of(name) and not regions.named(name):
             return []
@@ -186,9 +192,8 @@ class RegionRequests:
             )
         if entry.state == LEAVING:
             return []
-        if down := sorted(
-            n.name for n in view.nodes_in(entry.id).values() if n.node not in view.up
-        ):
+        nodes = view.nodes_in(entry.id).values()
+        if down := sorted(seen.name for seen in nodes if seen.node not in view.up):
             raise WrongState(
                 f"region {name} cannot hand its data over without {', '.join(down)}: start them, or"
                 " use --force to give up the writes that no other region has"

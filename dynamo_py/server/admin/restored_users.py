@@ -126,7 +126,8 @@ class RestoredUsers:
 
     def _restore_part(self, saved: AccessEntry) -> None:
         """Restore a credential, right or role."""
-        name, kind = saved.user, saved.kind
+        name = saved.user
+        kind = saved.kind
         if name not in self._names:
             self._skip(saved, "the backup does not have this user", is_failure=True)
             return
@@ -194,7 +195,8 @@ def _current_entries(saved: Iterable[AccessEntry]) -> list[AccessEntry]:
 
 
 def _why_invalid(entry: AccessEntry) -> str:
-    kind, scope = entry.kind, entry.scope
+    kind = entry.kind
+    scope = entry.scope
     if kind == USER:
         try:
             NOBODY.added(entry.user)

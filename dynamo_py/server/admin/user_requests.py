@@ -79,7 +79,8 @@ class UserRequests:
         return await self._restore(message.entries, source, is_trial=message.is_trial)
 
     async def _restore(self, saved: list[AccessEntry], source: Source, *, is_trial: bool) -> Access:
-        control, membership = self._control(), self._membership
+        control = self._control()
+        membership = self._membership
         async with self._lock:
             agreement = await membership.agreement()
             known = control.users.now
@@ -165,7 +166,8 @@ class UserRequests:
 
         The credential is compared, in case another client has added a user with the same name.
         """
-        name, known = message.user, control.users.now
+        name = message.user
+        known = control.users.now
         if message.kind != ADD or not message.attempt or not known.is_user(name):
             return False
         if message.password:
@@ -184,7 +186,9 @@ def _entries(
     if message.kind == REMOVE:
         if message.token:
             return [known.withdrawn(name, TOKEN, _token(known, name, message.token))]
-        return [] if message.attempt and not known.is_user(name) else _removal(known, name)
+        if message.attempt and not known.is_user(name):
+            return []
+        return _removal(known, name)
     if message.kind not in (ADD, CHANGE):
         raise InvalidRequest(f"{message.kind!r}: use {ADD}, {CHANGE} or {REMOVE}")
     entries = []
@@ -221,11 +225,12 @@ def _removal(known: AccessMap, name: str) -> list[AccessEntry]:
 def _grant(known: AccessMap, message: ChangeGrant, within: Scopes) -> list[AccessEntry]:
     if message.right not in (*RIGHTS, ROLE):
         raise InvalidRequest(f"there is no right {message.right!r}: use {', '.join(RIGHTS)}")
-    given = (message.user, message.right, message.scope)
     if not message.is_withdrawn:
-        return [known.given_to(*given, within)]
+        return [known.given_to(message.user, message.right, message.scope, within)]
     held = [entry.scope for entry in known.given(message.user, message.right)]
-    return [] if message.attempt and message.scope not in held else [known.withdrawn(*given)]
+    if message.attempt and message.scope not in held:
+        return []  # An earlier attempt has withdrawn it.
+    return [known.withdrawn(message.user, message.right, message.scope)]
 
 
 def _token(known: AccessMap, name: str, beginning: str) -> bytes:

@@ -153,8 +153,9 @@ class ActivityMeter:
     def record_answered(self, gets: int, puts: int) -> None:
         """Record the total numbers of gets and puts answered so far. Call this every
         `PAST_STEP_S`."""
-        before, self._answered = self._answered, (gets, puts)
-        self._past.append((gets - before[0], puts - before[1]))
+        gets_before, puts_before = self._answered
+        self._answered = (gets, puts)
+        self._past.append((gets - gets_before, puts - puts_before))
         self._steps += 1
         self._end_expired_watch()
         if self._steps % SAMPLE_EVERY_STEPS == 0:
@@ -266,11 +267,13 @@ class ActivityMeter:
         now_s = self._monotonic()
         self._end_expired_watch()
         if not self.tracks_clients:  # The window of a sample has no clients, so start a new one.
-            self.is_watched, self.tracks_clients = False, True
+            self.is_watched = False
+            self.tracks_clients = True
         self._watch(WATCHED_S)
         windows = self._windows
         hot = _highest(sum((window.keys for window in windows), Counter()))
-        siblings, loads = _highest(self._conflicts), [window.clients for window in windows]
+        siblings = _highest(self._conflicts)
+        loads = [window.clients for window in windows]
         found = NodeActivity(
             node,
             int((now_s - windows[0].started_s) * 1000),
@@ -296,7 +299,8 @@ class ActivityMeter:
             conflict_keys=_highest(sum((window.conflict_keys for window in windows), Counter())),
         )
         if now_s - self._window.started_s >= WINDOW_S:
-            self._previous, self._window = self._window, _Window(now_s)
+            self._previous = self._window
+            self._window = _Window(now_s)
         return Activity([found], [])
 
     def _end_expired_watch(self) -> None:

@@ -100,7 +100,8 @@ class ClientBatches:
                 if not self._phases().begin_later(begin):
                     self._tasks.call_soon(begin)
             room = max(1, size_max - len(batch.jobs))
-            added, jobs = jobs[:room], jobs[room:]
+            added = jobs[:room]
+            jobs = jobs[room:]
             batch.jobs += added
             self._open_jobs.add(batch.ticket, len(added))
             if len(added) == room:
@@ -110,7 +111,9 @@ class ClientBatches:
         """Hand a batch to the coordinator."""
         if self._collecting.get(batch.kind) is batch:
             del self._collecting[batch.kind]
-        jobs, ticket, now_s = batch.jobs, batch.ticket, self._monotonic()
+        jobs = batch.jobs
+        ticket = batch.ticket
+        now_s = self._monotonic()
         deadlines = [job.deadline for job in jobs]
         left_s = min(deadlines) - now_s
         if left_s <= 0 or after_queue_wait(now_s - jobs[0].started_s, left_s, is_local=False):
@@ -152,7 +155,9 @@ class ClientBatches:
     def _resume(self, jobs: list[ClientJob], ticket: SharedTicket, timer: Timer) -> None:
         """Begin deferred jobs. None is shed for its wait, because that would waste the read."""
         timer.cancel()
-        now_s, is_serving, ready = self._monotonic(), self._is_serving(), []
+        now_s = self._monotonic()
+        is_serving = self._is_serving()
+        ready = []
         for job in jobs:
             job.is_loaded = True
             if is_serving and now_s < job.deadline and self._tasks.workers.is_running:
@@ -199,7 +204,8 @@ class ClientBatches:
 
         Only a request's first outcome counts. A second one can arrive after an unexpected error.
         """
-        jobs, replies = [], []
+        jobs = []
+        replies = []
         for number, outcome in zip(numbers, outcomes, strict=True):
             job = unanswered.pop(number, None)
             if job is None:

@@ -49,7 +49,7 @@ class ClientLoads:
     def of(self, client: Client, prefix: bytes) -> LoadCounters:
         """Return the client's figures for the bucket of a routing key or of a scan's prefix."""
         bucket, separator, _ = prefix[: BUCKET_BYTES_MAX + 1].partition(SEPARATOR)
-        entry = client, bucket if separator else b""
+        entry = (client, bucket if separator else b"")
         load = self.by_bucket.get(entry)
         if load is None:
             if len(self.by_bucket) >= LOADS_MAX:

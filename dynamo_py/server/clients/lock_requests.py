@@ -65,20 +65,23 @@ class LockRequests:
             on_reply(reply)
 
         # A retry has to reach the coordinator, because its first attempt may have been applied.
-        is_held_back = ahead > 0 and put.attempt == 0
-        return Get(put.key, Quorum(), put.ring) if is_held_back else put, answer
+        if ahead > 0 and put.attempt == 0:
+            return Get(put.key, Quorum(), put.ring), answer
+        return put, answer
 
     def held(self, is_coordinated: Callable[[bytes], bool], count: int) -> list[HeldLock]:
         """Return up to ``count`` held locks, ordered by the longest wait and then by age.
 
         A lock is included if it has waiters here, or if ``is_coordinated`` is true for its key.
         """
-        waits, found = self._queues.waits(self._monotonic()), list[HeldLock]()
+        waits = self._queues.waits(self._monotonic())
+        found: list[HeldLock] = []
         keys = sorted(waits, key=lambda key: -waits[key][1])
         oldest = (key for key in self._ages.held() if key not in waits and is_coordinated(key))
         for key in chain(keys, oldest):
             if holder := self._ages.holder(self._partition_of(key), key):
-                (name, age_s), (waiters, wait_s) = holder, waits.get(key, (0, 0.0))
+                name, age_s = holder
+                waiters, wait_s = waits.get(key, (0, 0.0))
                 found.append(HeldLock(key, name, int(age_s * 1000), waiters, int(wait_s * 1000)))
                 if len(found) == count:
                     break

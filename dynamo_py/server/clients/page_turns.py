@@ -127,7 +127,8 @@ class PageTurns:
         self._progress_s = -math.inf
         """The last time at which a page finished within its turn."""
         self._has_timer = self._is_probing = False
-        self._delay_s, self._delay_until_s = 0.0, -math.inf
+        self._delay_s = 0.0
+        self._delay_until_s = -math.inf
         self._last_answered = 0
         self._checked_s = self._yields_until_s = -math.inf
 
@@ -186,7 +187,8 @@ class PageTurns:
         """Record how long it took to read a page."""
         now_s = self._monotonic()
         if seconds <= self._delay_s or now_s >= self._delay_until_s:
-            self._delay_s, self._delay_until_s = seconds, now_s + DELAY_KEPT_S
+            self._delay_s = seconds
+            self._delay_until_s = now_s + DELAY_KEPT_S
 
     def end(self, turn: Turn) -> None:
         """Pass ``turn`` on to the next page, unless it has already expired."""
@@ -197,7 +199,9 @@ class PageTurns:
 
     def _start_next(self) -> None:
         now_s = self._monotonic()
-        oldest_s = now_s - (STALL_S if now_s >= self._progress_s + STALL_S else TURN_S_MAX)
+        # Turns expire sooner if no page finishes, so that stuck pages cannot block all others.
+        is_stalled = now_s >= self._progress_s + STALL_S
+        oldest_s = now_s - (STALL_S if is_stalled else TURN_S_MAX)
         self._started_s = {turn: at_s for turn, at_s in self._started_s.items() if at_s > oldest_s}
         turns_max = TURNS_MAX
         if self._must_yield(now_s):
@@ -222,7 +226,8 @@ class PageTurns:
     def _must_yield(self, now_s: float) -> bool:
         # Polling a counter costs gets and puts nothing. They may be as old as the previous poll.
         if (answered := self._answered()) != self._last_answered:
-            self._last_answered, self._yields_until_s = answered, self._checked_s + YIELD_S
+            self._last_answered = answered
+            self._yields_until_s = self._checked_s + YIELD_S
         self._checked_s = now_s
         is_crowded = self.waiting + len(self._started_s) > TURNS_MAX
         return is_crowded and now_s < self._yields_until_s and not self.urgent

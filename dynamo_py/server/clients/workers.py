@@ -62,7 +62,8 @@ class Workers(Generic[J]):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute jobs until cancelled."""
         async with trio.open_nursery() as nursery:
-            self._nursery, self._context = nursery, copy_context()
+            self._nursery = nursery
+            self._context = copy_context()
             task_status.started()
             try:
                 await trio.sleep_forever()

@@ -53,7 +53,9 @@ class ArcReader:
 
     def pages(self, view: ClusterView, asked: GetArc, read: Callable[[GetPage], Page]) -> ArcPages:
         """Return the pages of the arc's first partitions. ``read`` reads one partition."""
-        get, stop, placement = asked.first, asked.stop, view.placement
+        get = asked.first
+        stop = asked.stop
+        placement = view.placement
         if not get.partition < stop <= placement.partitions:
             raise InvalidRequest(f"there are no partitions from {get.partition} to {stop}")
         own = placement.bitmap(view.me) & bitmap_of(range(get.partition, stop))
@@ -89,12 +91,15 @@ class ArcReader:
         self, asked: GetArc, wanted: int, stop: int, read: Callable[[GetPage], Page]
     ) -> tuple[list[tuple[int, Page]], int]:
         """Return the pages that fit into a reply, and the first partition that they leave out."""
-        get, prefetch = asked.first, self._replica.prefetch
+        get = asked.first
+        prefetch = self._replica.prefetch
         if prefetch.loaded is not None:
-            keys, rows = keys_of(get).after(get.start), limit_of(get)
+            keys = keys_of(get).after(get.start)
+            rows = limit_of(get)
             cold = islice(members_of(wanted), COLD_PARTITIONS_MAX)
             prefetch.require((), [PageRead(Space.RECORDS, at, keys, rows) for at in cold])
-        rows_left, bytes_left = min(asked.rows, ROWS_MAX), min(asked.size_bytes, SCAN_BYTES_MAX)
+        rows_left = min(asked.rows, ROWS_MAX)
+        bytes_left = min(asked.size_bytes, SCAN_BYTES_MAX)
         pages: list[tuple[int, Page]] = []
         for partition in members_of(wanted):
             reads_max = COLD_PARTITIONS_MAX if prefetch.loads_pages else READ_PARTITIONS_MAX
@@ -107,8 +112,10 @@ class ArcReader:
             rows_left -= len(page.rows) + len(page.undecided)
             bytes_left -= sum([len(record) for _, record in page.rows + page.proposed])
             if page.next_start is not None or bytes_left < 0:
-                is_first = partition == get.partition
-                return ([(partition, page)], partition + 1) if is_first else (pages, partition)
+                # This page does not fit. The first page is sent anyway, so that the scan advances.
+                if partition == get.partition:
+                    return [(partition, page)], partition + 1
+                return pages, partition
             pages.append((partition, page))
         return pages, stop
 
@@ -118,17 +125,22 @@ class ArcReader:
         if get.cut or not empty or (self._snapshots and self._snapshots.holds_any):
             return
         bucket, separator, _ = get.prefix.partition(SEPARATOR)
-        occupancy, whole = self._replica.occupancy, with_prefix(bucket + separator)
+        occupancy = self._replica.occupancy
+        whole = with_prefix(bucket + separator)
         is_whole = keys_of(get).after(get.start) == whole
         if is_whole and not get.prefix:
             occupancy.remove_all(bitmap_of(empty))
-        for partition in empty if separator else ():
+        if not separator:
+            return  # The prefix names no single bucket.
+        for partition in empty:
             if is_whole:
                 occupancy.remove(bucket, partition)
             elif not (occupancy.has_seen(bucket, partition) or self._replica.prefetch.loads_pages):
                 with suppress(DamagedStore):
-                    is_empty = self._replica.scan(partition, b"", 1, whole) == RowPage(())
-                    (occupancy.remove if is_empty else occupancy.add)(bucket, partition)
+                    if self._replica.scan(partition, b"", 1, whole) == RowPage(()):
+                        occupancy.remove(bucket, partition)
+                    else:
+                        occupancy.add(bucket, partition)
 
     def counts(self, view: ClusterView, asked: CountShare) -> ShareCounts:
         """Count the keys in the first of the requested partitions that are in sync."""
@@ -136,7 +148,7 @@ class ArcReader:
         stop = first + 1 + asked.count.further
         if stop > view.placement.partitions:
             raise InvalidRequest(f"there are no partitions from {first} to {stop}")
-        share = decode_bitmap(asked.partitions) << first & bitmap_of(range(stop))
+        share = (decode_bitmap(asked.partitions) << first) & bitmap_of(range(stop))
         fit = share & self._in_sync_replicas.voting_bitmap() & view.placement.bitmap(view.me)
         counted = ShareCounter(
             self._replica,

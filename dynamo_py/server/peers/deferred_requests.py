@@ -7,7 +7,7 @@ limits apply across all links, because a `Flush` also covers its sender's older 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextvars import copy_context
 from functools import partial
 
@@ -114,15 +114,21 @@ class DeferredRequests:
                 self._on_unexpected(error)
 
         is_paxos = order is RequestOrder.PAXOS
-        is_free = order in (RequestOrder.GET, RequestOrder.MERGE)
-        after = () if is_free else self._fence if is_paxos else self._writes
+        after: Collection[LoadWaiter]
+        if order in (RequestOrder.GET, RequestOrder.MERGE):
+            after = ()
+        elif is_paxos:
+            after = self._fence
+        else:
+            after = self._writes
         waiter = self.prefetch.defer(resume, records, pages, after=after, keeps_order=is_paxos)
         if waiter is None:
             call()
             return
         self._size_bytes += size_bytes
         if order is RequestOrder.FENCE:
-            self._fence, self._writes = [waiter], {}
+            self._fence = [waiter]
+            self._writes = {}
         if order in _WRITES:
             self._writes[waiter] = None
 

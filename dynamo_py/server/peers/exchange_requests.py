@@ -86,7 +86,8 @@ class ExchangeRequests:
         return answer_root_sums(asked, placement, self._trees)
 
     def _hashes(self, asked: GetTree) -> TreeHashes:
-        level, indices = asked.level, asked.indices
+        level = asked.level
+        indices = asked.indices
         if level >= LEAF_LEVEL or len(indices) > FANOUT or any(i >= FANOUT**level for i in indices):
             raise InvalidRequest(f"no such nodes in a hash tree: {indices} on level {level}")
         tree = self._trees.tree(asked.partition)

@@ -95,7 +95,8 @@ def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
         case ReadStates():
             return ReadNeeds(RequestOrder.READ, asked.keys[:PAGE_KEYS_MAX])
         case GetPage():
-            within, limit = keys_of(asked).after(asked.start), limit_of(asked)
+            within = keys_of(asked).after(asked.start)
+            limit = limit_of(asked)
             pages = [PageRead(Space.RECORDS, asked.partition, within, limit)]
         case CountKeys():
             within = ALL_KEYS.after(asked.start)
@@ -112,7 +113,8 @@ def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
 
 
 def _listed_pages(asked: ListChanges, log: EntryStore) -> Iterator[PageRead]:
-    offset, unscanned = asked.offset, set(asked.unscanned)
+    offset = asked.offset
+    unscanned = set(asked.unscanned)
     rows = min(asked.limit, PAGE_KEYS_MAX)
     listed: Iterable[tuple[int, int, int]] = asked.partitions
     if (arc := asked.arc) and not arc.is_unscanned:

@@ -170,7 +170,8 @@ class ReplicaRequests:
     # --- gets and puts ----------------------------------------------------------------------------
 
     def _gets(self, asked: ReplicaGets, reply: OnReply) -> None:
-        gets, ballots = asked.gets, self._ballots
+        gets = asked.gets
+        ballots = self._ballots
         refused: Message | None = self._placement_mismatch(gets)
         if refused is None and ballots and gets and gets[0].ballot:
             refused = ballots.refusal_of(gets)
@@ -188,7 +189,8 @@ class ReplicaRequests:
         size_bytes = 0
         for address in addresses:
             if address in ordinary:
-                record, targets = ordinary[address], []
+                record = ordinary[address]
+                targets = []
             else:
                 try:
                     record, hinted_for = self._replica.read(*address)
@@ -238,7 +240,8 @@ class ReplicaRequests:
         def on_commit(error: StorageError | None) -> None:
             reply(error or Done())
 
-        partition, digest = hand_off.partition, hand_off.placement_digest
+        partition = hand_off.partition
+        digest = hand_off.placement_digest
         put = ReplicaPut(partition, hand_off.key, digest, hand_off.record)
         self._replica.merge([put], on_commit, durable=True)
 
@@ -280,7 +283,8 @@ class ReplicaRequests:
         is_voting = self._in_sync_replicas.is_voting(get.partition) and not page.damaged_keys
         keys = keys_of(get).after(get.start).until(page.next_start)
         undecided = [(key, each.number) for key, each in self._proposed(keys, get.partition)]
-        rows, damaged = list(page.rows), list(page.damaged_keys)
+        rows = list(page.rows)
+        damaged = list(page.damaged_keys)
         has_loss = get.partition in self._replica.unreliable
         return Page(
             rows,
@@ -344,7 +348,8 @@ class ReplicaRequests:
         if first := next(iter(found.values()), None):
             count = ENTRY_RECORDS_BYTES_MAX // len(first)
             found = {**found, **self._replica.read_ordinary(addresses[1:count])}
-        records, size_bytes = {}, 0
+        records = {}
+        size_bytes = 0
         for (_, key), record in found.items():
             size_bytes += len(record or b"")
             if record and size_bytes <= ENTRY_RECORDS_BYTES_MAX:
@@ -424,7 +429,8 @@ class ReplicaRequests:
         placement = self._view().placement
         known = placement.known_digests
         for request in requests:
-            partition, digest = request.partition, request.placement_digest
+            partition = request.partition
+            digest = request.placement_digest
             # Every get and put passes here, so the usual case avoids the call of `_matches`.
             if known.get(partition) != digest and not _matches(placement, partition, digest):
                 return OtherPlacement(placement.deciding_entries(partition))

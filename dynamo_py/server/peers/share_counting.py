@@ -44,7 +44,8 @@ class ShareCounter:
         *,
         holds_cut: bool,
     ) -> None:
-        self._replica, self._occupancy = replica, replica.occupancy
+        self._replica = replica
+        self._occupancy = replica.occupancy
         self._asked = asked
         self._has_one_winner = has_one_winner
         self._stop = asked.partition + 1 + asked.further
@@ -64,10 +65,12 @@ class ShareCounter:
 
     def _by_partition(self, share: int) -> ShareCounts:
         """Count whole partitions, up to the first one that needs several pages."""
-        replica, counts = self._replica, list[tuple[int, str, int, int]]()
+        replica = self._replica
+        counts = list[tuple[int, str, int, int]]()
         rows_end = replica.scanned_rows + COUNTED_ROWS
         for done, partition in enumerate(members_of(share & self._occupancy.candidates(b""))):
-            page, asked = None, replace(self._asked, partition=partition)
+            page = None
+            asked = replace(self._asked, partition=partition)
             if replica.scanned_rows + done < rows_end and not replica.prefetch.loads_pages:
                 with suppress(DamagedStore):
                     page = count_keys(replica, asked, has_one_winner=self._has_one_winner)
@@ -77,15 +80,18 @@ class ShareCounter:
         return ShareCounts(counts, self._stop)
 
     def _explore(self, share: int) -> None:
-        occupancy, finished = self._occupancy, []
+        occupancy = self._occupancy
+        finished = []
         for partition in members_of(share & occupancy.untracked):
             start: bytes | None = occupancy.explored.pop(partition, b"")
             while start is not None and self._work < WORK_MAX and not occupancy.is_full:
                 page = self._scan(partition, start, 1, ALL_KEYS)
                 start = page.next_start
                 for key, _ in page.rows:
-                    occupancy.add(bucket := key.partition(SEPARATOR)[0], partition)
-                    start = start and bucket + AFTER_BUCKET
+                    bucket = key.partition(SEPARATOR)[0]
+                    occupancy.add(bucket, partition)
+                    if start:  # One key is enough, so skip the rest of this bucket.
+                        start = bucket + AFTER_BUCKET
             if start is not None:
                 occupancy.explored[partition] = start
                 break
@@ -94,10 +100,12 @@ class ShareCounter:
 
     def _by_bucket(self, share: int, stop: int) -> ShareCounts:
         """Find one live key of each bucket, in the order of their names."""
-        self._work, counts = 0, list[tuple[int, str, int, int]]()
+        self._work = 0
+        counts = list[tuple[int, str, int, int]]()
         finished = None
         for bucket in sorted(self._occupancy.seen):
-            prefix, end = bucket + SEPARATOR, bucket + AFTER_BUCKET
+            prefix = bucket + SEPARATOR
+            end = bucket + AFTER_BUCKET
             candidates = share & self._occupancy.candidates(prefix)
             if not candidates or end <= self._asked.start:
                 continue
@@ -113,7 +121,9 @@ class ShareCounter:
 
     def _has_live_key(self, partition: int, bucket: bytes) -> bool | None:
         """Return None if the page's work is used up before the answer is known."""
-        start, rows, now_ms = self._asked.start, 1, self._asked.now_ms
+        start = self._asked.start
+        rows = 1
+        now_ms = self._asked.now_ms
         prefix = bucket + SEPARATOR
         may_be_empty = start < prefix
         while self._work < WORK_MAX:
@@ -126,7 +136,8 @@ class ShareCounter:
                 if may_be_empty and self._may_clear_bits:
                     self._occupancy.remove(bucket, partition)
                 return False
-            start, rows = page.next_start, ROWS_PER_SEEK
+            start = page.next_start
+            rows = ROWS_PER_SEEK
         return None
 
     def _scan(self, partition: int, start: bytes, rows: int, within: KeyRange) -> RowPage:
