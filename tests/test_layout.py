@@ -22,6 +22,9 @@ LIBRARY = ("dynamo_py", "ring", "gossip")
 SHIPPED = (*LIBRARY, "tools/dyn_cli", "tools/pytest_dynamo_py", "tools/shopping_cart")
 
 FUNCTION_LINES_MAX = 60
+CONSTRUCTOR_ARGUMENTS_MAX = 9
+# The classes whose longer list of arguments is a released API.
+RELEASED_CONSTRUCTORS = frozenset({("dynamo_py/testing/simulation.py", "Simulation")})
 
 # The only module that may ask this machine for the time or for randomness; all others are
 # given a clock and a generator, so that the simulator can give them its own.
@@ -206,6 +209,30 @@ def lambda_defaults(module: Module) -> Iterator[str]:
                     yield module.at(default, "a lambda as a default: require the argument")
 
 
+def long_constructors(module: Module) -> Iterator[str]:
+    """Yield every ``__init__`` with more than `CONSTRUCTOR_ARGUMENTS_MAX` arguments."""
+    for kind in module.nodes:
+        if not isinstance(kind, ast.ClassDef) or (module.path, kind.name) in RELEASED_CONSTRUCTORS:
+            continue
+        for node in kind.body:
+            if isinstance(node, ast.FunctionDef) and node.name == "__init__":
+                arguments = [*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs]
+                count = len(arguments) - 1  # Without `self`.
+                if count > CONSTRUCTOR_ARGUMENTS_MAX:
+                    advice = "group those that belong together, or split the class"
+                    yield module.at(node, f"{kind.name} takes {count} arguments: {advice}")
+
+
+def packed_arguments(module: Module) -> Iterator[str]:
+    """Yield every literal tuple or list that is unpacked into a call, as in ``f(*(a, b), c)``."""
+    for call in module.nodes:
+        if not isinstance(call, ast.Call):
+            continue
+        for each in call.args:
+            if isinstance(each, ast.Starred) and isinstance(each.value, ast.Tuple | ast.List):
+                yield module.at(each, "a literal is unpacked into a call: pass its items directly")
+
+
 def raw_levels(module: Module) -> Iterator[str]:
     """Yield every place that decides for itself what a member's level or release supports."""
     is_builder = module.path == VIEW_BUILDER
@@ -247,6 +274,8 @@ def findings() -> dict[Rule, str]:
         missing_docstrings: [],
         long_functions: [],
         lambda_defaults: [],
+        long_constructors: [],
+        packed_arguments: [],
         raw_levels: [],
     }
     for module in modules(*LIBRARY):
@@ -260,10 +289,14 @@ def findings() -> dict[Rule, str]:
             found[face_imports] += face_imports(module)
         found[missing_docstrings] += missing_docstrings(module)
         found[long_functions] += long_functions(module)
+        found[long_constructors] += long_constructors(module)
+        found[packed_arguments] += packed_arguments(module)
     for module in modules("tools"):
         found[raw_levels] += raw_levels(module)
         found[missing_docstrings] += missing_docstrings(module)
         found[long_functions] += long_functions(module)
+        found[long_constructors] += long_constructors(module)
+        found[packed_arguments] += packed_arguments(module)
     return {rule: "\n".join(lines) for rule, lines in found.items()}
 
 
@@ -291,6 +324,41 @@ def test_no_constructor_has_a_lambda_as_a_default(findings: dict[Rule, str]) -> 
 def test_the_rule_on_lambda_defaults_sees_parameters_and_fields(body: str, is_found: bool) -> None:
     module = Module("example.py", ast.parse(f"class Door:\n    {body}"))
     assert bool(list(lambda_defaults(module))) is is_found
+
+
+def test_no_constructor_takes_ten_arguments(findings: dict[Rule, str]) -> None:
+    assert findings[long_constructors] == ""
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_found"),
+    [
+        ("a, b, c, d, e, f, g, h, i", False),
+        ("a, b, c, d, e, f, g, h, i, j", True),
+        ("a, /, b, c, d, e, *, f, g, h, i, j=1", True),
+    ],
+)
+def test_the_rule_on_constructors_counts_all_arguments(arguments: str, is_found: bool) -> None:
+    module = Module("example.py", ast.parse(f"class A:\n def __init__(self, {arguments}): ..."))
+    assert bool(list(long_constructors(module))) is is_found
+
+
+def test_no_call_packs_its_arguments_to_save_lines(findings: dict[Rule, str]) -> None:
+    assert findings[packed_arguments] == ""
+
+
+@pytest.mark.parametrize(
+    ("source", "is_found"),
+    [
+        ("f(*(a, b), c)", True),
+        ("f(a, *[b, c])", True),
+        ("f(*items, (a, b))", False),
+        ("f(*(g(each) for each in items))", False),
+    ],
+)
+def test_the_rule_on_packed_arguments_sees_only_literals(source: str, is_found: bool) -> None:
+    module = Module("example.py", ast.parse(source))
+    assert bool(list(packed_arguments(module))) is is_found
 
 
 def test_only_the_view_interprets_the_levels_of_members(findings: dict[Rule, str]) -> None:

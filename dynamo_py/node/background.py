@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 
 import trio
@@ -18,7 +18,6 @@ from dynamo_py.background.long_jobs import LongJobs
 from dynamo_py.background.roll_call import DamageTimes
 from dynamo_py.background.supervise import Supervisor
 from dynamo_py.background.throttle import Throttle
-from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.replicas.peers import Peers
@@ -27,8 +26,8 @@ from dynamo_py.copying.departing_logs import DepartingLogs
 from dynamo_py.copying.former_logs import FormerLogs
 from dynamo_py.copying.log_handover import LogHandover
 from dynamo_py.copying.proposal_handover import ProposalHandover
-from dynamo_py.net.links.links import Links
-from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.node.connections import Connections
+from dynamo_py.node.parts import LocalParts, MemberParts
 from dynamo_py.ownership_transfer.cleanup import Cleanup
 from dynamo_py.ownership_transfer.leave import Departure
 from dynamo_py.ownership_transfer.receiver import TransferReceiver
@@ -53,7 +52,6 @@ from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.repair.anti_entropy.scheduler import ExchangeScheduler
 from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder, save_trees
 from dynamo_py.repair.hinted_handoff.delivery import HintDelivery
-from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Clock, Environment
 from dynamo_py.scrub.damage import KnownDamage
@@ -70,114 +68,53 @@ class Background:
     """The background work of one node."""
 
     def __init__(
-        self,
-        config: NodeConfig,
-        copies: StoredCopies,
-        proposals: Proposals,
-        in_sync_replicas: InSyncReplicas,
-        peers: Peers,
-        membership: Membership,
-        links: Links,
-        *,
-        progress: OwnProgress,
-        clock: Clock,
-        environment: Environment,
-        answering_at: Callable[[str], bytes | None],
-        on_left: Callable[[], None],
-        on_unexpected: OnUnexpected,
+        self, config: NodeConfig, local: LocalParts, member: MemberParts, peers: Peers
     ) -> None:
         """Build the parts. No replica counts as in sync until rollback detection has finished.
 
-        ``answering_at`` returns the id of the node that is connected at a given address.
-        ``on_left`` is called when this node has left the cluster and another member knows it.
+        The parts send their requests through ``peers``, and not through ``member.peers``.
         """
-        self._copies, self._membership, self._up = copies, membership, frozenset[bytes]()
-        replica = copies.replica
-        self.throttle = throttle = Throttle(config.background_budget_ms)
-        self.context = context = BackgroundContext(
-            replica=replica, peers=peers, view=self._view, throttle=throttle, clock=clock
+        self._copies = local.copies
+        self._membership = member.membership
+        self._up = frozenset[bytes]()
+        self.throttle = Throttle(config.background_budget_ms)
+        self.context = BackgroundContext(
+            replica=local.copies.replica,
+            peers=peers,
+            view=self._view,
+            throttle=self.throttle,
+            clock=local.clock,
         )
+        environment = local.connections.environment
+        # Each step uses the parts of earlier steps.
+        self._construct_builders_and_repair(local)
+        self._construct_handovers(member.proposals, member.in_sync_replicas, peers)
+        self._construct_upkeep(config, member.in_sync_replicas, environment, local.clock)
+        self._construct_schedulers(config, member.proposals, peers, environment)
+        self._construct_ring_changes(member.in_sync_replicas, local.connections)
+        self._construct_checks(member.proposals, member.in_sync_replicas, peers, local.progress)
+
+    def _construct_builders_and_repair(self, local: LocalParts) -> None:
+        """Construct the parts that build Merkle trees and indexes, and that repair replicas."""
+        copies = self._copies
+        throttle = self.throttle
         self.tree_builder = TreeBuilder(copies.trees, throttle)
-        self.leaf_reader = LeafReader(replica, throttle, on_unexpected)
-        self.anti_entropy = AntiEntropy(context, self.tree_builder)
+        self.leaf_reader = LeafReader(copies.replica, throttle, local.on_unexpected)
+        self.anti_entropy = AntiEntropy(self.context, self.tree_builder)
         self.index_builder = IndexBuilder(copies, throttle.deferrable_permit, self._view)
         self.due_builder = DueIndexBuilder(
-            copies.due, copies.store, throttle.permit, self._view, clock.wall_ms
+            copies.due, copies.store, throttle.permit, self._view, local.clock.wall_ms
         )
-        self.hint_delivery = HintDelivery(context, publish_targets=membership.publish_hint_targets)
-        self._construct_handovers(proposals, in_sync_replicas, peers)
-        self._construct_upkeep(config, in_sync_replicas, environment, clock)
-        self.exchange_scheduler = ExchangeScheduler(
-            self.anti_entropy,
-            self._view,
-            is_bootstrapping=self.bootstrap.is_bootstrapping,
-            interval_s=config.exchange_interval_s,
-        )
-        self.tombstone_collector = TombstoneCollector(
-            replica,
-            copies.due,
-            proposals.floor,
-            peers,
-            self._view,
-            throttle,
-            clock=clock,
-            random_=random.Random(environment.random.getrandbits(64)),
-        )
-        self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
-        self._construct_ring_changes(in_sync_replicas)
-        self._takeover = Takeover(membership, self.target_ring, answering_at)
-        self._departure = Departure(
-            membership, links, replica.hints, is_empty=self._may_leave, on_left=on_left
-        )
-        self._construct_checks(proposals, in_sync_replicas, peers, progress)
-
-    def _construct_checks(
-        self,
-        proposals: Proposals,
-        in_sync_replicas: InSyncReplicas,
-        peers: Peers,
-        progress: OwnProgress,
-    ) -> None:
-        """Construct the parts that keep this node from bringing purged values back."""
-        copies, membership = self._copies, self._membership
-
-        def is_trusted() -> bool:
-            is_checked = self.rollback_detection.remote_check.passed.is_set()
-            return is_checked and not self.scrubber.damage.exists
-
-        def raise_own_watermark() -> None:
-            # The write that is being trimmed may itself replace the value that a snapshot has.
-            copies.watermarks.raise_own(self._view().me, progress.now + 1)
-
-        copies.replica.records.before_forgetting.subscribe(raise_own_watermark)
-        self.neighbourhoods = NeighbourhoodService(
-            copies,
-            membership,
-            peers,
-            LocalData(copies, proposals, progress, self.receiver.partitions, is_trusted),
-            target_owners=self.target_ring.latest,
-            is_starting=lambda: in_sync_replicas.is_suspended,
-            is_cleared=lambda: self.rollback_detection.remote_check.passed.event.is_set(),
-            wall_ms=self.context.clock.wall_ms,
-        )
-        self.rollback_detection: RollbackDetection = RollbackDetection(
-            DirectoryState(progress, in_sync_replicas, copies.watermarks),
-            membership,
-            peers,
-            self.neighbourhoods.sponsors,
-            RecoveryActions(
-                restart_bootstrap=self._on_rollback,
-                discard=partial(discard_all, copies, proposals, membership.state.partitions),
-                follow_clocks=self._logs.follow_all_clocks,
-            ),
-            save_reports=StoredReports(copies.store, membership).save,
+        self.hint_delivery = HintDelivery(
+            self.context, publish_targets=self._membership.publish_hint_targets
         )
 
     def _construct_handovers(
         self, proposals: Proposals, in_sync_replicas: InSyncReplicas, peers: Peers
     ) -> None:
         """Construct the parts that fill new replicas and delete old ones."""
-        context, copies = self.context, self._copies
+        context = self.context
+        copies = self._copies
         self._handover = handover = ProposalHandover(proposals, peers, self._view)
         log = copies.change_log
         self._departing_logs = departing = DepartingLogs(context, self.anti_entropy, log)
@@ -249,33 +186,36 @@ class Background:
         jobs.watch("tree build", "partition", lambda: len(self._copies.trees.unbuilt()))
         jobs.watch("scrub", "row", lambda: self.scrubber.rows_left)
 
-    def _on_rollback(self) -> None:
-        self._copies.change_log.stop_all()
-        # After a restart, cursors are ahead of the wall clock. No new log may claim to cover them.
-        has_source = len(self._view().route(0).primaries) > 1
-        self._copies.change_log.clock.skip_lost_promises(has_source=has_source)
-        self.bootstrap.restart_all()
+    def _construct_schedulers(
+        self, config: NodeConfig, proposals: Proposals, peers: Peers, environment: Environment
+    ) -> None:
+        """Construct the parts that decide when replicas are compared and tombstones are purged."""
+        self.exchange_scheduler = ExchangeScheduler(
+            self.anti_entropy,
+            self._view,
+            is_bootstrapping=self.bootstrap.is_bootstrapping,
+            interval_s=config.exchange_interval_s,
+        )
+        self.tombstone_collector = TombstoneCollector(
+            self._copies.replica,
+            self._copies.due,
+            proposals.floor,
+            peers,
+            self._view,
+            self.throttle,
+            clock=self.context.clock,
+            random_=random.Random(environment.random.getrandbits(64)),
+        )
 
-    def _is_empty(self) -> bool:
-        return self._copies.is_empty() and self._handover.is_empty()
-
-    def _may_skip_transfers(self) -> bool:
-        # Without a transfer, a log and its readers wait until all of its primaries are up.
-        view, log = self._view(), self._copies.change_log
-        could_wait = log.may_have_readers and len(view.local_up) < len(view.local_nodes)
-        return self._is_empty() and not could_wait
-
-    def _may_leave(self) -> bool:
-        if not self.neighbourhoods.may_leave():
-            return False
-        return self._is_empty() and not self._copies.change_log.coverage
-
-    def _on_replaced(self, partition: int) -> None:
-        self.former_logs.on_replaced(partition)
-        self.cleanup.on_replaced(partition)
-
-    def _construct_ring_changes(self, in_sync_replicas: InSyncReplicas) -> None:
-        """Construct the parts that give tokens away and change the number of replicas."""
+    def _construct_ring_changes(
+        self, in_sync_replicas: InSyncReplicas, connections: Connections
+    ) -> None:
+        """Construct the parts that move tokens, change the number of replicas, and leave."""
+        self.target_ring = TargetRing(
+            self._membership,
+            connections.environment.offload,
+            monotonic=self.context.clock.monotonic,
+        )
         self.turn_arbiter = TurnArbiter(self._membership, self.context.clock.monotonic)
         self.regrouping = Regrouping(self._copies, self.throttle, self._view)
         self.sender = TransferSender(
@@ -292,6 +232,85 @@ class Background:
         self.step_preparation = StepPreparation(
             self._membership, self.sender, self.receiver, self._copier, self.cleanup, logs
         )
+        self._takeover = Takeover(
+            self._membership, self.target_ring, connections.handshakes.answering_at
+        )
+        self._departure = Departure(
+            self._membership,
+            connections.links,
+            self._copies.replica.hints,
+            is_empty=self._may_leave,
+            on_left=connections.removal.on_left,
+        )
+
+    def _construct_checks(
+        self,
+        proposals: Proposals,
+        in_sync_replicas: InSyncReplicas,
+        peers: Peers,
+        progress: OwnProgress,
+    ) -> None:
+        """Construct the parts that keep this node from bringing purged values back."""
+        copies = self._copies
+        membership = self._membership
+
+        def is_trusted() -> bool:
+            is_checked = self.rollback_detection.remote_check.passed.is_set()
+            return is_checked and not self.scrubber.damage.exists
+
+        def raise_own_watermark() -> None:
+            # The write that is being trimmed may itself replace the value that a snapshot has.
+            copies.watermarks.raise_own(self._view().me, progress.now + 1)
+
+        copies.replica.records.before_forgetting.subscribe(raise_own_watermark)
+        self.neighbourhoods = NeighbourhoodService(
+            copies,
+            membership,
+            peers,
+            LocalData(copies, proposals, progress, self.receiver.partitions, is_trusted),
+            target_owners=self.target_ring.latest,
+            is_starting=lambda: in_sync_replicas.is_suspended,
+            is_cleared=lambda: self.rollback_detection.remote_check.passed.event.is_set(),
+            wall_ms=self.context.clock.wall_ms,
+        )
+        self.rollback_detection: RollbackDetection = RollbackDetection(
+            DirectoryState(progress, in_sync_replicas, copies.watermarks),
+            membership,
+            peers,
+            self.neighbourhoods.sponsors,
+            RecoveryActions(
+                restart_bootstrap=self._on_rollback,
+                discard=partial(discard_all, copies, proposals, membership.state.partitions),
+                follow_clocks=self._logs.follow_all_clocks,
+            ),
+            save_reports=StoredReports(copies.store, membership).save,
+        )
+
+    def _on_rollback(self) -> None:
+        self._copies.change_log.stop_all()
+        # After a restart, cursors are ahead of the wall clock. No new log may claim to cover them.
+        has_source = len(self._view().route(0).primaries) > 1
+        self._copies.change_log.clock.skip_lost_promises(has_source=has_source)
+        self.bootstrap.restart_all()
+
+    def _is_empty(self) -> bool:
+        return self._copies.is_empty() and self._handover.is_empty()
+
+    def _may_skip_transfers(self) -> bool:
+        # Without a transfer, a log and its readers wait until all of its primaries are up.
+        view = self._view()
+        log = self._copies.change_log
+        could_wait = log.may_have_readers and len(view.local_up) < len(view.local_nodes)
+        return self._is_empty() and not could_wait
+
+    def _may_leave(self) -> bool:
+        if not self.neighbourhoods.may_leave():
+            return False
+        return self._is_empty() and not self._copies.change_log.coverage
+
+    def _on_replaced(self, partition: int) -> None:
+        self.former_logs.on_replaced(partition)
+        self.cleanup.on_replaced(partition)
 
     def _view(self) -> ClusterView:
         return self._membership.view

@@ -82,20 +82,27 @@ class World:
             on_sorted=Subscribers(),
         )
         progress = OwnProgress(store)
+        connections = SimpleNamespace(
+            environment=SimpleNamespace(random=random.Random(1), offload=None),
+            links=None,
+            handshakes=SimpleNamespace(answering_at=lambda address: None),
+            removal=SimpleNamespace(on_left=lambda: None),
+        )
+        local = SimpleNamespace(
+            copies=copies,
+            progress=progress,
+            connections=connections,
+            clock=SimpleNamespace(wall_ms=lambda: 0, monotonic=lambda: 0.0),
+            on_unexpected=raise_again,
+        )
+        member = SimpleNamespace(
+            membership=Members(home), in_sync_replicas=self.in_sync_replicas, proposals=NO_PROPOSALS
+        )
         self.background = Background(
             NodeConfig(name="n0", data_dir="nowhere"),
-            cast(Any, copies),
-            NO_PROPOSALS,
-            self.in_sync_replicas,
+            cast(Any, local),
+            cast(Any, member),
             cast(Any, SimpleNamespace(in_flight=InFlight())),
-            cast(Any, Members(home)),
-            cast(Any, None),
-            progress=progress,
-            clock=cast(Any, SimpleNamespace(wall_ms=lambda: 0, monotonic=lambda: 0.0)),
-            environment=cast(Any, SimpleNamespace(random=random.Random(1), offload=None)),
-            answering_at=lambda address: None,
-            on_left=lambda: None,
-            on_unexpected=raise_again,
         )
         progress.confirm(0, lambda error: None)
         self.in_sync_replicas.resume()
