@@ -70,12 +70,13 @@ def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Col
             plan.json.drops_other_members = value is not None
         return Columns(None, None)
     plan.is_exported = False
-    has_id = plan.json is not None and "_id" in columns
-    if key is None and "key" not in columns and not has_id:
+    has_mongodb_id = plan.json is not None and "_id" in columns
+    if key is None and "key" not in columns and not has_mongodb_id:
         raise Refused(
             f"which column has the key? Say it by --key: {path} has {_describe_columns(plan)}"
         )
-    key = key or ("key" if "key" in columns else "_id")
+    if not key:
+        key = "key" if "key" in columns else "_id"
     is_value_guessed = value is None and {key, "value"} == set(columns)
     if is_value_guessed:
         value = "value"
@@ -84,10 +85,13 @@ def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Col
     advice = ""
     if plan.json and plan.json.unwrap == "dynamodb":
         advice = f"If the table has a sort key, name it too: --key {key.split(',')[0]},SORT_KEY"
-    elif has_id and key == "key" and options.key is None:
+    elif has_mongodb_id and key == "key" and options.key is None:
         advice = "Give --key _id to keep all documents, or --key key to keep the last of each key"
-    if key in columns and value in (None, *columns) and not advice:
+    are_plain_columns = key in columns and (value is None or value in columns)
+    if are_plain_columns and not advice:
         return Columns(key, value, (), is_value_guessed)
+
+    # Dotted paths and the uniqueness of the key can only be checked against actual rows.
     rows = _first_rows(path, plan)
     parts = [key] if _resolve_column(key, plan, rows) else key.split(",")
     first, *further = (_require_column("--key", each, path, plan, rows) for each in parts)
@@ -102,7 +106,11 @@ def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Col
 def _describe_columns(plan: ReadingPlan) -> str:
     names = ", ".join(name[:_NAME_CHARACTERS_MAX] for name in plan.columns[:_SHOWN_MAX])
     more = ", …" if len(plan.columns) > _SHOWN_MAX else ""
-    advice = plan.json.advice if plan.json else f". {NO_HEADER_ADVICE}" if plan.layout else ""
+    advice = ""
+    if plan.json:
+        advice = plan.json.advice
+    elif plan.layout:
+        advice = f". {NO_HEADER_ADVICE}"
     return f"{names or 'no columns'}{more}{advice}"
 
 
@@ -123,16 +131,8 @@ def _resolve_column(name: str, plan: ReadingPlan, rows: list[Fields]) -> str | N
 
     ``name`` may still include MongoDB or DynamoDB type annotations that the import removes.
     """
-    steps = name.split(".")
-    spellings = [name]
-    match plan.json and plan.json.unwrap:
-        case "mongodb":
-            spellings.append(name.partition(".$")[0])
-        case "dynamodb":
-            for start in (0, 1) if steps[0] == ITEM else (0,):
-                if all(each in DYNAMODB_TYPES for each in steps[start + 1 :: 2]):
-                    spellings.append(".".join(steps[start::2]))
-    for spelling in spellings:
+    unwrap = plan.json.unwrap if plan.json else "none"
+    for spelling in _spellings(name, unwrap):
         if spelling in plan.columns:
             return spelling
         for row in rows:
@@ -142,19 +142,33 @@ def _resolve_column(name: str, plan: ReadingPlan, rows: list[Fields]) -> str | N
     return None
 
 
+def _spellings(name: str, unwrap: str) -> list[str]:
+    """Return the dotted path ``name``, followed by its forms without type annotations."""
+    spellings = [name]
+    if unwrap == "mongodb":  # As in _id.$oid.
+        spellings.append(name.partition(".$")[0])
+    elif unwrap == "dynamodb":  # Names and types alternate, as in user.M.id.S or Item.id.S.
+        steps = name.split(".")
+        starts = (0, 1) if steps[0] == ITEM else (0,)
+        for start in starts:
+            names, types = steps[start::2], steps[start + 1 :: 2]
+            if all(each in DYNAMODB_TYPES for each in types):
+                spellings.append(".".join(names))
+    return spellings
+
+
 def _require_column(
     option: str, name: str, path: Path, plan: ReadingPlan, rows: list[Fields]
 ) -> str:
+    """Like `_resolve_column`, but raise `Refused` with a similar name instead of returning None."""
     if (found := _resolve_column(name, plan, rows)) is not None:
         return found
     names = plan.columns
     outer = name.rpartition(".")[0]
     if outer and rows:
         with suppress(InvalidRequest):
-            names = [
-                *names,
-                *(f"{outer}.{each}" for each in _members(_cell(rows[0].values, outer))),
-            ]
+            members = _members(_cell(rows[0].values, outer))
+            names = [*names, *(f"{outer}.{member}" for member in members)]
     by_lower_case = {each.lower(): each for each in names if len(each) <= _NAME_CHARACTERS_MAX}
     nearest = difflib.get_close_matches(name.lower(), by_lower_case, n=1, cutoff=0.5)
     hint = f": did you mean {by_lower_case[nearest[0]]}?" if nearest else "."
@@ -180,25 +194,28 @@ def key_and_value(row: Fields, columns: Columns, codec: str | None) -> tuple[byt
 
     Raises `InvalidRequest` if the row has no usable key or value.
     """
-    key, document = _key_of(row, columns), row.document
-    if columns.value is not None:
-        if columns.is_value_guessed and not row.values.keys() <= {columns.key, columns.value}:
-            raise InvalidRequest(
-                f"earlier rows have only the columns {columns.key} and value, and this one has"
-                f" more: --value {WHOLE_ROW} stores whole rows, --value value only that column"
-            )
-        if (cell := _cell(row.values, columns.value)) is UNSET:
-            raise InvalidRequest(f"there is no column {columns.value}")
-        if isinstance(cell, bytes):  # A binary column of a Parquet file.
-            if codec == "cbor":
-                return key, codec_named(codec).encode(cell)
-            check_readable(cell, codec)
-            return key, cell
-        if codec is None and isinstance(cell, str):
+    key = _key_of(row, columns)
+    if columns.value is None:
+        return key, cbor_of(row.document) if codec == "cbor" else row.document
+    if columns.is_value_guessed and not row.values.keys() <= {columns.key, columns.value}:
+        raise InvalidRequest(
+            f"earlier rows have only the columns {columns.key} and value, and this one has"
+            f" more: --value {WHOLE_ROW} stores whole rows, --value value only that column"
+        )
+    cell = _cell(row.values, columns.value)
+    if cell is UNSET:
+        raise InvalidRequest(f"there is no column {columns.value}")
+    if isinstance(cell, bytes):  # A binary column of a Parquet file.
+        if codec == "cbor":
+            return key, codec_named(codec).encode(cell)
+        check_readable(cell, codec)
+        return key, cell
+    if codec is None:  # A string is stored as plain text, without the quotes of JSON.
+        if isinstance(cell, str):
             return key, cell.encode()
-        if codec is None and isinstance(cell, Raw) and first_byte(cell) == b'"':
+        if isinstance(cell, Raw) and first_byte(cell) == b'"':
             return key, text_of(cell)
-        document = bytes(cell) if isinstance(cell, Raw) else _encode(cell)
+    document = bytes(cell) if isinstance(cell, Raw) else _encode(cell)
     return key, cbor_of(document) if codec == "cbor" else document
 
 
@@ -208,9 +225,8 @@ def _key_of(row: Fields, columns: Columns) -> bytes:
         return _key_part(row, columns.key)
     *leading, last = (_key_part(row, name) for name in (columns.key, *columns.further_keys))
     # Escape slashes, so that the parts ("a/b", "c") and ("a", "b/c") produce different keys.
-    return b"/".join(
-        (*(each.replace(b"%", b"%25").replace(b"/", b"%2F") for each in leading), last)
-    )
+    escaped = [part.replace(b"%", b"%25").replace(b"/", b"%2F") for part in leading]
+    return b"/".join([*escaped, last])
 
 
 def _key_part(row: Fields, name: str) -> bytes:
@@ -219,7 +235,7 @@ def _key_part(row: Fields, name: str) -> bytes:
     cell = _cell(row.values, name)
     key = b""
     if isinstance(cell, Raw):
-        if first_byte(cell) not in b"{[tfn":
+        if first_byte(cell) not in b"{[tfn":  # Not an object, a list, true, false or null.
             key = text_of(cell) if first_byte(cell) == b'"' else bytes(cell)
     elif not (cell is None or cell is UNSET or isinstance(cell, bool | dict | list)):
         key = cell if isinstance(cell, bytes) else str(cell).encode()
@@ -239,11 +255,15 @@ def _cell(values: Mapping[str, Any], name: str) -> Any:
 
     A column whose own name contains the dots takes precedence over a nested member.
     """
-    cell, end = values.get(name, UNSET), len(name)
-    while cell is UNSET and (end := name.rfind(".", 0, end)) >= 0:
-        if (outer := values.get(name[:end])) is REPEATED:
-            raise repeated_name(name[:end])
-        cell = _cell(inner, name[end + 1 :]) if (inner := _members(outer)) else UNSET
+    cell = values.get(name, UNSET)
+    # Split the name at each dot, from the last to the first, into a column and a path inside it.
+    dot = len(name)
+    while cell is UNSET and (dot := name.rfind(".", 0, dot)) >= 0:
+        outer = values.get(name[:dot])
+        if outer is REPEATED:
+            raise repeated_name(name[:dot])
+        if members := _members(outer):
+            cell = _cell(members, name[dot + 1 :])
     if cell is REPEATED:
         raise repeated_name(name)
     return cell

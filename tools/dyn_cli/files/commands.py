@@ -46,8 +46,12 @@ def _checked_encoding(ctx: click.Context, param: click.Parameter, value: str | N
 
 
 def _checked_delimiter(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    value = {"tab": "\t", r"\t": "\t"}.get(value or "", value)
-    if value is not None and (len(value) != 1 or value in '"\r\n' or "\ud800" <= value <= "\udfff"):
+    if value is None:
+        return None
+    if value in ("tab", r"\t"):
+        return "\t"
+    is_surrogate = "\ud800" <= value <= "\udfff"  # A byte that is not UTF-8.
+    if len(value) != 1 or value in '"\r\n' or is_surrogate:
         raise click.BadParameter("one character, or tab", ctx, param)
     return value
 

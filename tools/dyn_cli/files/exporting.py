@@ -117,9 +117,8 @@ class Exporter:
         cluster = requests.cluster_id, requests.partitions
 
         async def still_holds(earlier: Exported) -> bool:
-            return (earlier.cluster, earlier.partitions) == cluster and self._partial_file_matches(
-                earlier
-            )
+            is_same_cluster = (earlier.cluster, earlier.partitions) == cluster
+            return is_same_cluster and self._partial_file_matches(earlier)
 
         done = await self._job.resume(still_holds)
         if done is None:
@@ -127,7 +126,9 @@ class Exporter:
         elif done.keys:
             note(f"going on after {counted(done.keys, 'key')}, as of {done.began} or later")
         self._done = done
-        if not (done.read and done.lag and done.lag.gaps):
+        # Rows that an earlier run read while its region was behind stay in the file.
+        keeps_earlier_lag = done.read and done.lag and done.lag.gaps
+        if not keeps_earlier_lag:
             done.lag = await wait_for_regions(requests, wait_s=self._wait_s)
         pages = RecordPages(requests, wait_s=self._wait_s)
         properties = requests.properties_of(self._bucket)
@@ -185,7 +186,10 @@ class Exporter:
             self._job.save(done)
         except OSError as error:
             raise self._failed(error) from None
-        self._rows, self._rows_bytes, self._keys, self._read = [], 0, 0, {}
+        self._rows = []
+        self._rows_bytes = 0
+        self._keys = 0
+        self._read = {}
         self._on_progress(done)
 
     def _partial_file_matches(self, done: Exported) -> bool:
@@ -193,7 +197,8 @@ class Exporter:
         checksum, remaining = 0, done.size_bytes
         with suppress(FileNotFoundError), self._part.open("rb") as file:
             while data := file.read(min(remaining, CHECKPOINT_BYTES)):
-                checksum, remaining = zlib.crc32(data, checksum), remaining - len(data)
+                checksum = zlib.crc32(data, checksum)
+                remaining -= len(data)
         return not remaining and checksum == done.checksum
 
     def _finish(self) -> None:

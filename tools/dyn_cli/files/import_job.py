@@ -45,10 +45,8 @@ def import_file(
     for line, excerpt in skipped:
         note(f"line {line} is skipped as a title above the header (--header-line): {excerpt!r}")
     _run(settings, ledger, FileSource(path, plan), columns, bucket)
-    answer, after = (
-        _summary(ledger, [line for line, _ in skipped]),
-        path.stat() if path.exists() else before,
-    )
+    answer = _summary(ledger, [line for line, _ in skipped])
+    after = path.stat() if path.exists() else before
     if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
         note(f"{path} has changed while it was read, so rows may be missing: import it again")
         answer = answer._replace(status=ExitStatus.ANSWER_IS_NO)

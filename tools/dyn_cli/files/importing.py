@@ -122,7 +122,8 @@ class _Window:
                 self.size_bytes / WINDOW_BYTES,
                 (requests.monotonic() - started_s) / WINDOW_S,
             )
-            if filled >= (1 if row.end is not None else 2):
+            can_resume_here = row.end is not None
+            if filled >= (1 if can_resume_here else 2):
                 return
             yield
 
@@ -195,7 +196,9 @@ class Importer:
     async def _check_rights(self) -> None:
         """Raise `PermissionDenied`, before anything is written, if a row names a bucket that the
         user may not write to."""
-        for bucket in sorted(self._source.buckets()) if self._bucket is None else ():
+        if self._bucket is not None:
+            return
+        for bucket in sorted(self._source.buckets()):
             try:
                 await check_may_write(self._requests, [routing_key(bucket, "key")])
             except InvalidRequest:
@@ -220,12 +223,17 @@ class Importer:
         is_small = window.size_bytes < READ_AHEAD_BYTES_MAX
         read_ahead = following.read_ahead if is_small else lambda count: None
         by_key = window.by_key
-        left = [by_key[key] for key in sorted(by_key)]
-        left.sort(key=lambda rows: rows[0].partition)
+        unstored = [by_key[key] for key in sorted(by_key)]
+        unstored.sort(key=lambda rows: rows[0].partition)
         # For each key, store its last row. If the nodes reject that row, try the previous row.
-        while left:
-            await self._store_all([rows[-1] for rows in left], read_ahead)
-            left = [rows for rows in left if not rows.pop().read.stored and rows]
+        while unstored:
+            await self._store_all([rows[-1] for rows in unstored], read_ahead)
+            to_retry = []
+            for rows in unstored:
+                tried = rows.pop()
+                if rows and not tried.read.stored:
+                    to_retry.append(rows)
+            unstored = to_retry
 
     async def _store_all(self, pending: list[_Pending], on_batch: Callable[[int], None]) -> None:
         """Store the rows, whose keys must all be different, and record the outcome of each row.

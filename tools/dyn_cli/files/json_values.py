@@ -127,8 +127,12 @@ def _outer_tokens(document: bytes | memoryview) -> Iterator[re.Match[bytes]]:
     depth = 0
     for token in _TOKENS.finditer(document):
         first = document[token.start()]
-        depth += (first in b"{[") - (first in b"}]")
-        if depth == 1 and first not in b"}]":
+        if first in b"}]":
+            depth -= 1
+            continue
+        if first in b"{[":
+            depth += 1
+        if depth == 1:
             yield token
 
 
@@ -138,7 +142,7 @@ def _names(document: bytes | memoryview) -> Iterator[memoryview]:
     for token in _outer_tokens(document):
         if is_name:
             yield view[token.start() : token.end()]
-        is_name = document[token.start()] != ord('"')
+        is_name = document[token.start()] != ord('"')  # A name follows "{" or a comma.
 
 
 def check_width(text: Raw) -> None:
@@ -149,16 +153,18 @@ def check_width(text: Raw) -> None:
         commas = (each for each in _outer_tokens(document) if document[each.start()] == ord(","))
         if any(count >= MEMBERS_MAX for count, _ in enumerate(commas, 1)):
             raise InvalidRequest(f"it has more than {MEMBERS_MAX} members")
-    if len(document) * 8 > DECODED_BYTES_MAX and document[0] == ord("{"):
-        names_bytes_max = DECODED_BYTES_MAX // 8
-        if sum(map(len, _names(document))) > names_bytes_max:
-            raise InvalidRequest(f"the names of its members exceed {names_bytes_max} bytes")
+    names_bytes_max = DECODED_BYTES_MAX // 8
+    is_large_object = len(document) > names_bytes_max and document[0] == ord("{")
+    if is_large_object and sum(map(len, _names(document))) > names_bytes_max:
+        raise InvalidRequest(f"the names of its members exceed {names_bytes_max} bytes")
 
 
 def is_deeper(document: bytes, depth: int) -> bool:
     """Return whether a valid document has more than ``depth`` levels of lists and objects."""
     if len(document) <= 2 * depth or document.count(b"[") + document.count(b"{") <= depth:
         return False
+    # Reduce the document to its brackets outside strings, as signed bytes: 1 opens and -1 closes.
+    # The running sum of these is the depth.
     unescaped = document.replace(b"\\\\", b"").replace(b'\\"', b"")
     marks = unescaped.translate(_DEPTH_STEPS, _NOT_STRUCTURE).replace(b'""', b"")
     steps = memoryview(_STRINGS.sub(b"", marks)).cast("b")
@@ -192,6 +198,7 @@ def check_decodable(document: bytes) -> None:
     def cost(start: int, end: int) -> int:
         return sum(document.count(mark, start, end) * each for mark, each in _DECODED_BYTES.items())
 
+    # An escape takes several bytes, but decodes to one character.
     characters = len(document) - document.count(b"\\") // 2 - 4 * document.count(b"\\u00")
     budget_bytes = DECODED_BYTES_MAX - characters * (4 if _WIDE.search(document) else 2)
     if cost(0, len(document)) <= budget_bytes:
@@ -251,12 +258,12 @@ def _fraction(text: str) -> float | Decimal:
     if len(text) > DIGITS_MAX:
         raise ValueError(text[:40])
     exact = Decimal(text)
-    digits = len(bytes(exact.as_tuple().digits).rstrip(b"\0")) or 1
-    is_float = digits <= _FLOAT_DIGITS and exact in (
-        Decimal(repr(number)),
-        Decimal(f"{number:.{digits - 1}e}"),
-    )
-    return number if is_float else exact
+    significant_digits = len(bytes(exact.as_tuple().digits).rstrip(b"\0")) or 1
+    if significant_digits > _FLOAT_DIGITS:
+        return exact
+    shortest = Decimal(repr(number))
+    with_same_digits = Decimal(f"{number:.{significant_digits - 1}e}")
+    return number if exact in (shortest, with_same_digits) else exact
 
 
 _decode_exactly = json.JSONDecoder(object_pairs_hook=_object, parse_float=_fraction).decode

@@ -91,7 +91,8 @@ class Ledger:
         self._job = ResumableJob(progress_path, (__version__, arguments), ImportProgress)
         self._keys_path: Path | None = progress_path.with_name(f"{progress_path.name}.keys")
         self._keys: ExpectedKeys | None = None
-        self.done = ImportProgress(plan=(self._job.unchecked() or ImportProgress()).plan)
+        earlier = self._job.unchecked()
+        self.done = ImportProgress(plan=earlier.plan if earlier else None)
         self._is_open = False
         self.was_outdated = False
         """Whether an earlier run's progress had to be discarded."""
@@ -148,6 +149,7 @@ class Ledger:
         assert self._keys is not None, "the ledger is open"
         done = self.done
         stored = [read.stored for read in rows if read.stored is not None]
+        # The first field of an `ExpectedKey` is the row's number among all stored rows.
         self._keys.add(ExpectedKey(n, *key[1:]) for n, key in enumerate(stored, done.stored))
         rejected = [(read.row, read.reason) for read in rows if read.reason]
         expired = sum(read.has_expired for read in rows)
@@ -159,7 +161,8 @@ class Ledger:
         done.incomplete += len(lossy)
         self._report(sorted(rejected + [(row, row.loss) for row in lossy], key=_line_of))
         if (last := rows[-1].row).end is not None:
-            done.end, done.line = last.end, last.line + (last.text.count(b"\n") or 1)
+            done.end = last.end
+            done.line = last.line + max(1, last.text.count(b"\n"))
             self._save()
 
     def finish(self) -> None:

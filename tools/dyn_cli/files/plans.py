@@ -98,10 +98,13 @@ def find_plan(path: Path, options: ImportOptions) -> tuple[ReadingPlan, list[str
     """
     sample = first_bytes(path)
     is_parquet = sample.startswith(PARQUET)
-    name = "parquet" if is_parquet else options.format or format_of(path)
-    if (options.columns or options.header_line) and name not in ("csv", None):
-        raise Refused(f"--columns and --header-line are for CSV, but {path} is read as {name}")
-    if name == "parquet":
+    file_format = "parquet" if is_parquet else (options.format or format_of(path))
+    has_csv_options = options.columns or options.header_line
+    if has_csv_options and file_format not in ("csv", None):
+        raise Refused(
+            f"--columns and --header-line are for CSV, but {path} is read as {file_format}"
+        )
+    if file_format == "parquet":
         if not is_parquet:
             raise Refused(f"{path} is no Parquet file: say what it is by --format jsonl or csv")
         format_options = parquet_file.ParquetLayout(options.key, options.value, options.is_text)
@@ -113,23 +116,27 @@ def find_plan(path: Path, options: ImportOptions) -> tuple[ReadingPlan, list[str
         guesses.append(f"text in {_shown(encoding.name)} (--encoding)")
     with open_text(path, encoding) as stream:
         sample = stream.read(SAMPLE_BYTES)
-    if name is None and (options.columns or options.header_line):
-        name = "csv"
-    elif name is None:
-        name = "jsonl" if sample.lstrip()[:1] in (b"{", b"[") else "csv"
-        guesses.append(f"the format {name} (--format)")
-    if name == "csv":
-        plan = _plan_csv(path, encoding, options, guesses)
-    else:
-        if encoding.has_old_breaks and b"\n" in first_bytes(path):
-            # The file has line feeds, so a carriage return before the first of them may just be
-            # whitespace inside a JSON value.
-            encoding = msgspec.structs.replace(encoding, has_old_breaks=False)
-            with open_text(path, encoding) as stream:
-                sample = stream.read(SAMPLE_BYTES)
-        layout = find_json_layout(path, sample, encoding, options.unwrap, guesses)
-        plan = ReadingPlan("jsonl", layout.columns, layout.is_exported, encoding, json=layout)
-    return plan, guesses
+    if file_format is None and has_csv_options:
+        file_format = "csv"
+    elif file_format is None:
+        file_format = "jsonl" if sample.lstrip()[:1] in (b"{", b"[") else "csv"
+        guesses.append(f"the format {file_format} (--format)")
+    if file_format == "csv":
+        return _plan_csv(path, encoding, options, guesses), guesses
+    return _plan_json(path, sample, encoding, options, guesses), guesses
+
+
+def _plan_json(
+    path: Path, sample: bytes, encoding: Encoding, options: ImportOptions, guesses: list[str]
+) -> ReadingPlan:
+    if encoding.has_old_breaks and b"\n" in first_bytes(path):
+        # The file has line feeds, so a carriage return before the first of them may just be
+        # whitespace inside a JSON value.
+        encoding = msgspec.structs.replace(encoding, has_old_breaks=False)
+        with open_text(path, encoding) as stream:
+            sample = stream.read(SAMPLE_BYTES)
+    layout = find_json_layout(path, sample, encoding, options.unwrap, guesses)
+    return ReadingPlan("jsonl", layout.columns, layout.is_exported, encoding, json=layout)
 
 
 def _shown(encoding: str) -> str:

@@ -31,7 +31,9 @@ def is_readable(data: bytes, codec: str) -> bool:
     if len(data) > DECODED_BYTES_MAX and codec in ("json", "cbor"):
         # Let an oversized value pass. It is rejected later for its size, which is a more useful
         # reason.
-        return len(data) > VALUE_BYTES_MAX or (_is_json if codec == "json" else _is_cbor)(data)
+        if len(data) > VALUE_BYTES_MAX:
+            return True
+        return _is_json(data) if codec == "json" else _is_cbor(data)
     if codec == "cbor" and may_expand(data):
         return _is_cbor(data)
     try:
@@ -52,10 +54,9 @@ def is_utf_8(data: bytes) -> bool:
     if data.isascii():
         return True
     step = DECODED_BYTES_MAX
+    pieces = (data[start : start + step] for start in range(0, len(data), step))
     try:
-        for _ in codecs.iterdecode(
-            (data[n : n + step] for n in range(0, len(data), step)), "utf-8"
-        ):
+        for _ in codecs.iterdecode(pieces, "utf-8"):
             pass
     except UnicodeDecodeError:
         return False
@@ -76,30 +77,40 @@ def _is_cbor(data: bytes, refused_tags: tuple[int, ...] = ()) -> bool:
     and which uses none of the ``refused_tags``."""
     # The number of items remaining in each open container. It is negative for a container of
     # indefinite length, which a break code ends.
-    at, remaining = 0, [1]
+    remaining = [1]
+    at = 0
     while remaining and at < len(data) and len(remaining) <= CBOR_DEPTH_MAX + 1:
-        head, at = data[at], at + 1
+        head = data[at]
+        at += 1
         major, info = head >> 5, head & 31
         remaining[-1] -= 1
         if head == _BREAK:
-            if remaining.pop() >= -1:
+            was_indefinite = remaining.pop() < -1  # It began at -1, and has counted this byte.
+            if not was_indefinite:
                 return False
         elif info == _INDEFINITE and _BYTES <= major <= _MAP:
             remaining.append(-1)
         elif info > 27:
             return False
         else:
-            size = 1 << info - 24 if info >= 24 else 0
-            count = int.from_bytes(data[at : at + size]) if size else info
-            at += size
+            # Below 24, `info` is the argument. Otherwise, the argument has 1, 2, 4 or 8 bytes.
+            argument = info
+            if info >= 24:
+                size = 1 << (info - 24)
+                argument = int.from_bytes(data[at : at + size])
+                at += size
             if major in (_BYTES, _TEXT):
-                if major == _TEXT and not is_utf_8(data[at : at + count]):
+                if major == _TEXT and not is_utf_8(data[at : at + argument]):
                     return False
-                at += count
-            elif major == _TAG and count in refused_tags:
-                return False
-            elif _ARRAY <= major <= _TAG:
-                remaining.append(1 if major == _TAG else 2 * count if major == _MAP else count)
+                at += argument
+            elif major == _ARRAY:
+                remaining.append(argument)
+            elif major == _MAP:
+                remaining.append(2 * argument)
+            elif major == _TAG:
+                if argument in refused_tags:
+                    return False
+                remaining.append(1)
         while remaining and not remaining[-1]:
             remaining.pop()
     return not remaining and at == len(data)

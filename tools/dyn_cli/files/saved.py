@@ -191,19 +191,21 @@ def _fits_the_import_limits(saved: Saved) -> bool:
 
 
 def _saved_value(sibling: SavedValue, codec: str | None, *, is_base64: bool) -> Saved:
+    """Return the exported form of one value, with its expiry time and metadata."""
     data, fields = sibling.value, sibling.fields
     kind = fields.get(TYPE_FIELD, b"").decode(errors="replace")
-    found = _with_data_type(kind, data) if kind in DATA_TYPES and not is_base64 else None
-    if found is None:
-        found = Saved(base64=data) if is_base64 else _plain(data, codec)
+    saved = _with_data_type(kind, data) if kind in DATA_TYPES and not is_base64 else None
+    if saved is None:
+        saved = Saved(base64=data) if is_base64 else _plain(data, codec)
     else:
         fields = {name: each for name, each in fields.items() if name != TYPE_FIELD}
-    found.expires_ms = min(sibling.expires_ms, EXPIRES_MS_MAX)
-    found.fields = {name: data_of(each) for name, each in fields.items()} | found.fields
-    return found
+    saved.expires_ms = min(sibling.expires_ms, EXPIRES_MS_MAX)
+    saved.fields = {name: data_of(each) for name, each in fields.items()} | saved.fields
+    return saved
 
 
 def _plain(data: bytes, codec: str | None) -> Saved:
+    """Return a value that is not a CRDT in the most readable kind that loses nothing."""
     if codec == "cbor":
         if may_expand(data):
             return Saved(base64=data)
@@ -224,7 +226,8 @@ def _plain(data: bytes, codec: str | None) -> Saved:
         return Saved(text=text)
     if is_deeper(data, _JSON_DEPTH_MAX):
         return Saved(text=text)
-    if len(value) == len(data) and b"\n" not in data and b"\r" not in data:
+    has_outer_whitespace = len(value) != len(data)
+    if not has_outer_whitespace and b"\n" not in data and b"\r" not in data:
         return Saved(value=value)
     return Saved(value=Raw(_compact(data)), fields={STORED_TEXT: text})
 
@@ -331,21 +334,21 @@ def _type_field(saved: Saved) -> dict[str, bytes]:
 
 def _data_in(saved: Saved, codec: str | None) -> bytes:
     kind = kind_of(saved)
-    found = getattr(saved, kind)
+    content = getattr(saved, kind)
     match kind:
         case "value":
             data = _stored_json(saved)
             return cbor_of(data) if codec == "cbor" else data
         case "cbor":
-            return codec_named(codec or "cbor").encode(found)
+            return codec_named(codec or "cbor").encode(content)
         case "text" | "base64":
-            data = found if isinstance(found, bytes) else found.encode()
+            data = content if isinstance(content, bytes) else content.encode()
             if TYPE_FIELD not in saved.fields:
                 check_readable(data, codec)
             else:
                 _check_state(data)
             return data
-    return _state_of(kind, found)
+    return _state_of(kind, content)
 
 
 def _check_state(data: bytes) -> None:
@@ -478,7 +481,8 @@ def to_cells(saved: Saved, *, escapes_formulas: bool = False) -> tuple[str, str,
     more = _More(UNSET, saved.expires_ms, fields, saved.siblings)
     bucket, key = saved.bucket, saved.key
     if isinstance(key, Base64):
-        more.key, key = key, ""
+        more.key = key
+        key = ""
     key = str(key)
     if escapes_formulas:
         if _FORMULA.match(bucket):
@@ -491,8 +495,11 @@ def to_cells(saved: Saved, *, escapes_formulas: bool = False) -> tuple[str, str,
         if kind in ("text", "base64") and _FORMULA.match(cell):
             cell = f"'{cell}"
             more.escaped.append("value")
-    rest = _encode(more).decode()
-    return bucket, key, "json" if kind == "value" else kind, cell, "" if rest == "{}" else rest
+    type_cell = "json" if kind == "value" else kind
+    more_cell = _encode(more).decode()
+    if more_cell == "{}":
+        more_cell = ""
+    return bucket, key, type_cell, cell, more_cell
 
 
 def from_cells(row: Mapping[str, Any]) -> Saved:
@@ -544,9 +551,11 @@ def _check_memory(more: bytes) -> None:
     Values of the JSON kind do not count, because they are never decoded.
     """
     outline = _decode_outline(more)
-    siblings, outline.siblings = outline.siblings, Raw()
+    siblings = outline.siblings
+    outline.siblings = Raw()
     check_width(siblings)
     values = [outline, *_decode_outlines(siblings or b"[]")]
+    # All members except the first, which is ``value``.
     parts = [part for each in values for part in astuple(each)[1:] if part]
     # If a name is repeated, the outline has only its last value, but the decoder would decode them
     # all. So check the whole cell if much of it is missing from the outline.

@@ -42,11 +42,9 @@ async def store_entries(
     for bucket, bucket_entries in groupby(plain, _bucket):
         values = {each.key: each.values[0].value for each in bucket_entries}
         send = partial(_overwrite, store.bucket(bucket, codec="raw"))
-        prefix, found = (
-            bucket_prefix(bucket),
-            await until_done(requests, values, send, wait_s=wait_s),
-        )
-        outcomes |= {prefix + key: outcome for key, outcome in found.items()}
+        prefix = bucket_prefix(bucket)
+        by_key = await until_done(requests, values, send, wait_s=wait_s)
+        outcomes |= {prefix + key: outcome for key, outcome in by_key.items()}
     others = (_saved_key(requests, each, now_ms) for each in entries if not each.is_plain)
     return outcomes | await restore_keys(requests, others, wait_s=wait_s)
 

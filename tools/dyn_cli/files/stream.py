@@ -154,7 +154,7 @@ def find_encoding(path: Path, sample: bytes, named: str | None = None) -> Encodi
     if name is None:
         name = _utf_8_or_code_page(path)
     elif _is_compressed(path):
-        for _ in _chunks(path):
+        for _ in _chunks(path):  # This raises `DamagedFile` before anything is imported.
             pass
     try:
         start = codecs.getincrementaldecoder(name)(_KEEP_INVALID).decode(sample[begin:])
@@ -174,7 +174,8 @@ def _has_old_breaks(text: bytes) -> bool:
 def _declared_encoding(path: Path, sample: bytes, named: str | None) -> tuple[str | None, int]:
     """Return the encoding and the length of the byte-order mark, based only on ``sample`` and the
     user's choice. The encoding is None if the whole file must be scanned to determine it."""
-    named = named and codecs.lookup(named).name.removesuffix("-sig")
+    if named:
+        named = codecs.lookup(named).name.removesuffix("-sig")
     for bom, name in _BOMS:
         if sample.startswith(bom):
             if named and not name.startswith(named):
@@ -188,6 +189,7 @@ def _declared_encoding(path: Path, sample: bytes, named: str | None) -> tuple[st
     nulls = sample.count(0)
     if named or nulls <= len(sample) // 4 or _TEXT_LINE.match(sample):
         return named, 0
+    # In UTF-16 and UTF-32, ASCII characters are padded with NULs, whose positions show the variant.
     if not any(sample[2::4] + sample[3::4]):
         return "utf-32-le", 0
     if not any(sample[0::4] + sample[1::4]):
@@ -221,7 +223,8 @@ def _utf_8_or_code_page(path: Path) -> str:
             invalid_bytes += len(text) - len(text.encode("utf-8", "ignore").decode())
             is_western = is_western and _is_western(chunk)
     valid_lines = lines - invalid_lines
-    if invalid_bytes and is_western and (letters == invalid_bytes or not _has_real_utf_8(path)):
+    has_no_valid_letter = letters == invalid_bytes
+    if invalid_bytes and is_western and (has_no_valid_letter or not _has_real_utf_8(path)):
         # Windows-1252 text is rarely valid UTF-8 by accident. If such lines dominate the file, they
         # may be real UTF-8 after all.
         if valid_lines <= 3 * invalid_lines:
@@ -358,7 +361,8 @@ class _Recoded(io.RawIOBase):
             if not chunk:
                 break
         count = min(len(buffer), len(self._pending))
-        buffer[:count], self._pending = self._pending[:count], self._pending[count:]
+        buffer[:count] = self._pending[:count]
+        self._pending = self._pending[count:]
         return count
 
     def close(self) -> None:

@@ -49,6 +49,8 @@ _TITLE_ROWS_MAX = 2
 """Maximum number of lines that are taken for titles although they resemble the table's rows."""
 _ALIKE_SHARE_MIN = 0.75
 """Share of the lines above the header that must resemble the table's rows to count as such."""
+_UNFIT = (0,)
+"""The lowest score of `_fitness`, for a delimiter that produces no table."""
 _DELIMITER_NAMES = {"\t": "tabs", ",": "commas"}
 
 
@@ -107,44 +109,45 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
     Raises `Refused` if the header is missing or ambiguous.
     """
     begin, line = 0, 1
-    while line < (options.header_line or 1) and (size_bytes := read_line(stream, 0)[1]):
-        begin, line = begin + size_bytes, line + 1
+    while line < (options.header_line or 1):
+        _, size_bytes = read_line(stream, 0)
+        if not size_bytes:
+            break
+        begin += size_bytes
+        line += 1
     sample = stream.read(HEADER_BYTES_MAX + 1)
     delimiters = options.delimiter or DELIMITERS
     is_cut = len(sample) > HEADER_BYTES_MAX
     if declared := _SEPARATOR.match(sample):
         delimiters = options.delimiter or declared[1].decode()
-        sample, begin, line = sample[declared.end() :], begin + declared.end(), line + 1
+        sample = sample[declared.end() :]
+        begin += declared.end()
+        line += 1
+
     dialects = [Dialect(each, options.quoting or "double") for each in delimiters]
-    found = {each: _first_rows(sample, each, begin, line) for each in dialects}
-    fitness = {each: _fitness(found[each], each.delimiter, options) for each in dialects}
+    rows_by_dialect = {each: _first_rows(sample, each, begin, line) for each in dialects}
+    fitness = {each: _fitness(rows_by_dialect[each], each.delimiter, options) for each in dialects}
     dialect = max(dialects, key=fitness.__getitem__)
-    if options.columns and len(options.columns) > 1 and fitness[dialect][0]:
-        tied = {each: found[each] for each in dialects if fitness[each] == fitness[dialect]}
+    fitting = [each for each in dialects if fitness[each] > _UNFIT]
+    if options.columns and len(options.columns) > 1 and fitting:
+        tied = {
+            each: rows_by_dialect[each] for each in dialects if fitness[each] == fitness[dialect]
+        }
         dialect = _break_tie(tied, options.columns, options)
-    rows = found[dialect]
+    rows = rows_by_dialect[dialect]
     if not rows:
         raise Refused("there is no row in it: nothing was imported")
-    cut_at = begin + len(sample) if is_cut else None
+
     if options.columns is not None:
         layout = _without_header(rows, dialect, options.columns, begin, line, guesses)
     else:
-        header = rows[0] if options.header_line else _find_header(rows, options.key, guesses)
-        if header.end == cut_at:
-            raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
-        layout = _below_header(header, dialect)
-        if not (options.header_line or layout.is_exported):
-            guesses += _other_possible_header(rows, header, options.key)
-        # No heuristic can always distinguish a short table from title lines, so show the skipped
-        # lines to the user.
-        layout.skipped = [
-            (row.line, row.text[:_TITLE_BYTES_MAX].rstrip().decode(errors="replace"))
-            for row in rows
-            if row.line < header.line
-        ]
+        cut_at = begin + len(sample) if is_cut else None
+        layout = _with_header(rows, dialect, options, cut_at, guesses)
+
     # If two delimiters fit and there is no header to confirm the choice, report it as a guess.
-    has_rival = options.columns and sum(bool(each[0]) for each in fitness.values()) > 1
-    is_expected = dialect.delimiter in (",", layout.is_exported and options.suffix_delimiter)
+    has_rival = options.columns and len(fitting) > 1
+    is_own_export = layout.is_exported and dialect.delimiter == options.suffix_delimiter
+    is_expected = dialect.delimiter == "," or is_own_export
     if options.delimiter is None and (has_rival or not is_expected):
         name = _DELIMITER_NAMES.get(dialect.delimiter, dialect.delimiter)
         guesses.append(f"columns separated by {name} (--delimiter)")
@@ -152,6 +155,8 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
 
 
 def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[CsvRecord]:
+    """Return the first rows of ``sample`` that are not blank."""
+
     def rows() -> Iterator[CsvRecord]:
         for count, row in enumerate(
             RecordReader(io.BytesIO(sample), dialect, begin, line, widths=None)
@@ -165,22 +170,28 @@ def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[
 
 
 def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tuple[int, ...]:
-    """Score a candidate delimiter by how well the ``rows`` that it produces form a table. A higher
-    score is better."""
+    """Score a candidate delimiter by how well the ``rows`` that it produces form a table.
+
+    Scores compare as tuples, and higher is better. With ``--columns``, the score is the number of
+    rows with that many cells. Otherwise it starts with 2 if a row names the key column, and with 1
+    if the rows at least have several columns. The further items break ties.
+    """
     if options.columns is not None:
+        # A malformed row has no cells, so its delimiters are counted instead.
         widths = (len(row.cells) or row.text.count(delimiter.encode()) + 1 for row in rows)
         return (sum(width == len(options.columns) for width in widths),)
-    width, count = _usual_width(rows)
+    width, usual_rows = _usual_width(rows)
     if headers := _possible_headers([row for row in rows if len(row.cells) > 1], options.key):
         header = headers[0]
         # A title line may also contain the key's name between delimiters, so check that this
         # delimiter also splits the row below.
         below = [row for row in rows if row.line > header.line]
-        splits_rows = not below or any(row.fault or len(row.cells) > 1 for row in below[:1])
-        return 2, splits_rows, -header.line, count if width > 1 else 0
+        splits_rows = not below or bool(below[0].fault) or len(below[0].cells) > 1
+        return 2, splits_rows, -header.line, usual_rows if width > 1 else 0
     if width < 2 or _name(rows[0].text) == options.key:
-        return (0,)
-    return 1, count, -next(at for at, row in enumerate(rows) if len(row.cells) == width)
+        return _UNFIT
+    table_start = next(at for at, row in enumerate(rows) if len(row.cells) == width)
+    return 1, usual_rows, -table_start
 
 
 def _break_tie(
@@ -189,11 +200,11 @@ def _break_tie(
     """Choose among delimiters that fit ``--columns`` equally well. Raises `Refused` if the choice
     remains ambiguous."""
     misquoted = {each: _misquoted_rows(rows, each) for each, rows in tied.items()}
-    candidates = {
-        each.delimiter: each for each in tied if misquoted[each] == min(misquoted.values())
-    }
+    fewest = min(misquoted.values())
+    candidates = {each.delimiter: each for each in tied if misquoted[each] == fewest}
     if len(candidates) == 1:
-        return candidates.popitem()[1]
+        (dialect,) = candidates.values()
+        return dialect
     key_at = options.key_index(columns) or 0
     # Splitting at the wrong delimiter usually leaves the correct delimiter inside the key cell.
     for delimiter in (options.suffix_delimiter, "\t", ";"):
@@ -226,10 +237,38 @@ def _has_only_decimal_commas(rows: list[list[bytes]]) -> bool:
 def _usual_width(rows: list[CsvRecord]) -> tuple[int, int]:
     """Return the most common number of cells, and how many rows have it."""
     widths = Counter(len(row.cells) for row in rows if row.cells)
-    return max(widths.items(), key=lambda each: each[::-1], default=(0, 0))
+    usual = max(widths, key=lambda width: (widths[width], width), default=0)
+    return usual, widths[usual]
 
 
 # --- the header -----------------------------------------------------------------------------------
+
+
+def _with_header(
+    rows: list[CsvRecord],
+    dialect: Dialect,
+    options: CsvOptions,
+    cut_at: int | None,
+    guesses: list[str],
+) -> CsvLayout:
+    """Return the layout of a file that has a header.
+
+    ``cut_at`` is the offset at which the sample ends, or None if it reaches the end of the file.
+    """
+    header = rows[0] if options.header_line else _find_header(rows, options.key, guesses)
+    if header.end == cut_at:
+        raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
+    layout = _below_header(header, dialect)
+    if not (options.header_line or layout.is_exported):
+        guesses += _other_possible_header(rows, header, options.key)
+    # No heuristic can always distinguish a short table from title lines, so show the skipped lines
+    # to the user.
+    layout.skipped = [
+        (row.line, row.text[:_TITLE_BYTES_MAX].rstrip().decode(errors="replace"))
+        for row in rows
+        if row.line < header.line
+    ]
+    return layout
 
 
 def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvRecord:
@@ -247,14 +286,14 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
             f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
             f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line}"
         )
-    if above := rows.index(header):
-        if _has_name(header, key) and _interrupts_table(rows, above, _column_of(header, key)):
+    if rows_above := rows.index(header):
+        if _has_name(header, key) and _interrupts_table(rows, rows_above, _column_of(header, key)):
             raise Refused(
                 f"line {header.line} has the column {key}, but the lines above it look like"
                 f" rows. To skip the lines above, add --header-line {header.line}."
                 f" {NO_HEADER_ADVICE}"
             )
-        skipped = counted(above, "title")
+        skipped = counted(rows_above, "title")
         guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
     elif is_like_data:
         guesses.append(f"the header in line {header.line}, though it looks like data (--columns)")
@@ -263,12 +302,16 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
 
 def _named_header(rows: list[CsvRecord], key: str) -> CsvRecord | None:
     """Return the header if it contains the name ``key``. Raises `Refused` if it is ambiguous."""
-    naming = [row for row in rows if _has_name(row, key)]
-    if not naming:
+    rows_with_key = [row for row in rows if _has_name(row, key)]
+    if not rows_with_key:
         return None
-    first = naming[0]
-    if naming[1:] and _may_be_label(first, key) and _has_other_width(rows, first, naming[1]):
-        return naming[1]
+    first = rows_with_key[0]
+    if (
+        len(rows_with_key) > 1
+        and _may_be_label(first, key)
+        and _has_other_width(rows, first, rows_with_key[1])
+    ):
+        return rows_with_key[1]
     width, _ = _usual_width(rows)
     headers = _possible_headers([row for row in rows if len(row.cells) >= min(width, 2)], key)
     if len(headers) > 1:
@@ -278,16 +321,18 @@ def _named_header(rows: list[CsvRecord], key: str) -> CsvRecord | None:
         )
     if headers:
         return headers[0]
-    return first if first is rows[0] or len(rows[-1].cells) == 1 else None
+    has_one_column = len(rows[-1].cells) == 1
+    return first if first is rows[0] or has_one_column else None
 
 
 def _unnamed_header(rows: list[CsvRecord], key: str) -> CsvRecord:
     """Return the header if the key is an unnamed column, such as the index of a pivot table."""
     width, _ = _usual_width(rows)
-    tabular = (row for row in rows if len(row.cells) > 1)
-    full = next((row for row in tabular if 2 * len(_filled_columns(row)) > width > 1), None)
-    if full and _has_column(full, key):
-        return full
+    if width > 1:
+        mostly_filled = (row for row in rows if len(_filled_columns(row)) > width / 2)
+        candidate = next(mostly_filled, None)
+        if candidate and _has_column(candidate, key):
+            return candidate
     return next((row for row in rows if not _is_title(row, width)), rows[0])
 
 
@@ -301,11 +346,14 @@ def _has_other_width(rows: list[CsvRecord], label: CsvRecord, header: CsvRecord)
 
     If several rows are between the two, they may be a table, which must not be skipped.
     """
-    at, width = rows.index(header), _filled_columns(label)[-1] + 1
+    at = rows.index(header)
+    label_width = _filled_columns(label)[-1] + 1
     if at - rows.index(label) > _TITLE_ROWS_MAX or header is rows[-1]:
         return False
-    is_wider = all(any(map(bytes.strip, row.cells[width:])) for row in rows[at : at + 2])
-    return is_wider or all(len(row.cells) == 1 for row in rows[at:])
+    is_table_wider = all(
+        any(map(bytes.strip, row.cells[label_width:])) for row in rows[at : at + 2]
+    )
+    return is_table_wider or all(len(row.cells) == 1 for row in rows[at:])
 
 
 def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
@@ -314,25 +362,14 @@ def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
     This happens if a file was sorted together with its header, or if it has no header and a cell
     equals the key's name. A few lines of text, or of labels with one value, are taken for titles.
     """
-    above, below, width = rows[:at], rows[at + 1 :], len(rows[at].cells)
-    below = [row for row in below if len(row.cells) == width]
+    header, above = rows[at], rows[:at]
+    width = len(header.cells)
+    below = [row for row in rows[at + 1 :] if len(row.cells) == width]
     if not below or _follows_blank_line(rows, at):
         return False
-    kinds = [{_kind_of(row.cells[column]) for row in below} - {"empty"} for column in range(width)]
-    keys = {_shape_of(row.cells[key_column]) for row in below}
+    alike = _rows_like(above, header, below, key_column)
 
-    def is_row(row: CsvRecord) -> bool:
-        return (
-            len(row.cells) == width
-            and not (_COMMENT.match(row.text) or _TOTAL.fullmatch(row.cells[0].strip(b" :")))
-            and not row.cells[0].rstrip().endswith(b":")
-            and 2 * len(filled := _filled_columns(row)) > sum(map(bool, kinds))
-            and all(kinds[each] or rows[at].cells[each].strip() for each in filled)
-            and all(_kind_of(row.cells[each]) in kinds[each] for each in filled if kinds[each])
-            and _shape_of(row.cells[key_column]) in keys
-        )
-
-    alike = list(filter(is_row, above))
+    # In a table of two columns, the second cell of a title is the value of its label.
     labels = (cell for row in above for cell in (row.cells[:1] if width == 2 else row.cells))
     is_short_title = at <= _TITLE_ROWS_MAX and not any(map(_DATA.fullmatch, labels))
     # A spreadsheet pads labels and their values to the width of the table.
@@ -341,20 +378,56 @@ def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
         and all(_filled_columns(row) == [0, 1] and not _DATA.match(row.text) for row in alike)
         and all(any(row.cells[2:]) for row in below)
     )
-    return not (is_short_title or are_padded_labels) and len(alike) >= _ALIKE_SHARE_MIN * at
+    if is_short_title or are_padded_labels:
+        return False
+    return len(alike) >= _ALIKE_SHARE_MIN * len(above)
+
+
+def _rows_like(
+    lines: list[CsvRecord], header: CsvRecord, table: list[CsvRecord], key_column: int
+) -> list[CsvRecord]:
+    """Select the ``lines`` that resemble the rows of ``table``, which are as wide as ``header``."""
+    width = len(header.cells)
+    kinds = [{_kind_of(row.cells[column]) for row in table} - {"empty"} for column in range(width)]
+    used_columns = sum(map(bool, kinds))
+    key_shapes = {_shape_of(row.cells[key_column]) for row in table}
+
+    def fits_column(cell: bytes, column: int) -> bool:
+        if kinds[column]:
+            return _kind_of(cell) in kinds[column]
+        return bool(header.cells[column].strip())  # An empty column accepts any cell if named.
+
+    def is_alike(row: CsvRecord) -> bool:
+        if len(row.cells) != width or _COMMENT.match(row.text):
+            return False
+        first_cell = row.cells[0]
+        if _TOTAL.fullmatch(first_cell.strip(b" :")) or first_cell.rstrip().endswith(b":"):
+            return False
+        filled = _filled_columns(row)
+        return (
+            len(filled) > used_columns / 2
+            and all(fits_column(row.cells[column], column) for column in filled)
+            and _shape_of(row.cells[key_column]) in key_shapes
+        )
+
+    return list(filter(is_alike, lines))
 
 
 def _kind_of(cell: bytes) -> Literal["empty", "number", "data", "text"]:
     if not (cell := cell.strip()):
         return "empty"
-    return "number" if _NUMBER.fullmatch(cell) else "data" if _DATA.fullmatch(cell) else "text"
+    if _NUMBER.fullmatch(cell):
+        return "number"
+    return "data" if _DATA.fullmatch(cell) else "text"
 
 
 def _shape_of(key: bytes) -> tuple[str, bool, bool]:
+    """Return a key's kind, whether it has a digit, and whether it has a space or a delimiter."""
     return _kind_of(key), bool(re.search(rb"\d", key)), bool(re.search(rb"[\s,;|]", key.strip()))
 
 
 def _has_column(header: CsvRecord, key: str) -> bool:
+    """Like `_has_name`, but also accept the names that `_unique` generates, such as column_1."""
     names = _unique(list(map(_name, header.cells)))
     return _has_name(header, key) or not {key, *key.split(",")}.isdisjoint(names)
 
@@ -386,48 +459,72 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
 
     The first row is doubted only on evidence, because any cell of a table may contain the name.
     """
-    naming = [at for at, row in enumerate(rows) if _has_name(row, key)]
-    if not naming:
+    with_key = [at for at, row in enumerate(rows) if _has_name(row, key)]
+    if not with_key:
         return []
-    first = rows[naming[0]]
-    filled = _filled_columns(first)
-    for at in naming[1:]:
+    # Rows above the first that has the name do not matter, so count from there.
+    rows = rows[with_key[0] :]
+    rivals = [at - with_key[0] for at in with_key[1:]]
+    first = rows[0]
+    for at in rivals:
         row = rows[at]
-        row_filled = _filled_columns(row)
-        # A header may leave its first columns unnamed, as pandas does for an index.
-        names_last_columns = filled == row_filled[-len(filled) :]
-        is_label = len(filled) < min(3, len(row_filled)) and not names_last_columns
-        if not _contradicts_header(rows[naming[0] :], at - naming[0], key, is_label=is_label):
+        is_label = _is_label_above(first, row)
+        if not _contradicts_header(rows, at, key, is_label=is_label):
             continue
-        is_comment = _COMMENT.match(first.text) and not _COMMENT.match(row.text)
-        if not (is_label or (is_comment and not _has_data(row))):
-            if row.cells != first.cells and _starts_second_block(rows[naming[0] :], at - naming[0]):
-                return [first, row]
-            continue
-        # Some programs start the header itself with "#", as in "#name,id,size".
-        may_be_marked_header = is_comment and filled == row_filled and first.text[:2] != b"# "
-        # A spreadsheet pads a label with empty cells, but not the header of a narrow table.
-        is_padded = not first.cells[-1].strip()
-        may_be_short_header = _name(first.cells[0]) == key and not (is_padded or _has_data(first))
-        if may_be_marked_header or may_be_short_header or 0 not in filled or _has_data(row):
+        is_comment = bool(_COMMENT.match(first.text)) and not _COMMENT.match(row.text)
+        if is_label or (is_comment and not _has_data(row)):
+            if _is_header_below_title(rows, at, key, is_comment=is_comment):
+                return [row]
             return [first, row]
-        rows_between = at - naming[0] - 1
-        if _follows_blank_line(rows, at):
-            starts_table = rows_between <= _LABELS_BETWEEN_MAX
-        else:
-            starts_table = not rows_between and any(map(_has_data, rows[at + 1 : at + 2]))
-        return [row] if starts_table else [first, row]
-    is_pair = len(filled) == 2 and not _COMMENT.match(first.text)
-    if naming[1:] and is_pair and _may_be_label(first, key):
-        between, second = rows[naming[0] + 1 : naming[1]], rows[naming[1]]
-        if second.cells != first.cells and _starts_data(between, second, rows[naming[1] + 1 :]):
+        if row.cells != first.cells and _starts_second_block(rows, at):
+            return [first, row]
+
+    is_pair = len(_filled_columns(first)) == 2 and not _COMMENT.match(first.text)
+    if rivals and is_pair and _may_be_label(first, key):
+        at = rivals[0]
+        second = rows[at]
+        if second.cells != first.cells and _starts_data(rows[1:at], second, rows[at + 1 :]):
             return [first, second]
     return [first]
 
 
+def _is_label_above(first: CsvRecord, row: CsvRecord) -> bool:
+    """Return whether ``first`` has the shape "label, value", and fewer cells than ``row``."""
+    filled, row_filled = _filled_columns(first), _filled_columns(row)
+    # A header may leave its first columns unnamed, as pandas does for an index.
+    names_last_columns = filled == row_filled[-len(filled) :]
+    return len(filled) < min(3, len(row_filled)) and not names_last_columns
+
+
+def _is_header_below_title(rows: list[CsvRecord], at: int, key: str, *, is_comment: bool) -> bool:
+    """Return whether ``rows[at]`` is certainly the header.
+
+    ``rows[0]`` also contains ``key``, but looks like a label or, with ``is_comment``, a comment.
+    """
+    title, row = rows[0], rows[at]
+    filled = _filled_columns(title)
+    # Some programs start the header itself with "#", as in "#name,id,size".
+    may_be_marked_header = (
+        is_comment and filled == _filled_columns(row) and not title.text.startswith(b"# ")
+    )
+    # A spreadsheet pads a label with empty cells, but not the header of a narrow table.
+    is_padded = not title.cells[-1].strip()
+    may_be_short_header = _name(title.cells[0]) == key and not (is_padded or _has_data(title))
+    starts_with_empty_cell = 0 not in filled
+    if may_be_marked_header or may_be_short_header or starts_with_empty_cell or _has_data(row):
+        return False
+    rows_between = at - 1
+    if _follows_blank_line(rows, at):
+        return rows_between <= _LABELS_BETWEEN_MAX
+    has_data_below = at + 1 < len(rows) and _has_data(rows[at + 1])
+    return not rows_between and has_data_below
+
+
 def _starts_data(above: list[CsvRecord], row: CsvRecord, below: list[CsvRecord]) -> bool:
     """Return whether ``row`` has only text, and a column of numbers or dates starts below it."""
-    return not _has_data(row) and any(
+    if _has_data(row):
+        return False
+    return any(
         _is_data_column(below, at) and not any(_is_data_column([each], at) for each in above)
         for at in _filled_columns(row)
     )
@@ -438,24 +535,35 @@ def _contradicts_header(rows: list[CsvRecord], at: int, key: str, *, is_label: b
 
     Both rows contain ``key``. ``is_label`` says whether the first has the shape "label, value".
     """
-    first, row, between, below = rows[0], rows[at], rows[1:at], rows[at + 1 :]
+    first, row = rows[0], rows[at]
+    between, below = rows[1:at], rows[at + 1 :]
     width = _filled_columns(first)[-1] + 1
 
     def fits(each: CsvRecord) -> bool:
         return bool(each.fault) or _filled_columns(each)[-1] < width <= len(each.cells)
 
-    if not all(map(fits, between)) or (below and not (fits(row) or all(map(fits, below)))):
+    # The other rows are too wide or too narrow for the first row to be their header.
+    if not all(map(fits, between)):
         return True
-    label, own, other = first.cells[0], _column_of(first, key), _column_of(row, key)
-    if own and own != other and (is_label or b":" in label) and not _has_data(row):
+    if below and not fits(row) and not all(map(fits, below)):
+        return True
+
+    # The first row has the name as the value of a label, and ``row`` has it in another column.
+    label = first.cells[0]
+    key_at, key_at_in_row = _column_of(first, key), _column_of(row, key)
+    has_key_moved = key_at != key_at_in_row
+    follows_label = key_at > 0 and (is_label or b":" in label)
+    if follows_label and has_key_moved and not _has_data(row):
         return True
     if _COMMENT.match(label) and label.endswith(b" " + row.cells[0]):  # It lists the same names.
         return True
     # A header is text even in the columns that have only numbers, dates and similar data.
-    typed = [each for each in _filled_columns(row) if _is_data_column(below, each)]
-    if _has_data(row) or not typed:
+    data_columns = [each for each in _filled_columns(row) if _is_data_column(below, each)]
+    if _has_data(row) or not data_columns:
         return False
-    return own != other or len(typed) > 1 or (typed == [own] and _is_data_column(between, own))
+    if has_key_moved or len(data_columns) > 1:
+        return True
+    return data_columns == [key_at] and _is_data_column(between, key_at)
 
 
 def _column_of(row: CsvRecord, key: str) -> int:
@@ -469,6 +577,7 @@ def _is_data_column(rows: list[CsvRecord], at: int) -> bool:
 
 
 def _follows_blank_line(rows: list[CsvRecord], at: int) -> bool:
+    """Return whether there is a gap in the file between ``rows[at]`` and the previous row."""
     return at < len(rows) and rows[at - 1].end + len(rows[at].text) < rows[at].end
 
 
@@ -532,7 +641,9 @@ def _is_name(cell: bytes, name: str) -> bool:
 
 
 def _below_header(header: CsvRecord, dialect: Dialect) -> CsvLayout:
-    if len(header.cells) > 1 and all(cell[:1] == b" " for cell in header.cells[1:]):
+    """Return the layout of the rows below ``header``. Raises `Refused` if it cannot be read."""
+    has_spaces = len(header.cells) > 1 and all(cell.startswith(b" ") for cell in header.cells[1:])
+    if has_spaces:  # As in "id, name". Split the header again without them.
         dialect = msgspec.structs.replace(dialect, has_spaces=True)
         again = next(iter(RecordReader(io.BytesIO(header.text), dialect, 0, 0, widths=None)))
         header = header._replace(cells=again.cells, fault=again.fault)
@@ -550,11 +661,11 @@ def _below_header(header: CsvRecord, dialect: Dialect) -> CsvLayout:
         ) from None
     names = list(map(_name, header.cells))
     return CsvLayout(
-        dialect,
-        _unique(names),
-        max((number for number, name in enumerate(names, 1) if name), default=1),
-        header.end,
-        header.line + header.text.count(b"\n"),
+        dialect=dialect,
+        columns=_unique(names),
+        cells_min=max((number for number, name in enumerate(names, 1) if name), default=1),
+        begin=header.end,
+        line=header.line + header.text.count(b"\n"),
         has_quoted_header=dialect.quoting == "double" and _has_quoted_cell(header.text, dialect),
     )
 
@@ -565,7 +676,9 @@ def _has_quoted_cell(text: bytes, dialect: Dialect) -> bool:
 
 def _unique(names: list[str]) -> list[str]:
     """Make column names unique, by adding the column's number to empty and duplicate names."""
-    taken, seen, unique = set(names), {""}, []
+    taken = set(names)
+    seen = {""}  # An empty name is treated like a duplicate.
+    unique = []
     for number, name in enumerate(names, 1):
         chosen = name
         if name in seen:

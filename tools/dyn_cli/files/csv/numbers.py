@@ -39,7 +39,9 @@ _DOTTED = re.compile(rb"(?:\d{1,3}(?:\.\d{3}){2,})?")
 """Matches an empty cell, or digit groups such as ``1.234.567``, which could be either millions or a
 phone number."""
 _IP_ADDRESS = re.compile(rb"(?:%b(?:\.%b){3})?" % ((rb"(?:[01]?\d?\d|2[0-4]\d|25[0-5])",) * 2))
-_EXTREME = re.compile(rb"[eE]|\d{300}")
+_EXTREME_DIGITS = 300
+_EXTREME = re.compile(rb"[eE]|\d{%d}" % _EXTREME_DIGITS)
+"""Matches an exponent or a very long number, either of which may be beyond the range of a float."""
 _CODE = re.compile(rb"\d{2,}[eE]\d+")
 """Matches cells such as ``12E3``. They are probably product codes, because scientific notation has
 only one digit before the exponent."""
@@ -91,12 +93,14 @@ class NumberFinder:
         self._is_comma_separated = delimiter == ","
         self._patterns = _GROUPED if decimal else _PLAIN
         # In a comma-separated file, a quoted "1,250" far more often means 1250 than 1.25.
-        self._marks = [decimal] if decimal else ["."] if delimiter == "," else [".", ","]
+        possible = ["."] if self._is_comma_separated else [".", ","]
+        self._marks = [decimal] if decimal else possible
         self._columns = [_Column(self._marks) for _ in names]
 
     def add(self, rows: Sequence[Sequence[bytes]], lines: Sequence[int]) -> None:
         """Examine a block of rows. ``lines`` holds the line number of each row. A row may omit its
         last columns."""
+        # Each pass examines the columns that all remaining rows have, and drops the shortest rows.
         start = 0
         while rows:
             stop = min(map(len, rows))
@@ -105,16 +109,20 @@ class NumberFinder:
                 if (column := self._columns[at]).marks:
                     self._add_cells(column, cells, lines, is_key=self._names[at] in self._keys)
             lines = [line for line, row in zip(lines, rows, strict=True) if len(row) > stop]
-            rows, start = [row for row in rows if len(row) > stop], stop
+            rows = [row for row in rows if len(row) > stop]
+            start = stop
 
     def _add_cells(
         self, column: _Column, cells: Sequence[bytes], lines: Sequence[int], *, is_key: bool
     ) -> None:
+        """Update the evidence about ``column`` with its cells in one block of rows."""
+
         def where(at: int) -> str:
             text = " ".join(cells[at][:160].decode(errors="replace").split())[:40]
             return f"line {lines[at]} has {text if text.isprintable() else ascii(text)}"
 
-        marks, column.marks = column.marks, []
+        marks = column.marks
+        column.marks = []
         if max(map(len, cells)) <= _CELL_BYTES_MAX:
             column.marks = [m for m in marks if all(map(self._patterns[m].fullmatch, cells))]
         if not column.marks:
@@ -129,16 +137,19 @@ class NumberFinder:
             column.has_only_addresses = all(map(_IP_ADDRESS.fullmatch, cells))
         mark = column.marks[0]
         for at, cell in enumerate(cells):
-            if len(cell) < 300 and (cell.isdigit() or not cell):
+            if len(cell) < _EXTREME_DIGITS and (cell.isdigit() or not cell):
                 continue
             if is_key and as_json(cell, mark) != cell:
                 column.marks = []  # Keep it as text, so the key is stored exactly as written.
                 return
             if _EXTREME.search(cell):
-                is_code = self._decimal is None and _CODE.fullmatch(cell)
-                if (is_unfit := not _fits_a_float(as_json(cell, mark))) or is_code:
+                if not _fits_a_float(as_json(cell, mark)):
                     column.marks = []
-                    column.why_text = where(at) + ("" if is_unfit else " (--decimal)")
+                    column.why_text = where(at)
+                    return
+                if self._decimal is None and _CODE.fullmatch(cell):
+                    column.marks = []
+                    column.why_text = f"{where(at)} (--decimal)"
                     return
                 if not column.code and _SHORT_CODE.fullmatch(cell):
                     column.code = where(at)
@@ -153,18 +164,19 @@ class NumberFinder:
     ) -> int | None:
         """Return the index of the first cell that is not a number, so that the user can be told why
         the column is text. Returns None if the column is obviously text."""
-        are_numbers = max(
-            (
-                [len(c) <= _CELL_BYTES_MAX and bool(self._patterns[m].fullmatch(c)) for c in cells]
-                for m in marks
-            ),
-            key=sum,
-        )
+
+        def is_number(cell: bytes, mark: str) -> bool:
+            return len(cell) <= _CELL_BYTES_MAX and bool(self._patterns[mark].fullmatch(cell))
+
+        # Judge by the decimal separator with which the most cells are numbers.
+        results = [[is_number(cell, mark) for cell in cells] for mark in marks]
+        are_numbers = max(results, key=sum)
         first = are_numbers.index(False)
         text = normalize("NFKC", cells[first][:_CELL_BYTES_MAX].decode(errors="replace")).strip()
         if text.isdecimal() and text[0] == "0":
             return None  # A leading zero marks text, such as a postal code.
-        is_rare = 2 * are_numbers.count(False) <= sum(map(bool, cells))
+        filled_cells = sum(map(bool, cells))
+        is_rare = are_numbers.count(False) <= filled_cells / 2
         return first if had_numbers or is_rare or _ALMOST_A_NUMBER.fullmatch(text) else None
 
     def decide(self, guesses: list[str]) -> tuple[list[int], str]:
@@ -173,11 +185,13 @@ class NumberFinder:
         A description of each guess is appended to ``guesses``.
         """
         proven = {each.marks[0] for each in self._columns if each.marks and each.has_fractions}
-        decimal = self._decimal or ("," if "," in proven else ".")
+        detected = "," if "," in proven else "."
+        decimal = self._decimal or detected
         if decimal == "," and self._decimal is None:
             guesses.append("numbers with decimal commas (--decimal)")
         is_certain = decimal in proven or self._is_comma_separated
-        numbers, notes = [], {}
+        numbers = []
+        notes = {}
         for at, (name, column) in enumerate(zip(self._names, self._columns, strict=True)):
             is_ambiguous = column.thousands and not (column.has_fractions or self._decimal)
             if not column.marks:
@@ -208,4 +222,7 @@ def _fits_a_float(number: bytes) -> bool:
     """Return whether ``number`` can be parsed as a float without overflowing to infinity or
     underflowing to zero."""
     value = float(number)
-    return math.isfinite(value) and (value != 0 or not number.lower().split(b"e")[0].strip(b"-0."))
+    if value != 0:
+        return math.isfinite(value)
+    mantissa, _, _ = number.lower().partition(b"e")
+    return not mantissa.strip(b"-0.")

@@ -95,13 +95,16 @@ def _content(cells: list[bytes], layout: CsvLayout, *, is_exported: bool) -> Sav
 
 
 def _fields(cells: list[bytes], layout: CsvLayout) -> Fields:
+    """Convert a row's cells to a JSON object, in which numeric columns are numbers or null."""
     nulls = []
     if layout.dialect.quoting == "backslash":
         nulls = [at for at, cell in enumerate(cells) if cell == NULL]
         cells[:] = [_unescaped(cell) if b"\\" in cell else cell for cell in cells]
     names, numbers = layout.columns, layout.numbers
-    if len(cells) < len(names):
-        names, numbers = names[: len(cells)], numbers[: bisect_left(numbers, len(cells))]
+    if len(cells) < len(names):  # The row omits unnamed columns at its end.
+        names = names[: len(cells)]
+        numbers = numbers[: bisect_left(numbers, len(cells))]
+    # The cells that do not become strings, by index.
     typed = {at: Raw(as_json(cells[at], layout.decimal)) if cells[at] else None for at in numbers}
     typed.update(dict.fromkeys(nulls))
     if sum(map(len, cells)) > _PIECE_BYTES:

@@ -179,6 +179,7 @@ class RecordReader:
     # --- the general case -------------------------------------------------------------------------
 
     def _read_record(self) -> CsvRecord:
+        """Read the next record, which may be large, malformed or span several lines."""
         try:
             end, spans, fault = self._scan()
             if end > ROW_BYTES_MAX:
@@ -186,16 +187,17 @@ class RecordReader:
         except _BufferFull:
             return self._skip_record()
         buffer = self._buffer
+        # The start of the record's second line, or 0 if no quoted cell spans lines.
         second_line = buffer.find(b"\n", 0, end - 1) + 1 if self._has_quotes else 0
         if second_line:
             are_rows = self._are_rows(second_line, end)
-            if self._widths and not fault and are_rows:
-                has_extra = any(start < stop for start, stop, _ in spans[self._widths[-1] :])
-                if has_extra or len(spans) < self._widths[0]:
-                    fault = UNCLOSED_QUOTE
+            if are_rows and not fault and self._has_wrong_width(spans):
+                fault = UNCLOSED_QUOTE
             if fault and (are_rows or fault != UNCLOSED_QUOTE):
+                # Blame a stray quote: reject only the first line, and read the others again.
                 self._count_reread(end)
-                end, fault = second_line, UNCLOSED_QUOTE
+                end = second_line
+                fault = UNCLOSED_QUOTE
             elif fault:
                 fault = f"{fault}; the row extends to the end of the file"
         with memoryview(buffer) as view:
@@ -208,17 +210,31 @@ class RecordReader:
         self._drop(end)
         return CsvRecord(self._offset, line, text, cells, fault, hides_rows)
 
+    def _has_wrong_width(self, spans: list[tuple[int, int, bool]]) -> bool:
+        """Return whether a record has too few cells, or a filled cell after the last column."""
+        if not self._widths:
+            return False
+        cells_min, cells_max = self._widths[0], self._widths[-1]
+        has_extra = any(start < stop for start, stop, _ in spans[cells_max:])
+        return has_extra or len(spans) < cells_min
+
     def _hides_rows(self, start: int, stop: int, end: int) -> bool:
         """Return whether the multi-line cell from ``start`` to ``stop`` looks like separate
         rows."""
         buffer = self._buffer
         second_line = buffer.find(b"\n", start, stop) + 1
-        if not second_line or not self._are_rows(second_line, buffer.find(b"\n", stop) + 1 or end):
+        if not second_line:
+            return False
+        end_of_last_line = buffer.find(b"\n", stop) + 1 or end
+        if not self._are_rows(second_line, end_of_last_line):
             return False
         # The second line of an ordinary two-line cell can look like a full row because of the cells
         # that follow it. So require a third line, or a first line that looks like a row too.
         has_third_line = buffer.find(b"\n", second_line, stop) >= 0
-        return has_third_line or self._are_rows(buffer.rfind(b"\n", 0, start) + 1, second_line)
+        if has_third_line:
+            return True
+        first_line = buffer.rfind(b"\n", 0, start) + 1
+        return self._are_rows(first_line, second_line)
 
     def _skip_record(self) -> CsvRecord:
         """Discard a record that is too large. If a stray quote made it so large, discard only its
@@ -244,7 +260,7 @@ class RecordReader:
         """
         buffer, at = self._buffer, 0
         spans: list[tuple[int, int, bool]] = []
-        fault = _TOO_MANY_CELLS
+        fault = _TOO_MANY_CELLS  # It applies unless the loop ends early.
         while len(spans) < CELLS_MAX:
             if self._dialect.has_spaces:
                 at = self._advance(_SPACES, at)
@@ -262,8 +278,10 @@ class RecordReader:
                 spans.append((start, at, False))
             if not buffer.startswith(self._delimiter, at):
                 at = self._advance(_RETURNS, at)
-                is_at_end = at == len(buffer) or buffer.startswith(b"\n", at)
-                fault = "" if is_at_end else _TEXT_AFTER_QUOTE if is_quoted else _CARRIAGE_RETURN
+                if at == len(buffer) or buffer.startswith(b"\n", at):
+                    fault = ""
+                else:
+                    fault = _TEXT_AFTER_QUOTE if is_quoted else _CARRIAGE_RETURN
                 break
             at += len(self._delimiter)
         at = self._advance(_LINE, at)
@@ -275,8 +293,10 @@ class RecordReader:
         at = self._advance(_IN_QUOTES_AND_LINE, at)
         if not self._buffer.startswith(b"\n", at):
             return at
-        bytes_max = _REREAD_BYTES_FREE + 2 * len(self._buffer)
-        if self._offset < self._reread_to and self._reread_bytes > bytes_max + 2 * self._offset:
+        # The cell continues on the next line.
+        is_rereading = self._offset < self._reread_to
+        input_bytes = self._offset + len(self._buffer)
+        if is_rereading and self._reread_bytes > _REREAD_BYTES_FREE + 2 * input_bytes:
             return at
         if self._is_skipping:
             at = self._look_ahead(at, _CHUNK_BYTES)
@@ -294,18 +314,22 @@ class RecordReader:
                     return len(buffer)
             elif found.lastindex:  # A backslash escapes the next byte.
                 at = self._look_ahead(found.start()) + 1
-                at += at < len(buffer) and not buffer.startswith(b"\r", at)
+                if at < len(buffer) and not buffer.startswith(b"\r", at):
+                    at += 1
             else:
                 return found.start()
 
     def _are_rows(self, start: int, stop: int) -> bool:
         """Return whether the text from ``start`` to ``stop`` looks like rows: at least half of its
         first lines have enough cells."""
-        if self._is_exported or self._widths is None:
-            return not self._is_exported
+        if self._is_exported:
+            return False
+        if self._widths is None:
+            return True
         lines = islice(_FILLED_LINE.finditer(self._buffer, start, stop), _LINES_COMPARED)
-        cells = [self._buffer.count(self._delimiter, *line.span()) + 1 for line in lines]
-        return bool(cells) and 2 * sum(count >= self._widths[0] for count in cells) >= len(cells)
+        cell_counts = [self._buffer.count(self._delimiter, *line.span()) + 1 for line in lines]
+        wide_enough = sum(count >= self._widths[0] for count in cell_counts)
+        return bool(cell_counts) and 2 * wide_enough >= len(cell_counts)
 
     def _count_reread(self, end: int) -> None:
         self._reread_bytes += end

@@ -49,7 +49,11 @@ class _Keys:
         if not key.strip():
             self.empty += 1
             return
-        self.kinds.add("number" if key.isdigit() else "id" if _IDENTIFIER.search(key) else "word")
+        if key.isdigit():
+            self.kinds.add("number")
+        else:
+            self.kinds.add("id" if _IDENTIFIER.search(key) else "word")
+        # Keys may be sorted as numbers, where shorter means smaller, or as text.
         self.is_sorted &= (len(self.last), self.last) <= (len(key), key) or self.last <= key
         self.last = key[:KEY_BYTES_MAX]
         if hash(key) in self.hashes:
@@ -64,7 +68,8 @@ class _Keys:
         the others. Plain words are not distinctive enough to count.
         """
         is_alike = self.kinds == fewer.kinds and "word" not in self.kinds
-        return is_alike and self.repeated <= fewer.repeated and self.is_sorted >= fewer.is_sorted
+        keeps_order = self.is_sorted or not fewer.is_sorted
+        return is_alike and self.repeated <= fewer.repeated and keeps_order
 
 
 @dataclass
@@ -117,22 +122,22 @@ def survey(
             dialect = replace(layout.dialect, quoting=quoting)
             return _read(stream, replace(layout, dialect=dialect), options)
 
-    found = read_with(layout.dialect.quoting)
+    stats = read_with(layout.dialect.quoting)
     if options.quoting is None:
         if not (layout.dialect.delimiter in _ALWAYS_QUOTED or layout.has_quoted_header):
-            found = _choose_quoting(found, read_with, options, guesses)
-        if found.hiding_line:
+            stats = _choose_quoting(stats, read_with, options, guesses)
+        if stats.hiding_line:
             guesses.append(
-                f"one quoted cell from line {found.hiding_line} on, though its lines look like rows"
+                f"one quoted cell from line {stats.hiding_line} on, though its lines look like rows"
                 " (--quoting)"
             )
-    if found.has_padding:
+    if stats.has_padding:
         guesses.append("cells without the NUL bytes at their end")
-    numbers, decimal = ([], ".") if options.is_text else found.numbers.decide(guesses)
+    numbers, decimal = ([], ".") if options.is_text else stats.numbers.decide(guesses)
     return replace(
         layout,
-        dialect=replace(layout.dialect, quoting=found.quoting),
-        columns=layout.columns[: found.width],
+        dialect=replace(layout.dialect, quoting=stats.quoting),
+        columns=layout.columns[: stats.width],
         numbers=numbers,
         decimal=decimal,
     )
@@ -146,23 +151,25 @@ def _choose_quoting(
 ) -> _Survey:
     """Choose the quoting style that fits the file best, and return the statistics for that
     style."""
-    is_proven = quoted.doubled >= max(quoted.stray, 1)
+    is_quoting_proven = quoted.doubled >= max(quoted.stray, 1)
     may_be_escaped = bool(quoted.backslash_line) and not quoted.has_other_backslash
     # Text such as C:\new could be a path or an escaped line break. Assume PostgreSQL output only if
     # the file has no header, or contains \N and has a row without a quoted cell. psql never adds
     # quotes, but some of its cells may have their own.
     looks_like_psql = options.columns or (quoted.has_null and quoted.quoted < quoted.rows)
-    if may_be_escaped and not is_proven and (looks_like_psql or quoted.has_escaped_delimiter):
+    has_signs_of_escapes = looks_like_psql or quoted.has_escaped_delimiter
+    if may_be_escaped and has_signs_of_escapes and not is_quoting_proven:
         escaped = read_with("backslash")
-        fits = escaped.broken < quoted.broken or (
-            escaped.broken == quoted.broken and escaped.width <= quoted.width and looks_like_psql
-        )
+        is_better = escaped.broken < quoted.broken
+        is_as_good = escaped.broken == quoted.broken and escaped.width <= quoted.width
+        fits = is_better or (is_as_good and looks_like_psql)
         if fits and not escaped.has_other_backslash:
             guesses.append("backslash escapes and \\N as null, as psql writes them (--quoting)")
             return escaped
     if may_be_escaped or quoted.has_null:
         guesses.append(f"backslashes as text, as in line {quoted.backslash_line} (--quoting)")
-    if not is_proven and quoted.stray + quoted.hiding >= max(quoted.quoted, 1):
+    doubtful_rows = quoted.stray + quoted.hiding
+    if not is_quoting_proven and doubtful_rows >= max(quoted.quoted, 1):
         literal = read_with("none")
         # A file without stray quotes is valid quoted CSV, so only its keys can be evidence against
         # quoting.
@@ -181,9 +188,10 @@ def _choose_quoting(
 
 
 def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
+    """Read all rows with the quoting style of ``layout``, and return their statistics."""
     delimiter = layout.dialect.delimiter
     numbers = NumberFinder(layout.columns, options.key, delimiter, options.decimal)
-    found = _Survey(layout.dialect.quoting, numbers, layout.cells_min)
+    stats = _Survey(layout.dialect.quoting, numbers, layout.cells_min)
     quoted_cell = re.compile(rb'(?:^|%b) ?"' % re.escape(delimiter.encode()))
     doubled_quote = re.compile(quoted_cell.pattern + rb'[^"]*+""')
     escaped_text = re.compile(_ESCAPED_TEXT % re.escape(delimiter.encode()))
@@ -192,30 +200,25 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
     lines: list[int] = []
     block_start = layout.begin
     for record in complete_records(stream, layout, layout.begin, layout.line, is_exported=False):
-        found.rows += 1
+        stats.rows += 1
         if record.has(b"\\"):
-            _add_backslashes(found, record, escaped_text)
-            found.has_escaped_delimiter |= b"\\" + delimiter.encode() in record.text
+            _add_backslashes(stats, record, escaped_text)
+            stats.has_escaped_delimiter |= b"\\" + delimiter.encode() in record.text
         if record.hides_rows or record.has(b'"'):
-            if record.fault or not (record.hides_rows or quoted_cell.search(record.text)):
-                found.stray += 1
-            else:
-                found.hiding += record.hides_rows
-                found.quoted += not record.hides_rows
-                found.doubled += b'""' in record.text and bool(doubled_quote.search(record.text))
+            _add_quotes(stats, record, quoted_cell, doubled_quote)
         if record.fault:
-            found.broken += 1
+            stats.broken += 1
             continue
         cells = record.cells
         if key_at is not None:
-            found.keys.add(cells[key_at] if key_at < len(cells) else b"")
+            stats.keys.add(cells[key_at] if key_at < len(cells) else b"")
         if record.hides_rows:
-            found.hiding_line = found.hiding_line or record.line
+            stats.hiding_line = stats.hiding_line or record.line
         if record.was_padded:
-            found.has_padding = True
-        if any(cells[found.width :]):
-            found.width = max(number for number, cell in enumerate(cells, 1) if cell)
-        if found.quoting == "backslash" and NULL in cells:
+            stats.has_padding = True
+        if any(cells[stats.width :]):
+            stats.width = max(number for number, cell in enumerate(cells, 1) if cell)
+        if stats.quoting == "backslash" and NULL in cells:
             cells = [b"" if cell == NULL else cell for cell in cells]
         if not options.is_text:
             rows.append(cells)
@@ -225,12 +228,30 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
                 rows, lines, block_start = [], [], record.end
         del record, cells  # Free a large row before reading the next.
     numbers.add(rows, lines)
-    return found
+    return stats
 
 
-def _add_backslashes(found: _Survey, record: CsvRecord, escaped_text: re.Pattern[bytes]) -> None:
-    found.backslash_line = found.backslash_line or record.line
-    found.has_null = found.has_null or NULL in record.cells
+def _add_quotes(
+    stats: _Survey,
+    record: CsvRecord,
+    quoted_cell: re.Pattern[bytes],
+    doubled_quote: re.Pattern[bytes],
+) -> None:
+    """Count a record that contains a quote as evidence for or against quoting."""
+    if record.fault or not (record.hides_rows or quoted_cell.search(record.text)):
+        stats.stray += 1
+        return
+    if record.hides_rows:
+        stats.hiding += 1
+    else:
+        stats.quoted += 1
+    if b'""' in record.text and doubled_quote.search(record.text):
+        stats.doubled += 1
+
+
+def _add_backslashes(stats: _Survey, record: CsvRecord, escaped_text: re.Pattern[bytes]) -> None:
+    stats.backslash_line = stats.backslash_line or record.line
+    stats.has_null = stats.has_null or NULL in record.cells
     is_excerpt = sum(map(len, record.cells)) > len(record.text)
     if not all(map(escaped_text.fullmatch, record.cells if is_excerpt else [record.text])):
-        found.has_other_backslash = True
+        stats.has_other_backslash = True

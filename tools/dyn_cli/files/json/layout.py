@@ -48,6 +48,8 @@ _KEPT_TEXT_BYTES_MAX = 4 * 1024 * 1024
 """Maximum size of a row that is copied in full to the file of rejected rows. For a larger row, only
 an excerpt is written."""
 _SAMPLED_LINES_MAX = 20
+_INDENTED_SHARE_MIN = 0.8
+"""Share of the sampled elements that must have the same indentation for it to mark their start."""
 _ADVICE_DEPTH_MAX = 3
 _ADVICE_MEMBERS_MAX = 50
 _EXPORTED_NAMES = {*Saved.__struct_fields__}
@@ -114,6 +116,7 @@ def _elements(stream: BinaryIO, shape: Shape, start: int = 0) -> Iterator[Elemen
 def _content_of(
     element: Element, layout: JsonLayout, *, is_exported: bool = False
 ) -> Saved | Fields | str:
+    """Parse an element, or return the reason why it is rejected."""
     if element.fault:
         return element.fault
     document, unwrap = element.text, layout.unwrap
@@ -125,8 +128,10 @@ def _content_of(
             return _saved_in(document, members)
         if layout.rejects_annotations and "_id" in members and _has_annotations(document):
             return _LATE_ANNOTATIONS
-        if unwrap in UNWRAPPERS and (plain := UNWRAPPERS[unwrap](document)) is not document:
-            return Fields(members_of(plain), plain)
+        if unwrap in UNWRAPPERS:
+            plain = UNWRAPPERS[unwrap](document)
+            if plain is not document:
+                return Fields(members_of(plain), plain)
         return Fields(members, document)
     except UNREADABLE_ROW as error:
         return str(error)
@@ -157,10 +162,11 @@ def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
             f" --value {WHOLE_ROW} stores whole rows{column}"
         )
     values = [members]
-    if members.get("siblings", REPEATED) is not REPEATED:
+    if "siblings" in members and members["siblings"] is not REPEATED:
         check_width(members["siblings"])
         for sibling in _decode_list(members["siblings"]):
             values.append(members_of(sibling))
+            # A sibling has no key of its own, so a placeholder stands in for it.
             if not _has_exported_names({"key": REPEATED, **values[-1]}):
                 raise InvalidRequest("a sibling has exactly one value, and no unknown members")
     parts = [(name, part) for each in values for name, part in each.items()]
@@ -191,16 +197,7 @@ def find_json_layout(
     If ``unwrap`` is None, type annotations are detected automatically. Raises `Refused` if none of
     the sampled rows is an object.
     """
-    shape = Shape(has_lines=_has_lines(sample))
-    elements: list[Element] = []
-    if unwrap in (None, "dynamodb") and page_head(sample):
-        elements = _sampled(path, encoding, Shape(has_pages=True))
-        if unwrap or not elements or _are_dynamodb_items(_objects_in(elements)):
-            shape = Shape(has_pages=True)
-    if not shape.has_pages:
-        elements = _sampled(path, encoding, shape)
-    if not shape.has_lines:
-        shape = _with_indent(shape, sample, elements)
+    shape, elements = _find_shape(path, sample, encoding, unwrap)
     objects = _objects_in(elements)
     if not objects:
         raise Refused(f"{path} has no object of JSON{_first_fault(elements, _AS_WRITTEN)}")
@@ -219,6 +216,23 @@ def find_json_layout(
     if len(elements) == 1 and not shape.has_pages:
         layout.advice = _advice(path, objects[0].text)
     return layout
+
+
+def _find_shape(
+    path: Path, sample: bytes, encoding: Encoding, unwrap: str | None
+) -> tuple[Shape, list[Element]]:
+    """Return the arrangement of the file's rows, and the first rows."""
+    shape = Shape(has_lines=_has_lines(sample))
+    elements: list[Element] = []
+    if unwrap in (None, "dynamodb") and page_head(sample):
+        elements = _sampled(path, encoding, Shape(has_pages=True))
+        if unwrap == "dynamodb" or not elements or _are_dynamodb_items(_objects_in(elements)):
+            shape = Shape(has_pages=True)
+    if not shape.has_pages:
+        elements = _sampled(path, encoding, shape)
+    if not shape.has_lines:
+        shape = _with_indent(shape, sample, elements)
+    return shape, elements
 
 
 def _has_lines(sample: bytes) -> bool:
@@ -269,16 +283,21 @@ def _with_indent(shape: Shape, sample: bytes, elements: list[Element]) -> Shape:
     does.
     """
     lines = sample.split(b"\n")
-    numbers = [each.line for each in elements if each.line <= len(lines) and each.end is not None]
-    if len(numbers) > 1:
-        del numbers[0]  # It may share its line with the opening bracket.
-    indents = Counter(indent_of(lines[number - 1]) for number in {*numbers})
-    for indent, count in indents.most_common(1):
-        indented = msgspec.structs.replace(shape, indent=indent)
-        starts = indented.next_start()
-        if starts and count >= 0.8 * len(numbers):
-            return shape if any(starts.search(each.text) for each in elements) else indented
-    return shape
+    line_numbers = [
+        each.line for each in elements if each.line <= len(lines) and each.end is not None
+    ]
+    if len(line_numbers) > 1:
+        del line_numbers[0]  # It may share its line with the opening bracket.
+    indents = Counter(indent_of(lines[number - 1]) for number in {*line_numbers})
+    if not indents:
+        return shape
+    ((indent, count),) = indents.most_common(1)
+    indented = msgspec.structs.replace(shape, indent=indent)
+    next_start = indented.next_start()
+    if next_start is None or count < _INDENTED_SHARE_MIN * len(line_numbers):
+        return shape
+    matches_inside_elements = any(next_start.search(each.text) for each in elements)
+    return shape if matches_inside_elements else indented
 
 
 def _detect_annotations(objects: list[Element], guesses: list[str]) -> str:
@@ -287,7 +306,8 @@ def _detect_annotations(objects: list[Element], guesses: list[str]) -> str:
         product = "dynamodb"
     elif any(_has_annotations(each.text) for each in objects):
         # mongoexport writes `_id` in every document, even if the user selects other fields.
-        if 2 * sum("_id" in members_of(each.text) for each in objects) > len(objects):
+        with_id = sum("_id" in members_of(each.text) for each in objects)
+        if with_id > len(objects) / 2:
             product = "mongodb"
         else:
             guesses.append("MongoDB's type annotations as written (--unwrap)")
@@ -303,7 +323,8 @@ def _are_dynamodb_items(objects: list[Element]) -> bool:
     for element in objects:
         with suppress(InvalidRequest):
             values = members_of(unwrap_dynamodb(element.text)).values()
-            items += any(first_byte(each) not in b"{[tfn" for each in values)
+            if any(first_byte(each) not in b"{[tfn" for each in values):  # A string or a number.
+                items += 1
     return 2 * items > len(objects)
 
 
@@ -324,11 +345,15 @@ def _advice(path: Path, document: bytes) -> str:
     """Return advice with a jq command that extracts the likely rows from ``document``, which are
     its largest collection of objects. Returns "" if it has no such collection."""
     try:
-        _, rows = max(_collections(members_of(document), ".", _ADVICE_DEPTH_MAX), default=(0, ""))
+        _, jq_filter = max(
+            _collections(members_of(document), ".", _ADVICE_DEPTH_MAX), default=(0, "")
+        )
     except InvalidRequest:
         return ""
-    return rows and (
-        f". It is one object: if its rows are in there, `jq -c {shlex.quote(rows)}"
+    if not jq_filter:
+        return ""
+    return (
+        f". It is one object: if its rows are in there, `jq -c {shlex.quote(jq_filter)}"
         f" {shlex.quote(str(path))} > rows.jsonl` writes them one a line"
     )
 
@@ -337,14 +362,16 @@ def _collections(members: Mapping[str, Raw], at: str, depth: int) -> Iterator[tu
     """Yield the collections that could hold the rows: lists of objects, and objects whose values
     are all objects.
 
-    Each result is a rank (higher is more likely) and the jq filter that extracts the rows.
+    Each result is a rank and the jq filter that extracts the rows. A rank is a likelihood from 0 to
+    2, and then the collection's size. ``at`` is the jq path of ``members``.
     """
     starts = {name: bytes(memoryview(each)[:EXCERPT_BYTES]) for name, each in members.items()}
     if len(members) > 1 and all(each.startswith(b"{") for each in starts.values()):
         entries = "to_entries[]" if at == "." else f"{at} | to_entries[]"
+        size_bytes = sum(map(len, members.values()))
         if len(members) > _ADVICE_MEMBERS_MAX:
-            yield (2, sum(map(len, members.values()))), entries
-        yield (0, sum(map(len, members.values()))), entries
+            yield (2, size_bytes), entries
+        yield (0, size_bytes), entries
     for name, start in islice(starts.items(), _ADVICE_MEMBERS_MAX):
         inner = f"{at}[{json.dumps(name)}]"
         if start.startswith(b"[") and start[1:].lstrip().startswith(b"{"):

@@ -136,6 +136,7 @@ def page_head(text: bytes) -> tuple[int, set[str]] | None:
     Returns the offset at which the items start, and the names of the non-null members before them.
     """
     if opening := _OPENS_ITEMS.search(text, 0, _PAGE_HEAD_BYTES):
+        # Close the object with a dummy member, so that the text before the items can be parsed.
         names = _names_in(text[: opening.start()] + b'"":null}')
         if names is not None and names <= {*_PAGE_NAMES.split()}:
             return opening.end(), names
@@ -184,8 +185,9 @@ class _Window:
         stream."""
         if self._is_at_end or (self._limit is not None and self.end >= self._limit):
             return False
-        keep = self._mark if at - self._mark <= ROW_BYTES_MAX + _PAGE_HEAD_BYTES else at
-        self._drop(keep - _PEEK_BYTES)
+        is_row_too_large = at - self._mark > ROW_BYTES_MAX + _PAGE_HEAD_BYTES
+        keep_from = at if is_row_too_large else self._mark
+        self._drop(keep_from - _PEEK_BYTES)
         chunk = self._stream.read(CHUNK_BYTES)
         self.data += chunk
         self._is_at_end = not chunk
@@ -312,6 +314,7 @@ class Splitter:
             excerpt = window.text(at, at + EXCERPT_BYTES)
             end, fault = self._scan(at) if first == ord("{") else (at, _UNBALANCED)
             if fault or window.match(_ENDS_LINE, end) is None:
+                # Take the whole line. The start of a huge one has already left the buffer.
                 end = window.skip(_IN_LINE, at if at >= window.base else end)
             yield self._element(at, end, line, excerpt)
             at = end
@@ -336,7 +339,10 @@ class Splitter:
         """Yield the elements of a file that consists of arrays, DynamoDB response pages, or
         consecutive objects."""
         window, has_pages = self._window, self._shape.has_pages
-        at, open_lists, is_first, is_recovering = 0, 0, True, False
+        at = 0
+        open_lists = 0
+        is_first = True
+        is_recovering = False  # Whether the previous element was broken.
         page_names: set[str] = set()
         while True:
             window.mark(at)
@@ -344,24 +350,32 @@ class Splitter:
             line, first = window.mark(at), window.byte(at)
             if first == _END:
                 break
-            if has_pages and (is_recovering or not open_lists) and (head := self._page_head(at)):
-                at, open_lists, page_names = at + head[0], 1, head[1]
-            elif (
-                first == ord("[") and not has_pages and (is_first or window.match(_OPENS_ROWS, at))
-            ):
-                at, open_lists = at + 1, open_lists + 1
-            elif first == ord("]") and open_lists and not has_pages:
-                at, open_lists = at + 1, open_lists - 1
-            elif first == ord("]") and open_lists:
+            may_start_page = has_pages and (is_recovering or not open_lists)
+            is_plain_list = first == ord("[") and not has_pages
+            closes_list = first == ord("]") and open_lists
+            if may_start_page and (head := self._page_head(at)):
+                head_bytes, page_names = head
+                at += head_bytes
+                open_lists = 1
+            elif is_plain_list and (is_first or window.match(_OPENS_ROWS, at)):
+                at += 1
+                open_lists += 1
+            elif closes_list and not has_pages:
+                at += 1
+                open_lists -= 1
+            elif closes_list:
                 tail, names = self._page_tail(at + 1, line)
                 assert tail.end is not None
-                at, open_lists, page_names = tail.end, 0, page_names | names
+                at = tail.end
+                open_lists = 0
+                page_names |= names
                 if tail.fault:
                     yield tail
             else:
                 element, is_closed = self._element_at(at, line, first)
                 assert element.end is not None
-                at, is_recovering = element.end, bool(element.fault)
+                at = element.end
+                is_recovering = bool(element.fault)
                 if is_closed:
                     open_lists = 0
                 yield element
@@ -386,6 +400,7 @@ class Splitter:
         if fault and end == at and window.byte(at) != _END:
             end += 1
         is_short = not fault and end - at <= _PAGE_HEAD_BYTES
+        # The text starts with a comma or a closing brace. A dummy member makes it an object.
         names = _names_in(b'{"":null' + window.text(at, end)) if is_short else None
         if names is None:
             fault = "the end of a page is damaged, so the scan may be incomplete"
@@ -402,14 +417,16 @@ class Splitter:
         end, fault = self._scan(at) if first in _CLOSERS else (at, _UNBALANCED)
         if not fault:
             return self._element(at, end, line, excerpt), False
+
+        # The element is broken, and extends to the start of the next one.
         if self._next_start is None:
-            found = self._next_outer_object(max(end, at + 1))
+            next_element = self._next_outer_object(max(end, at + 1))
         else:
-            found = window.search(self._next_start, at if at >= window.base else end)
-        end = window.end if found is None else found
-        if found is None:
+            next_element = window.search(self._next_start, at if at >= window.base else end)
+        end = window.end if next_element is None else next_element
+        if next_element is None:
             fault += ", and no further row was found in the rest of the file"
-        is_closed = found is None and window.byte_before(end) in b"]}"
+        is_closed = next_element is None and window.byte_before(end) in b"]}"
         return Element(end, line, excerpt[: end - at].rstrip(b" \t\r\n,"), fault), is_closed
 
     def _element(self, start: int, end: int, line: int, excerpt: bytes) -> Element:
@@ -424,7 +441,8 @@ class Splitter:
         holds the closing brackets of any lists and objects that are already open.
         """
         window, stack = self._window, bytearray(closers)
-        data, at, searched = window.data, start, start
+        data = window.data
+        at = searched = start
         while True:
             found = _TO_BRACKET.match(data, at - window.base)
             assert found is not None
@@ -491,7 +509,7 @@ class Splitter:
         while (found := window.search(_OBJECT, at)) is not None:
             start = at = found - 1
             window.mark(start)
-            if window.byte_before(start) in b'":[':
+            if window.byte_before(start) in b'":[':  # It is nested, so skip it.
                 at = max(self._scan(start)[0], found)
             elif (at := self._inner_list_end(start)) == start:
                 return start

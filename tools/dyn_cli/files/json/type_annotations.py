@@ -31,7 +31,8 @@ def _number(text: str) -> Raw:
     if not (parts := _NUMBER.fullmatch(text)):
         raise ValueError(text)
     sign, whole, fraction, exponent = parts.groups("")
-    return Raw(f"{sign.strip('+')}{whole or 0}{fraction and '.'}{fraction}{exponent}".encode())
+    point = "." if fraction else ""
+    return Raw(f"{sign.strip('+')}{whole or 0}{point}{fraction}{exponent}".encode())
 
 
 # --- MongoDB: Extended JSON, versions 1 and 2 -----------------------------------------------------
@@ -127,7 +128,9 @@ def unwrap_dynamodb(document: bytes) -> bytes:
     if len(document) > ITEM_BYTES_MAX:
         raise InvalidRequest("it is too large for a DynamoDB item (see --unwrap)")
     row = decoded(document)
-    for item in (row[ITEM], row) if row.keys() == {ITEM} else (row,):
+    # A single member named Item is either the wrapper or the item's only attribute.
+    candidates = (row[ITEM], row) if row.keys() == {ITEM} else (row,)
+    for item in candidates:
         try:
             return _encode(_map(item))
         except RecursionError:

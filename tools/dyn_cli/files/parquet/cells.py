@@ -146,6 +146,10 @@ class Schema:
         return lambda *both: [None if cell is None else meaning(cell) for cell in convert(*both)]
 
     def _converter(self, kind: Any, path: str) -> Callable[[Any, Any], list[Any]]:
+        """Return a function like `Column.convert` for arrays of the Arrow type ``kind``.
+
+        Types must be visited in the order of the schema, because this counts the physical columns.
+        """
         if isinstance(kind, pyarrow.BaseExtensionType):
             inner = self._converter(kind.storage_type, path)
             return lambda array, coarse: inner(array.storage, coarse.storage)
@@ -160,7 +164,7 @@ class Schema:
             # Convert a map to a list of pairs, which preserves non-string and duplicate keys.
             pair = [self._field(each, f"{path}[]") for each in (kind.key_field, kind.item_field)]
             return lambda array, coarse: _lists(lambda *both: _pairs(pair, *both), array, coarse)
-        if kind.num_fields:
+        if kind.num_fields:  # Any kind of list.
             inner = self._field(kind.value_field, f"{path}[]")
             return lambda array, coarse: _lists(inner, array, coarse)
         leaf = self._leaves[self._leaf_count]
@@ -208,7 +212,8 @@ class Schema:
     def _number(self, number: float, path: str) -> float | str | Flaw:
         if isfinite(number):
             return number
-        text = "NaN" if isnan(number) else "Infinity" if number > 0 else "-Infinity"
+        sign = "-" if number < 0 else ""
+        text = "NaN" if isnan(number) else f"{sign}Infinity"
         if self._is_text:
             return text
         return Flaw(
@@ -240,7 +245,8 @@ class Schema:
         """
         if wrapped_ns is None:
             return None
-        wraps = (coarse_ms * _UNIT_NS["ms"] - wrapped_ns + _WRAP // 2) // _WRAP
+        difference_ns = coarse_ms * _UNIT_NS["ms"] - wrapped_ns
+        wraps = (difference_ns + _WRAP // 2) // _WRAP  # Rounded to the nearest whole number.
         if self._has_negative_int96 and wraps == 1 and wrapped_ns < 0:
             return wrapped_ns  # Here it is the reading in milliseconds that is wrong.
         return wrapped_ns + wraps * _WRAP
@@ -270,9 +276,11 @@ def _categorical_durations(metadata: dict[bytes, bytes], leaf_count: int) -> dic
     except (KeyError, ValueError, OSError, pyarrow.ArrowException):
         return {}
     leaves = [leaf for field in written for leaf in _leaf_types(field.type)]
+    if len(leaves) != leaf_count:
+        return {}
     return {
         at: kind.value_type
-        for at, kind in enumerate(leaves if len(leaves) == leaf_count else ())
+        for at, kind in enumerate(leaves)
         if types.is_dictionary(kind) and types.is_duration(kind.value_type)
     }
 
@@ -405,6 +413,8 @@ def _expanded_bytes(array: Any) -> int:
         used, counts = array.indices.drop_null().value_counts().flatten()
         pairs = zip(used.to_pylist(), counts.to_pylist(), strict=True)
         return sum(int(entries.slice(at, 1).nbytes) * count for at, count in pairs)
+    # Buffer 1 holds the offsets at which the entries start, and each entry stops where the next one
+    # starts. Look up both offsets for every cell, so that no text is copied.
     starts, stops = (
         pyarrow.Array.from_buffers(
             pyarrow.int32(), len(entries), [None, entries.buffers()[1]], offset=entries.offset + at

@@ -105,7 +105,8 @@ def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]
             schema = _schema(file, layout)
     except _damage_errors() as error:
         raise Refused(f"{path} is no whole Parquet file: {str(error).strip()}") from None
-    names, notes = schema.names, []
+    names = schema.names
+    notes = []
     if schema.renamed:
         notes.append(f"duplicate column names renamed to {_listed(schema.renamed)}")
     if schema.index is not None and schema.index_name is None:
@@ -116,9 +117,12 @@ def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]
     if schema.unknown_types:
         notes.append(f"the underlying values of the unknown types {_listed(schema.unknown_types)}")
     key = layout.key or "key"
-    value = layout.value or ("value" if {key, "value"} == set(names) else None)
-    nested = "" if value in (None, WHOLE_ROW) else (f"{value}.", f"{value}[")
-    in_json = [each for each in schema.binary if each.startswith(nested)]
+    guessed_value = "value" if {key, "value"} == set(names) else None
+    value = layout.value or guessed_value
+    if value in (None, WHOLE_ROW):
+        in_json = schema.binary
+    else:  # The value column itself is stored unchanged, but any fields inside it become JSON.
+        in_json = [each for each in schema.binary if each.startswith((f"{value}.", f"{value}["))]
     if in_json:
         notes.append(
             f"the bytes of {_listed(in_json)} as base64 in JSON (--text reads them as UTF-8,"
@@ -146,7 +150,8 @@ def read_rows(
     path: Path, layout: ParquetLayout, begin: int, *, is_exported: bool
 ) -> Iterator[SourceRow]:
     """Yield the rows of a Parquet file, skipping the first ``begin`` rows."""
-    key, wanted = layout.key or "key", None
+    key = layout.key or "key"
+    wanted = None
     if not is_exported and layout.value not in (None, WHOLE_ROW):
         wanted = {key, *key.split(","), str(layout.value)}
     with ExitStack() as files:
@@ -191,10 +196,14 @@ class _Reader:
     def cells(self, begin: int) -> Iterator[tuple[int, dict[str, Any] | str]]:
         """Skip ``begin`` rows, and then yield each row's number together with either its cells or
         the reason for rejecting it."""
-        metadata, number, in_groups, damage = self._file.metadata, 0, 0, ""
+        metadata = self._file.metadata
+        rows_before = 0
+        claimed_total = 0
+        damage = ""
         for index in range(metadata.num_row_groups):
             claimed = metadata.row_group(index).num_rows
-            row_count, in_groups = max(0, claimed), in_groups + claimed
+            claimed_total += claimed
+            row_count = max(0, claimed)
             if metadata.num_rows > 0:  # Some writers leave the file's total at 0.
                 row_count = min(row_count, metadata.num_rows)
             leaves: list[Leaf] = []
@@ -208,16 +217,16 @@ class _Reader:
                     f"row group {index + 1} claims {claimed} rows, and one of its columns claims"
                     f" {value_count} values"
                 )
-            if number + row_count > begin:
-                skipped = max(0, begin - number)
+            if rows_before + row_count > begin:
+                skipped = max(0, begin - rows_before)
                 rows = self._group_or_reasons(index, leaves, row_count, skipped)
-                yield from map(self._indexed, count(number + skipped), rows)
+                yield from map(self._indexed, count(rows_before + skipped), rows)
                 _pyarrow().default_memory_pool().release_unused()
-            number += row_count
-        if metadata.num_rows not in (0, in_groups):
-            damage = f"it claims {metadata.num_rows} rows, and its row groups claim {in_groups}"
-        if damage and number >= begin:
-            yield number + 1, f"the file is damaged: {damage}"
+            rows_before += row_count
+        if metadata.num_rows not in (0, claimed_total):
+            damage = f"it claims {metadata.num_rows} rows, and its row groups claim {claimed_total}"
+        if damage and rows_before >= begin:
+            yield rows_before + 1, f"the file is damaged: {damage}"
 
     def _indexed(
         self, position: int, cells: dict[str, Any] | str
@@ -238,7 +247,8 @@ class _Reader:
         unreadable, they are reported as one item, because the group's row count may itself be
         corrupt.
         """
-        remaining, reason = row_count - skipped, f"row group {index + 1} is damaged: it ends early"
+        remaining = row_count - skipped
+        reason = f"row group {index + 1} is damaged: it ends early"
         if not leaves:
             reason = f"row group {index + 1} is damaged: its columns cannot be found"
         elif row_count == 1 and self._is_huge(leaves):
@@ -252,7 +262,8 @@ class _Reader:
             except _damage_errors() as error:
                 reason = f"the rest of row group {index + 1} cannot be read: {_detail(error)}"
         if remaining > _LISTED_ROWS_MAX:
-            remaining, reason = 1, f"{reason} (this stands for {remaining} rows)"
+            yield f"{reason} (this stands for {remaining} rows)"
+            return
         for _ in range(remaining):
             yield reason
 
@@ -271,13 +282,16 @@ class _Reader:
         def opened(unit: str) -> Any:
             return files.enter_context(_open(self._path, unit, self._file.metadata, dictionaries))
 
-        if self._last_schema[0] != dictionaries:
-            self._last_schema = dictionaries, _schema(opened("ns"), self._layout)
-        schema, parts = self._last_schema[1], []
+        last_dictionaries, schema = self._last_schema
+        if dictionaries != last_dictionaries:
+            schema = _schema(opened("ns"), self._layout)
+            self._last_schema = dictionaries, schema
+        units = ("ns", "ms") if schema.has_int96 else ("ns",)
+        parts = []
         for part in parts_of(self._columns, leaves, schema.dictionary_leaves):
             # Each set of columns opens the file separately, because pyarrow's batch size is a
             # setting of the open file.
-            readers = [opened(unit).reader for unit in ("ns", "ms")[: 1 + schema.has_int96]]
+            readers = [opened(unit).reader for unit in units]
             columns = [schema.columns[at] for at in part.columns]
             parts.append(self._part(readers, index, columns, part.batch_rows_max, skipped))
         if len(parts) == 1:
@@ -293,6 +307,10 @@ class _Reader:
     def _part(
         self, readers: list[Any], index: int, columns: list[Column], rows_max: int, skipped: int
     ) -> Iterator[dict[str, Any] | str]:
+        """Yield one set of columns for each row of a group, after the first ``skipped`` rows.
+
+        A second reader, if there is one, reads INT96 timestamps in milliseconds.
+        """
         from dyn_cli.files.parquet.cells import COPIES, memory_bytes
 
         leaves = [leaf for column in columns for leaf in column.leaves]
@@ -304,7 +322,8 @@ class _Reader:
             fitting = _BATCH_BYTES * len(batch) // max(1, size_bytes)
             for reader in readers:
                 reader.set_batch_size(max(1, min(4 * len(batch), fitting, rows_max)))
-            first, skipped = min(skipped, len(batch)), max(0, skipped - len(batch))
+            first = min(skipped, len(batch))
+            skipped -= first
             if size_bytes <= _BATCH_BYTES:
                 if first < len(batch):
                     yield from _converted(columns, batch, coarse)[first:]
@@ -334,10 +353,11 @@ def _detail(error: Exception) -> str:
 
 
 def _exported_row(number: int, cells: dict[str, Any]) -> SourceRow:
-    odd = [name for name, cell in cells.items() if not isinstance(cell, str | None)]
+    not_text = [name for name, cell in cells.items() if not isinstance(cell, str | None)]
     try:
-        if (odd and odd != ["key"]) or not isinstance(cells["key"], str | int | None):
-            content: Saved | str = f"column {odd[0]} of an export must have UTF-8 text"
+        are_others_text = all(name == "key" for name in not_text)
+        if not (are_others_text and isinstance(cells["key"], str | int | None)):
+            content: Saved | str = f"column {not_text[0]} of an export must have UTF-8 text"
         else:
             return SourceRow(number, number, b"", from_cells(cells))
     except UNREADABLE_ROW as error:

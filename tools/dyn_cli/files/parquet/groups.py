@@ -103,13 +103,13 @@ def parts_of(
     safe, others = ColumnSet([], _DICTIONARY_BATCH_ROWS_MAX), ColumnSet([], _BATCH_ROWS_MAX)
     indexes_left = _INDEXES_MAX
     for position, column in columns.items():
-        count = sum(
+        indexes_per_batch = sum(
             leaves[at].value_count if leaves[at].is_repeated else safe.batch_rows_max
             for at in column.leaves
         )
-        if count <= indexes_left and all(at in dictionaries for at in column.leaves):
+        if indexes_per_batch <= indexes_left and all(at in dictionaries for at in column.leaves):
             safe.columns.append(position)
-            indexes_left -= count
+            indexes_left -= indexes_per_batch
         else:
             others.columns.append(position)
     return [part for part in (safe, others) if part.columns] or [others]

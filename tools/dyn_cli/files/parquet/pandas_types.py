@@ -45,7 +45,10 @@ class RangeIndex(msgspec.Struct):
 
         It may not, because programs that filter or append rows copy the metadata unchanged.
         """
-        return bool(self.step) and max(0, -((self.start - self.stop) // self.step)) == row_count
+        if not self.step:
+            return False
+        length = -((self.start - self.stop) // self.step)  # The division, rounded up.
+        return max(0, length) == row_count
 
     def at(self, position: int) -> int:
         """Return the index value of the row at ``position``, counting from 0."""
@@ -89,8 +92,9 @@ def period_format(metadata: bytes) -> Callable[[int], str] | None:
         return None
     if frequency is None:
         return None
-    unit, anchor = frequency.groups("SUN")
-    match unit := _OLD_UNITS.get(unit, unit):
+    unit, anchor = frequency.groups(default="SUN")
+    unit = _OLD_UNITS.get(unit, unit)
+    match unit:
         case "Y":
             return lambda count: year_text(1970 + count)
         case "Q":

@@ -96,9 +96,10 @@ class RedisLink:
         if mode := self._info.get("redis_mode") or self._info.get("server_mode"):
             return mode == "cluster"
         (hello,) = self.ask(("HELLO", 2))  # Unlike INFO, HELLO is open to every user.
-        return isinstance(hello, list) and (b"mode", b"cluster") in zip(
-            hello[::2], hello[1::2], strict=False
-        )
+        if not isinstance(hello, list):
+            return False
+        names, values = hello[::2], hello[1::2]
+        return (b"mode", b"cluster") in zip(names, values, strict=False)
 
     def ask(self, *commands: Command) -> list[Any]:
         """Send the commands as one pipeline, and return the reply or `ErrorReply` for each.

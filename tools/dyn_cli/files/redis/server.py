@@ -110,8 +110,10 @@ class RedisServer:
                 (reply,) = link.ask(("SCAN", cursor, "COUNT", PAGE_KEYS))
                 if isinstance(reply, ErrorReply):
                     raise Refused(f"{link.address} cannot list its keys: {reply.text}")
-                cursor, names = int(reply[0]), list(dict.fromkeys(reply[1]))
-                yield reader.read(names), f"{index if cursor else index + 1}:{cursor}"
+                cursor = int(reply[0])  # 0 means that the shard is complete.
+                names = list(dict.fromkeys(reply[1]))
+                next_shard = index if cursor else index + 1
+                yield reader.read(names), f"{next_shard}:{cursor}"
                 if not cursor:
                     break
         if first <= len(self._shards):
@@ -134,7 +136,8 @@ class RedisServer:
             # With TLS, prefer the host name, because certificates name the host and not its IP
             # address.
             is_tls = "connection_class" in options
-            host = (node.hostname if is_tls else "") or node.ip or options["host"]
+            announced = node.hostname if is_tls and node.hostname else node.ip
+            host = announced or options["host"]
             try:
                 shard = self._shard(node, options | {"host": host, "port": node.port})
             except Refused as error:
@@ -180,11 +183,14 @@ def _nodes_of(link: RedisLink) -> list[_Node] | None:
         return None
     nodes = []
     for line in reply.decode(errors="replace").splitlines():
+        # ID IP:PORT@BUS_PORT[,HOSTNAME] FLAGS PRIMARY PING PONG EPOCH LINK_STATE SLOT...
         node_id, addresses, flags, *rest = line.split()
         address, _, names = addresses.partition(",")
         ip, _, port = address.partition("@")[0].rpartition(":")
-        hostname, is_myself = names.partition(",")[0], "myself" in flags.split(",")
-        nodes.append(_Node(node_id, ip, hostname, int(port), is_myself, tuple(rest[5:])))
+        hostname = names.partition(",")[0]
+        is_myself = "myself" in flags.split(",")
+        slots = tuple(rest[5:])
+        nodes.append(_Node(node_id, ip, hostname, int(port), is_myself, slots))
     return nodes
 
 

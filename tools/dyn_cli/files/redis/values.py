@@ -74,7 +74,8 @@ class ValueReader:
         """Yield each of the keys in ``names`` that still exists, with its value or the reason why
         it cannot be imported. Raises `Refused` if the server fails."""
         for _ in range(ATTEMPTS_MAX):
-            keys, self._changed = [], []
+            keys = []
+            self._changed = []
             kinds = self._link.ask(*(("TYPE", name) for name in names))
             for name, kind in zip(names, kinds, strict=True):
                 if isinstance(kind, ErrorReply):
@@ -147,7 +148,9 @@ class ValueReader:
     def _values(self, keys: list[_Key]) -> Iterator[SourceKey]:
         commands: list[Command] = []
         for name, kind in keys:
-            commands += (_COMMANDS[kind][1], name), ("PTTL", name)
+            _, read_command = _COMMANDS[kind]
+            commands.append((read_command, name))
+            commands.append(("PTTL", name))
         now_ms = int(time() * 1000)
         replies = self._link.ask(*commands)
         read = list(zip(keys, replies[::2], replies[1::2], strict=True))
@@ -200,14 +203,16 @@ def _to_source_key(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceK
         elif key.kind == b"set":
             saved = new_crdt_value(Operation(added={"": tuple(map(_member, sorted(value)))}), "set")
         else:
-            names = [name.decode(errors="backslashreplace") for name in value[::2]]
+            raw_names, raw_values = value[::2], value[1::2]
+            names = [name.decode(errors="backslashreplace") for name in raw_names]
             if any(not name or PATH_SEPARATOR in name for name in names):
                 raise InvalidRequest("a field of a map has a name, without NUL")
-            if [name.encode() for name in names] != value[::2]:
+            has_escapes = [name.encode() for name in names] != raw_names
+            if has_escapes:
                 if len(set(names)) < len(names):
                     raise InvalidRequest(_NOT_TEXT)
                 loss = "; ".join(filter(None, (loss, f"{_NOT_TEXT}, so it is stored with escapes")))
-            registers = dict(zip(names, map(_member, value[1::2]), strict=True))
+            registers = dict(zip(names, map(_member, raw_values), strict=True))
             saved = new_crdt_value(Operation(values=registers), "map")
     except UNREADABLE_ROW as error:
         return SourceKey(key.name, str(error))

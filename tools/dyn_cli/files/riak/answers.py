@@ -237,14 +237,20 @@ def siblings_in(head: Head, body: bytes) -> list[RiakSibling]:
             (name, text) for name, text in head.headers if not _TRANSPORT_HEADERS.fullmatch(name)
         ]
         return [RiakSibling(own, body)]
+    return _multipart_siblings(head, body)
+
+
+def _multipart_siblings(head: Head, body: bytes) -> list[RiakSibling]:
+    """Split a ``multipart/mixed`` body into its parts."""
     if (boundary := _BOUNDARY.search(head.get("content-type"))) is None:
         raise BadResponse("its siblings did not come as multipart/mixed")
     dashes = b"--" + boundary[1].encode("latin-1")
-    closing = body.rfind(b"\r\n" + dashes + b"--")
-    if closing < 0 or body[closing + len(dashes) + 4 :].strip():
+    last_delimiter = b"\r\n" + dashes + b"--"
+    closing = body.rfind(last_delimiter)
+    if closing < 0 or body[closing + len(last_delimiter) :].strip():
         raise BadResponse("its siblings are cut off")
     delimiter = b"\r\n" + dashes + b"\r\n"
-    opening = delimiter if body.startswith(delimiter) else delimiter[2:]
+    opening = delimiter if body.startswith(delimiter) else delimiter.removeprefix(b"\r\n")
     start = len(opening)
     if not body.startswith(opening) or start > closing:
         raise BadResponse("its siblings do not start with their boundary")
@@ -252,6 +258,7 @@ def siblings_in(head: Head, body: bytes) -> list[RiakSibling]:
     while start <= closing:
         stop = body.find(delimiter, start, closing)
         stop = closing if stop < 0 else stop
+        # Include the delimiter's line break, because a part may have no headers.
         blank = body.find(b"\r\n\r\n", start - 2, stop)
         if blank < 0:
             raise BadResponse("the headers of a sibling do not end")
@@ -290,18 +297,20 @@ def _fields(headers: Headers, *, has_line_per_term: bool) -> tuple[dict[str, byt
             lines.setdefault(name, []).append(text)
         elif name not in _RIAK_HEADERS:  # Metadata written over Protocol Buffers has no prefix.
             lines.setdefault(_METADATA + name, []).append(text)
-    found: dict[str, bytes] = {}
+    metadata: dict[str, bytes] = {}
     for name, texts in lines.items():
         joined = ", ".join(texts)
         try:
-            one = fields_of(HttpRequest("PUT", (), headers={"content-type": "a/b", name: joined}))
+            # Convert each header as the HTTP API would in a put, which needs some content type.
+            request = HttpRequest("PUT", (), headers={"content-type": "a/b", name: joined})
+            converted = fields_of(request)
         except HttpError:
             losses.append(f"the header {name[:80]} is not valid here and is left out")
             continue
         if name != "content-type":
-            del one[fields.CONTENT_TYPE]
-        found |= one
+            del converted[fields.CONTENT_TYPE]
+        metadata |= converted
         is_index = has_line_per_term and name.startswith(_INDEX)
         if is_index and len(header_texts(name, joined.encode("latin-1"))) != len(texts):
             losses.append(f"a term of {name[:80]} is empty, or is split at a comma")
-    return found, losses
+    return metadata, losses

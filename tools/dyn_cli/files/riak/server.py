@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import msgspec
 
-from dyn_cli.files.paging import SourceKey, rows_of
+from dyn_cli.files.paging import Page, SourceKey, rows_of
 from dyn_cli.files.riak.answers import (
     COUNTER,
     HEAD_BYTES_MAX,
@@ -149,6 +149,7 @@ class RiakServer:
 
         Raises `Refused` if the server does not respond.
         """
+        # ``first`` is the type and name of the bucket in which the earlier run stopped.
         *first, stage, after = json.loads(end) if isinstance(end, str) else ("", "", _DONE, "")
         remaining = [(bucket, _INDEX, "") for bucket in self._buckets if list(bucket) > first]
         if stage != _DONE:
@@ -159,12 +160,16 @@ class RiakServer:
             for bucket, stage, _ in remaining:
                 if stage == _LISTING or not self._has_index(bucket):
                     self._list(bucket, saved)
-            pages = (
-                (self._read(threads, bucket, keys) if isinstance(keys, list) else [keys], position)
-                for bucket, stage, after in remaining
-                for keys, position in self._pages(bucket, saved, stage, after)
-            )
-            yield from rows_of(pages, line)
+
+            def pages() -> Iterator[Page]:
+                for bucket, stage, after in remaining:
+                    for keys, position in self._pages(bucket, saved, stage, after):
+                        if isinstance(keys, list):
+                            yield self._read(threads, bucket, keys), position
+                        else:
+                            yield [keys], position
+
+            yield from rows_of(pages(), line)
 
     # --- buckets ----------------------------------------------------------------------------------
 
@@ -174,7 +179,8 @@ class RiakServer:
         try:
             if not self._named:
                 return self._all_buckets()
-            bucket = _Bucket(*([DEFAULT_TYPE, *self._named][-2:]))
+            bucket_type = self._named[-2] if len(self._named) > 1 else DEFAULT_TYPE
+            bucket = _Bucket(bucket_type, self._named[-1])
             if bucket.type not in self._data_types:
                 answer = self._link.get(f"{_type_path(bucket.type)}/props", ANSWER_BYTES_MAX)
                 properties = self._decoded(answer, _Properties).props
@@ -194,8 +200,10 @@ class RiakServer:
         wanted = [each for each in found if self._bucket in (None, each.native)]
         if wanted and self._bucket is not None:
             note(f"only Riak's bucket {self._bucket} is read; without --bucket, all buckets are")
-        if wanted or len(found) < 2:
-            return wanted or found
+        if wanted:
+            return wanted
+        if len(found) <= 1:  # An only bucket is read regardless of its name.
+            return found
         names = ", ".join(each.native for each in found[:10])
         raise Refused(
             f"{self.name} has no bucket {self._bucket}, but {names}: to store one of them under"
@@ -302,12 +310,14 @@ class RiakServer:
             return [SourceKey(key, str(error))]
         if values:
             return [SourceKey(key, ImportedKey(bucket.native, key, values), loss)]
+        # The listing may have escaped bytes of the key, so try again with those bytes.
         unescaped = _ESCAPED_BYTE.sub(lambda match: bytes([int(match[1], 16)]), key)
         return [] if unescaped == key else self._read_key(bucket, unescaped, bytes_max=bytes_max)
 
     def _fetch(self, path: str, query: dict[str, Any], bytes_max: int) -> tuple[Head, bytes]:
         answer = self._link.get(f"{path}?{urlencode(query)}".rstrip("?"), bytes_max)
-        if answer[0].status == 404 and not answer[0].get("x-riak-deleted"):
+        head, _ = answer
+        if head.status == 404 and not head.get("x-riak-deleted"):
             # The key was listed, so ask again: a quorum of replicas may lack it, for example during
             # a handoff.
             return self._link.get(f"{path}?{urlencode(query | _ANY_REPLICA)}", bytes_max)
@@ -317,12 +327,13 @@ class RiakServer:
         self, bucket: _Bucket, key: bytes, kind: str, bytes_max: int
     ) -> tuple[list[SavedValue], str]:
         answer = self._fetch(bucket.path("datatypes", key), {"include_context": "false"}, bytes_max)
-        if answer[0].status == 404:
+        head, body = answer
+        if head.status == 404:
             return [], ""
-        name = {"gset": "set"}.get(kind, kind)
+        name = "set" if kind == "gset" else kind
         if name not in ("counter", "set", "map"):
             raise BadResponse(f"a {kind}: there is no such type here")
-        if len(answer[1]) > _DATA_TYPE_BYTES_MAX:
+        if len(body) > _DATA_TYPE_BYTES_MAX:
             raise BadResponse(f"a {name} of more than {_DATA_TYPE_BYTES_MAX} bytes")
         value = self._decoded(answer, _DataType).value
         saved = msgspec.convert({name: value}, Saved)
@@ -334,21 +345,25 @@ class RiakServer:
         head, body = self._fetch(bucket.path("keys", key), {}, bytes_max)
         if head.status == 404:
             return [], ""
-        found, loss = values_in(
-            head, body if head.status == 300 else self._link.body_of(head, body)
-        )
+        if head.status != 300:
+            body = self._link.body_of(head, body)
+        with_counters, loss = values_in(head, body)
         values = [
-            each for each in found if each.fields.get(fields.CONTENT_TYPE) != COUNTER.encode()
+            each
+            for each in with_counters
+            if each.fields.get(fields.CONTENT_TYPE) != COUNTER.encode()
         ]
         # A multipart body ends with a boundary, which shows that it is complete.
         is_whole = head.is_framed or head.status == 300
-        if len(values) < len(found):  # Riak merges all counter siblings into one number.
+        if len(values) < len(with_counters):  # Riak merges all counter siblings into one number.
             answer = self._link.get(bucket.path("counters", key), bytes_max)
             values += values_of(Saved(counter=self._decoded(answer, int)), None)
             is_whole &= answer[0].is_framed
         if len(values) > SIBLINGS_MAX:
             raise BadResponse(f"it has more than {SIBLINGS_MAX} siblings")
-        return values, loss if is_whole else "; ".join(filter(None, (_UNFRAMED, loss)))
+        if not is_whole:
+            loss = f"{_UNFRAMED}; {loss}" if loss else _UNFRAMED
+        return values, loss
 
 
 def _type_path(bucket_type: str) -> str:
