@@ -180,11 +180,14 @@ def _no_node_text(error: BaseException) -> str:
 
     if not isinstance(error, NodeUnavailable) or not has_cause(error, Cause.NO_NODE_ANSWERED):
         return ""
-    addresses: dict[str, list[str]] = {}
+    # Group the addresses by their reason, so that each reason is printed once.
+    addresses_by_reason: dict[str, list[str]] = {}
     for address, reason in sorted(error.reasons.items()):
-        addresses.setdefault(reason.replace(address, "the node"), []).append(address)
-    text = "; ".join(f"{', '.join(named)}: {reason}" for reason, named in addresses.items())
-    if any(not reason.startswith((_REFUSED, NO_ANSWER)) for reason in addresses):
+        addresses_by_reason.setdefault(reason.replace(address, "the node"), []).append(address)
+    text = "; ".join(
+        f"{', '.join(named)}: {reason}" for reason, named in addresses_by_reason.items()
+    )
+    if any(not reason.startswith((_REFUSED, NO_ANSWER)) for reason in addresses_by_reason):
         return f"no node answered at {text}"
     if os.environ.get("DYN_URL", "").strip():
         return f"no node answered at {text} ({_ADVICE.replace('DYN_NODES', 'DYN_URL')})"

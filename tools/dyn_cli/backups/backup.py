@@ -26,8 +26,10 @@ from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
 
 if TYPE_CHECKING:
+    from dynamo_py.backup.chains.chain import Chain
     from dynamo_py.backup.format import Manifest, SavedSettings, Scope
     from dynamo_py.backup.places import BackupPlace
+    from dynamo_py.backup.retention import Series
     from dynamo_py.backup.taking import BackupProgress, BackupRun
     from dynamo_py.client.bucket import Store
 
@@ -141,30 +143,42 @@ def _save_in_series(
 
     series = with_store_in_trio(settings, save, timeout_s=None)
     chain = read_chain(series.new)
-    _, folder, manifest = chain.last
-    if faults := [chain.fault] if chain.fault else find_faults(folder, manifest):
-        if manifest.increment is None and not chain.fault:
-            series.discard_new()
-        raise OutputFailed(
-            f"the new backup in {parent} failed its check, so the old ones are kept:"
-            f" {describe_faults(faults)}"
-        )
+    _check_new_backup(series, chain, parent)
+    manifest = chain.last.manifest
     answer = backup_report.of_backup(manifest, chain.buckets)
     series.delete_unfinished(spared=spared)
     if answer.status is ExitStatus.DONE:
         _connect_and_record(settings, manifest)
         with progress_line("checking and deleting old backups"):
             series.delete_old(chain, keep)
-    assert isinstance(answer.document, dict)
-    return Answer(
-        answer.document
-        | {"folder": str(series.new), "deleted": series.deleted, "not_deleted": series.not_deleted},
-        (
-            *answer.text,
-            f"{series.new} is checked; {counted(len(series.deleted), 'old backup')} deleted",
-        ),
-        ExitStatus.ANSWER_IS_NO if series.not_deleted else answer.status,
+    return _with_deletions(answer, series)
+
+
+def _check_new_backup(series: Series, chain: Chain, parent: BackupPlace) -> None:
+    """Raise `OutputFailed` if the new backup is damaged. Discard it if it is a full backup."""
+    _, folder, manifest = chain.last
+    faults = [chain.fault] if chain.fault else find_faults(folder, manifest)
+    if not faults:
+        return
+    if manifest.increment is None and not chain.fault:
+        series.discard_new()
+    raise OutputFailed(
+        f"the new backup in {parent} failed its check, so the old ones are kept:"
+        f" {describe_faults(faults)}"
     )
+
+
+def _with_deletions(answer: Answer, series: Series) -> Answer:
+    """Add the new folder and the deleted old backups to the summary of a backup."""
+    assert isinstance(answer.document, dict)
+    fields = {
+        "folder": str(series.new),
+        "deleted": series.deleted,
+        "not_deleted": series.not_deleted,
+    }
+    line = f"{series.new} is checked; {counted(len(series.deleted), 'old backup')} deleted"
+    status = ExitStatus.ANSWER_IS_NO if series.not_deleted else answer.status
+    return Answer(answer.document | fields, (*answer.text, line), status)
 
 
 async def _record(store: Store, manifest: Manifest) -> None:
@@ -173,9 +187,11 @@ async def _record(store: Store, manifest: Manifest) -> None:
     from dynamo_py.wire.client.vitals import RecordBackup
 
     is_partial = manifest.scope.buckets or manifest.scope.prefix
-    if not (is_partial or manifest.degraded or (manifest.lag and manifest.lag.gaps)):
-        with suppress(DynamoError):  # The backup is good even if the nodes are old or have stopped.
-            await store.low_level.requests.ask(RecordBackup(), timeout_s=REQUEST_TIMEOUT_S)
+    is_behind_other_regions = manifest.lag and manifest.lag.gaps
+    if is_partial or manifest.degraded or is_behind_other_regions:
+        return
+    with suppress(DynamoError):  # The backup is good even if the nodes are old or have stopped.
+        await store.low_level.requests.ask(RecordBackup(), timeout_s=REQUEST_TIMEOUT_S)
 
 
 def _connect_and_record(settings: Settings, manifest: Manifest) -> None:
@@ -240,6 +256,7 @@ async def _save(
 
 
 async def _take(run: BackupRun, place: BackupPlace, is_incremental: bool) -> Manifest:
+    """Add an increment if that is wanted and ``place`` has a backup, otherwise take a full one."""
     import trio
 
     from dynamo_py.backup.chains.discovery import NAME

@@ -28,7 +28,7 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
     status is 1 if a bucket or prefix that the user named has no keys in any of those states, or if
     the backup is degraded.
     """
-    done = "saved"
+    verb = "saved"
     _note_if_no_cut(manifest)
     note_lag(manifest.lag)
     if (increment := manifest.increment) is not None:
@@ -37,16 +37,16 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
                 f"{copied} of {increment.partitions} partitions were copied whole, because"
                 f" {increment.copy_reason}"
             )
-        done = f"and {counted(manifest.deleted, 'delete')} saved in an increment"
-    answer = _answer(manifest, manifest.keys, done, _run_fields(manifest))
+        verb = f"and {counted(manifest.deleted, 'delete')} saved in an increment"
+    answer = _answer(manifest, manifest.keys, verb, _run_fields(manifest))
     if manifest.degraded:
         return answer
     prefix = manifest.scope.prefix
     missing = [bucket for bucket in manifest.scope.buckets if bucket not in saved_buckets]
     if missing or (prefix and not saved_buckets):
-        has = f"bucket {missing[0]} has" if missing else "there are"
-        begin = f" that begin with {prefix}" if prefix else ""
-        note(f"{has} no keys{begin}: is that its name?")
+        subject = f"bucket {missing[0]} has" if missing else "there are"
+        with_prefix = f" that begin with {prefix}" if prefix else ""
+        note(f"{subject} no keys{with_prefix}: is that its name?")
         return answer._replace(status=ExitStatus.ANSWER_IS_NO)
     return answer
 
@@ -64,21 +64,28 @@ def of_check(chain: Chain, checked: CheckedChain) -> Answer:
         answer = _answer(manifests[-1], checked.keys, "can be restored", {"states": states})
     if len(manifests) == 1:
         return answer
-    has_regions = any(each.lag for each in manifests)
-    rows = [
-        (
+    return answer._replace(text=(_table_of_states(manifests), "", *answer.text))
+
+
+def _table_of_states(manifests: list[Manifest]) -> TextTable:
+    """Return a table with one row for the full backup and one for each increment."""
+    titles = ["backup", "time", "cut", "keys", "deletes"]
+    has_regions = any(manifest.lag for manifest in manifests)
+    if has_regions:
+        titles.append("region")
+    rows = []
+    for number, manifest in enumerate(manifests):
+        row = [
             f"increment {number}" if number else "full",
-            each.time,
-            "yes" if each.cut else "no",
-            sum(each.keys.values()),
-            each.deleted,
-            *([_region_of(each)] if has_regions else ()),
-        )
-        for number, each in enumerate(manifests)
-    ]
-    titles = ("backup", "time", "cut", "keys", "deletes", *(["region"] if has_regions else ()))
-    table = TextTable(titles, rows)
-    return answer._replace(text=(table, "", *answer.text))
+            manifest.time,
+            "yes" if manifest.cut else "no",
+            sum(manifest.keys.values()),
+            manifest.deleted,
+        ]
+        if has_regions:
+            row.append(_region_of(manifest))
+        rows.append(row)
+    return TextTable(titles, rows)
 
 
 def note_limits(chain: Chain) -> None:
@@ -125,7 +132,9 @@ def _region_of(manifest: Manifest) -> str:
 
 
 def _cut_problem(manifest: Manifest) -> str | None:
-    return None if manifest.cut else manifest.cut_problem or "an earlier release took it"
+    if manifest.cut:
+        return None
+    return manifest.cut_problem or "an earlier release took it"
 
 
 def _note_if_no_cut(manifest: Manifest) -> None:
@@ -148,7 +157,9 @@ def _run_fields(manifest: Manifest) -> dict[str, object]:
     }
 
 
-def _answer(manifest: Manifest, keys: dict[str, int], done: str, more: dict[str, object]) -> Answer:
+def _answer(
+    manifest: Manifest, keys: dict[str, int], verb: str, more_fields: dict[str, object]
+) -> Answer:
     """Return a summary with the number of keys in each bucket, and status 1 if it is degraded."""
     total = sum(keys.values())
     if manifest.degraded:
@@ -156,14 +167,17 @@ def _answer(manifest: Manifest, keys: dict[str, int], done: str, more: dict[str,
     time = f"{manifest.cut} (a consistent cut)" if manifest.cut else f"{manifest.began} or later"
     if manifest.lag and manifest.lag.gaps:
         time += f" in region {manifest.lag.region}, which was {describe_lag(manifest.lag)}"
-    return Answer(
-        {"buckets": keys, "keys": total, "began": manifest.began, "degraded": manifest.degraded}
-        | {"damage": manifest.damage}
-        | cut_fields(manifest)
-        | more,
-        (
-            *([TextTable(("bucket", "keys"), list(keys.items()))] if keys else ()),
-            f"{counted(total, 'key')} {done}, as of {time}",
-        ),
-        ExitStatus.ANSWER_IS_NO if manifest.degraded else ExitStatus.DONE,
-    )
+    document = {
+        "buckets": keys,
+        "keys": total,
+        "began": manifest.began,
+        "degraded": manifest.degraded,
+        "damage": manifest.damage,
+        **cut_fields(manifest),
+        **more_fields,
+    }
+    text: list[str | TextTable] = []
+    if keys:
+        text.append(TextTable(("bucket", "keys"), list(keys.items())))
+    text.append(f"{counted(total, 'key')} {verb}, as of {time}")
+    return Answer(document, text, ExitStatus.ANSWER_IS_NO if manifest.degraded else ExitStatus.DONE)

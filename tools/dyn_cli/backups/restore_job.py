@@ -88,7 +88,9 @@ def run_restore(
     backup_report.note_limits(chain)
     if manifest.degraded:
         note(f"this backup is degraded: {backup_report.why_degraded(manifest)}")
-    wanted = Wanted(scope, flags.replace or (flags.verify and not flags.merge), rename_to)
+    # Without --merge, --verify expects the result of --replace.
+    replaces = flags.replace or (flags.verify and not flags.merge)
+    wanted = Wanted(scope, replaces, rename_to)
 
     async def run(store: Store) -> Answer:
         requests = store.low_level.requests
@@ -178,9 +180,9 @@ class _Run:
             )
         answer = await self._restore(survey)
         assert isinstance(answer.document, dict)
-        return (
-            answer._replace(document=answer.document | {"split_risks": risks}) if risks else answer
-        )
+        if risks:
+            return answer._replace(document=answer.document | {"split_risks": risks})
+        return answer
 
     async def _restore(self, survey: Comparison) -> Answer:
         """Run the steps of a restore or a dry run that follow the survey."""
@@ -190,9 +192,10 @@ class _Run:
             settings = await self._apply_settings(is_dry_run=True)
             return restore_report.of_dry_run(restoration, survey, settings, needs_choice)
         self._confirm(survey, needs_choice)
-        if warning := await raise_tokens_after(
+        warning = await raise_tokens_after(
             self._manifest, self._requests, self._requests.cluster_id, wait_s=self._wait_s
-        ):
+        )
+        if warning:
             note(warning)
         with suppress(OSError):
             self._progress_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -244,7 +247,8 @@ class _Run:
             for bucket in self._wanted.scope.buckets:
                 if bucket not in self._restoration.saved_buckets:
                     note(f"this state has no keys of bucket {bucket}")
-        if self._link.number and not self._restoration.has_all_keys:
+        is_increment = self._link.number > 0
+        if is_increment and not self._restoration.has_all_keys:
             note("the keys of a damaged increment get an earlier state, even if they were deleted")
         if prefix and not rows:
             if faults or not is_known_prefix(self._restoration.scope, self._link, self._known):
@@ -278,8 +282,11 @@ class _Run:
             return False
         if survey.counts[KeyStatus.NEWER] or survey.counts[KeyStatus.OLDER]:
             return True
+        if not survey.same:
+            return False
         is_half_done = survey.same_by_restore == survey.same and survey.counts[KeyStatus.MISSING]
-        return bool(survey.same) and not (is_half_done or self._job.unchecked())
+        was_interrupted = is_half_done or self._job.unchecked()
+        return not was_interrupted
 
     def _confirm(self, survey: Comparison, needs_choice: bool) -> None:
         """Show how the restore would affect existing keys, and ask for confirmation if necessary.
@@ -288,18 +295,16 @@ class _Run:
         """
         flags, counts = self._flags, survey.counts
         existing = survey.same + counts[KeyStatus.NEWER] + counts[KeyStatus.OLDER]
-        if (flags.replace or (existing and (flags.merge or needs_choice))) and not self._is_json:
+        meets_existing_keys = existing and (flags.merge or needs_choice)
+        if (flags.replace or meets_existing_keys) and not self._is_json:
             click.echo(table_text(*restore_report.table_of(self._restoration, survey)), err=True)
         if needs_choice:
             raise Refused(
                 f"{counted(existing, 'key')} of the backup exist there: nothing was restored; add"
                 " --merge or --replace"
             )
-        if (
-            flags.replace
-            and not flags.force
-            and (counts[KeyStatus.NEWER] or counts[KeyStatus.EXTRA])
-        ):
+        would_lose_data = flags.replace and (counts[KeyStatus.NEWER] or counts[KeyStatus.EXTRA])
+        if would_lose_data and not flags.force:
             if not sys.stdin.isatty():
                 raise usage_error(
                     "this replaces or deletes keys: add --force, since there is no terminal to ask"
@@ -309,13 +314,16 @@ class _Run:
 
 def _progress_reporter(show: Callable[[str], None]) -> Callable[[str, int], None]:
     """Return a function that shows the number of keys that a step of the restore has handled."""
-    estimate, current, total = ProgressEstimate(), "", 0
+    estimate = ProgressEstimate()
+    current_step = ""
+    total = 0
 
     def report(step: str, keys: int) -> None:
-        nonlocal estimate, current, total
-        if step != current:
-            estimate, current = ProgressEstimate(), step
-        if step == "checked":
+        nonlocal estimate, current_step, total
+        if step != current_step:
+            estimate = ProgressEstimate()
+            current_step = step
+        if step == "checked":  # This step counts the backup's keys for the later steps.
             total = keys
         share = keys / total if total and step != "deleted" else 0.0
         show(f"{counted(keys, 'key')} {step}{estimate.suffix(share, keys)}")

@@ -26,14 +26,15 @@ _UNCERTAIN = (
 def table_of(restoration: Restoration, survey: Comparison) -> TextTable:
     """Return a table that shows how many keys are in each state, and what --merge and --replace
     would do with them."""
-    counts, others = survey.counts, "deleted" if restoration.has_all_keys else "stays"
+    counts = survey.counts
+    extra_if_replaced = "deleted" if restoration.has_all_keys else "stays"
     where = "" if restoration.has_counted_all_keys else " (counted in its buckets only)"
     rows = [
         ("deleted, or was never there", counts[KeyStatus.MISSING], "comes back", "comes back"),
         ("written later", counts[KeyStatus.NEWER], "stays", "as in the backup"),
         ("written earlier", counts[KeyStatus.OLDER], "as in the backup", "as in the backup"),
         ("the same", survey.same, "stays", "stays"),
-        (f"not in the backup{where}", counts[KeyStatus.EXTRA], "stays", others),
+        (f"not in the backup{where}", counts[KeyStatus.EXTRA], "stays", extra_if_replaced),
     ]
     return TextTable(("the key is now", "keys", "--merge", "--replace"), rows)
 
@@ -42,7 +43,7 @@ def of_restore(restoration: Restoration, result: Comparison, settings: SettingsR
     """Return the summary of a restore, based on the final comparison of cluster and backup."""
     differences = restoration.differences(result)
     document = _counts(result, restoration.restored) | {"deleted": restoration.deleted}
-    document["same"] -= restoration.restored
+    document["same"] -= restoration.restored  # The final comparison counts these as the same.
     more = _listed(document, ("same", "newer", "expired", "deleted"))
     failures = [f"{_name(key)} was rejected: {why}" for key, why in restoration.failures.items()]
     problems = [*settings.failures, *failures, *_described(differences, result)]

@@ -174,7 +174,7 @@ def run(
         raise Refused(f"{output}: there is no directory {output.parent}")
     if (common["sample"] or 0) > common["records"]:
         raise usage_error("--sample is above --records")
-    common["choice"] = choice and Choice(choice)
+    common["choice"] = None if choice is None else Choice(choice)
     common["timeout_s"] = settings.timeout_s or REQUEST_TIMEOUT_S
     plans = [
         LoadPlan(

@@ -53,12 +53,12 @@ async def prepare_records(
 
     Return the number of records that were missing. Raises the first `DynamoError` that occurs.
     """
-    left = iter(numbers)
+    remaining = iter(numbers)
     added = 0
 
     async def work() -> None:
         nonlocal added
-        for number in left:
+        for number in remaining:
             key = key_of(number)
             found = await bucket.get(key, timeout=timeout_s)
             context = found.context.data
@@ -100,10 +100,10 @@ async def scan_starts(bucket: Bucket) -> list[str | None]:
     """Return up to `CURSORS_MAX` evenly spaced scan cursors. None means the start of the bucket."""
     starts: list[str | None] = [None]
     scanned = bucket.scan()
-    seen = 0
+    key_count = 0
     async for _ in scanned:
-        seen += 1
-        if seen % KEYS_PER_CURSOR == 0 and scanned.cursor is not None:
+        key_count += 1
+        if key_count % KEYS_PER_CURSOR == 0 and scanned.cursor is not None:
             starts.append(scanned.cursor)
             if len(starts) == CURSORS_MAX:
                 break
@@ -173,8 +173,8 @@ async def load(
 
 def _batch_size(in_flight: int, value_bytes: int) -> int:
     """Return the batch size per worker that keeps at most ``in_flight`` records in flight."""
-    size = -(-in_flight // WORKERS)
-    if size >= IN_FLIGHT_MAX * VALUES_MAX:
+    size = math.ceil(in_flight / WORKERS)
+    if size >= IN_FLIGHT_MAX * VALUES_MAX:  # `overwrite_many` itself sends no more at a time.
         size = max(size, BATCH_RECORDS)
     return min(size, max(1, BATCH_BYTES_MAX // value_bytes))
 
@@ -204,7 +204,8 @@ async def _put(
         else:
             return failed
         failed |= {key: error for key, error in errors.items() if not error.retryable}
-        records = {key: records[key] for key in records if key in errors.keys() - failed.keys()}
+        retryable = errors.keys() - failed.keys()
+        records = {key: value for key, value in records.items() if key in retryable}
         if records and attempt < ATTEMPTS_MAX - 1:
             await trio.sleep(backoff.take_pause_s())
     return failed | {key: errors[key] for key in records}

@@ -41,7 +41,8 @@ class OperationLatencies:
     def record(self, latency_ns: int) -> None:
         """Add one latency."""
         shift = max(0, latency_ns.bit_length() - KEPT_BITS)
-        self._counts[(((latency_ns >> shift) + 1) << shift) - 1] += 1
+        upper_bound_ns = (((latency_ns >> shift) + 1) << shift) - 1
+        self._counts[upper_bound_ns] += 1
         self.sum_ns += latency_ns
         self.highest_ns = max(self.highest_ns, latency_ns)
 

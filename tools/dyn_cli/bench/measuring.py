@@ -72,9 +72,13 @@ async def _measure_through(
         else:
             await open_loop(work, recorder, per_second=plan.rate_per_s)
     cpu_s = time.process_time() - cpu_s
-    ended, latencies, together = recorder.ended, recorder.latencies, OperationLatencies()
+    ended, latencies = recorder.ended, recorder.latencies
+    together = OperationLatencies()
     for each in latencies.values():
         together.add(each)
+    by_kind = {
+        kind.value: latency_of(latencies[kind]) for kind in OperationKind if kind in latencies
+    }
     return ResultRow(
         workload=plan.workload.name,
         choice=plan.chosen_by.value,
@@ -90,11 +94,7 @@ async def _measure_through(
         per_second=recorder.operations / recorder.seconds if recorder.seconds else 0.0,
         errors=recorder.errors,
         latency=latency_of(together),
-        by_kind={
-            kind.value: latency_of(latencies[kind]) for kind in OperationKind if kind in latencies
-        }
-        if len(latencies) > 1
-        else {},
+        by_kind=by_kind if len(by_kind) > 1 else {},
         client_cpu_us_per_operation=cpu_s / ended * 1e6 if ended else None,
         servers=costs(servers, before, await take_samples(servers), operations=ended),
         contexts_read=work.contexts_read,

@@ -86,7 +86,8 @@ class StoreWork:
         found = await bucket.get(key_of(number), timeout=self._timeout_s)
         if self._overwrites:  # Only overwrites need the context.
             self._contexts.remember(number, found.context.data)
-        self.missing += not found.exists
+        if not found.exists:
+            self.missing += 1
 
     async def _update(self, bucket: Bucket) -> None:
         number = self._choose_to_write()

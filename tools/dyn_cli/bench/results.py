@@ -120,7 +120,7 @@ def latency_of(found: OperationLatencies) -> Latency:
         count=found.count,
         mean_ms=found.sum_ns / found.count / 1e6 if found.count else 0.0,
         max_ms=found.highest_ns / 1e6,
-        percentiles_ms={f"{each:g}": found.percentile_ns(each) / 1e6 for each in PERCENTS},
+        percentiles_ms={f"{percent:g}": found.percentile_ns(percent) / 1e6 for percent in PERCENTS},
     )
 
 

@@ -44,14 +44,16 @@ class Used(NamedTuple):
 
 def used(pid: int) -> Used | None:
     """Return the resource usage of a process, or None if it has exited."""
-    process, written = Path("/proc", str(pid)), None
+    process = Path("/proc", str(pid))
+    written = None
     try:
         with suppress(PermissionError):
             written = named_numbers((process / "io").read_text())["write_bytes"]
         status = named_numbers((process / "status").read_text())
         # A zombie (exited, but not yet reaped) has no memory fields, which raises KeyError.
-        memory = status["VmRSS"] * 1024, status["RssAnon"] * 1024
-        return Used(cpu_s(pid), *memory, written)
+        rss_bytes = status["VmRSS"] * 1024
+        anonymous_bytes = status["RssAnon"] * 1024
+        return Used(cpu_s(pid), rss_bytes, anonymous_bytes, written)
     except (OSError, KeyError):
         return None
 
@@ -68,9 +70,13 @@ def named_numbers(text: str) -> dict[str, int]:
     >>> named_numbers("Name: python 3\\nVmRSS:      12 kB")
     {'VmRSS': 12}
     """
-    lines = (line.partition(":") for line in text.splitlines())
-    words = ((name, rest.split()) for name, _, rest in lines)
-    return {name: int(rest[0]) for name, rest in words if rest and rest[0].isdigit()}
+    numbers = {}
+    for line in text.splitlines():
+        name, _, rest = line.partition(":")
+        words = rest.split()
+        if words and words[0].isdigit():
+            numbers[name] = int(words[0])
+    return numbers
 
 
 class Server(NamedTuple):
@@ -107,8 +113,9 @@ async def take_samples(servers: Sequence[Server]) -> list[Used | None]:
     """Return each server's cumulative resource usage."""
     samples = []
     for server in servers:
-        seen, commits = used(server.pid), metric(await metrics_page(server), COMMITS)
-        samples.append(seen and seen._replace(commits=commits))
+        usage = used(server.pid)
+        commits = metric(await metrics_page(server), COMMITS)
+        samples.append(None if usage is None else usage._replace(commits=commits))
     return samples
 
 
@@ -168,7 +175,7 @@ def _cost(name: str, was: Used | None, now: Used | None, operations: int) -> Ser
     if was is None or now is None or not operations:
         return ServerCost(name=name)
 
-    def each(was: float | None, now: float | None) -> float | None:
+    def per_operation(was: float | None, now: float | None) -> float | None:
         return None if was is None or now is None else (now - was) / operations
 
     return ServerCost(
@@ -176,6 +183,6 @@ def _cost(name: str, was: Used | None, now: Used | None, operations: int) -> Ser
         cpu_us_per_operation=(now.cpu_s - was.cpu_s) / operations * 1e6,
         rss_bytes=now.rss_bytes,
         anonymous_bytes=now.anonymous_bytes,
-        written_bytes_per_operation=each(was.written_bytes, now.written_bytes),
-        commits_per_operation=each(was.commits, now.commits),
+        written_bytes_per_operation=per_operation(was.written_bytes, now.written_bytes),
+        commits_per_operation=per_operation(was.commits, now.commits),
     )

@@ -142,7 +142,10 @@ def spread(chooser: Chooser, *, chosen: int, count: int) -> Chooser:
 
 
 class Zipfian:
-    """Chooses item k of ``count`` with a probability proportional to ``(k + 1) ** -THETA``."""
+    """Chooses item k of ``count`` with a probability proportional to ``(k + 1) ** -THETA``.
+
+    The formulas, and the names zeta and eta, are from Gray et al. (see the module's docstring).
+    """
 
     def __init__(self, count: int, generator: random.Random) -> None:
         assert count > 0

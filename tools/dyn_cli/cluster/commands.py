@@ -70,21 +70,20 @@ def _document(found: Status) -> dict[str, object]:
         "cluster": found.cluster,
         "table_version": found.table_version,
         "converged": found.converged,
-        "nodes": [
-            {
-                name: getattr(node, name)
-                for name in ("name", "id", *NODE_COLUMNS, "release", "region")
-            }
-            | {name: known(getattr(node, name)) for name in STAT_COLUMNS}
-            | {"jobs": [job._asdict() for job in node.jobs]}
-            for node in found.nodes
-        ],
+        "nodes": [_node_document(node) for node in found.nodes],
         "waiting_for": found.waiting_for,
         "release": found.release,
         "warnings": found.warnings,
         "partitions": found.partitions,
         "lost_majorities": [each._asdict() for each in found.lost_majorities],
     }
+
+
+def _node_document(node: NodeStatus) -> dict[str, object]:
+    names = ("name", "id", *NODE_COLUMNS, "release", "region")
+    attributes = {name: getattr(node, name) for name in names}
+    stats = {name: known(getattr(node, name)) for name in STAT_COLUMNS}
+    return {**attributes, **stats, "jobs": [job._asdict() for job in node.jobs]}
 
 
 def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
@@ -96,13 +95,11 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
     agreement = "converged" if found.converged else "not converged"
     partitions = counted(found.partitions, "partition")
     yield f"cluster {found.cluster}, {partitions}, table version {found.table_version}, {agreement}"
-    has_machines = any(node.machine for node in found.nodes)
-    columns = [name for name in (*NODE_COLUMNS, *STAT_COLUMNS) if name != "machine" or has_machines]
-    if has_regions := any(node.region != "main" for node in found.nodes):
-        columns.insert(columns.index("zone"), "region")
+    has_regions = any(node.region != "main" for node in found.nodes)
     nodes = list(filter(_needs_attention, found.nodes)) if is_short else found.nodes
-    if rows := [[getattr(node, name) for name in columns] for node in nodes]:
-        yield TextTable(columns, [["?" if cell == -1 else cell for cell in row] for row in rows])
+    if nodes:
+        has_machines = any(node.machine for node in found.nodes)
+        yield _node_table(nodes, has_machines=has_machines, has_regions=has_regions)
     if len(nodes) < len(found.nodes):
         yield _healthy_line(found.nodes)
     if len({node.release for node in found.nodes if node.release}) > 1:
@@ -115,7 +112,10 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
         *(f"waiting: {reason}" for reason in waits),
         *(f"warning: {warning}" for warning in found.warnings),
     ]
-    yield from condensed_lines(lines, {node.name for node in found.nodes}) if is_short else lines
+    if is_short:
+        yield from condensed_lines(lines, {node.name for node in found.nodes})
+    else:
+        yield from lines
     for lost in found.lost_majorities:
         where = f"in region {lost.region}, " if has_regions else ""
         problem = without_majority(lost.partitions, found.partitions, lost.out_of_sync)
@@ -123,8 +123,24 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
         yield f"warning: {where}{problem}{advice}"
 
 
+def _node_table(nodes: list[NodeStatus], *, has_machines: bool, has_regions: bool) -> TextTable:
+    columns = [*NODE_COLUMNS, *STAT_COLUMNS]
+    if not has_machines:
+        columns.remove("machine")
+    if has_regions:
+        columns.insert(columns.index("zone"), "region")
+    rows = []
+    for node in nodes:
+        cells = [getattr(node, name) for name in columns]
+        rows.append(["?" if cell == -1 else cell for cell in cells])  # -1 means unknown.
+    return TextTable(columns, rows)
+
+
 def _needs_attention(node: NodeStatus) -> bool:
-    """Holding hints does not count, because many nodes hold them for one node that is down."""
+    """Return whether the node is listed even in the summary of a large cluster.
+
+    Holding hints does not count, because many nodes hold them for one node that is down.
+    """
     is_serving = (node.membership, node.state) == ("member", "up") and node.keys >= 0
     problems = node.starting, node.incomplete, node.disk_full, node.is_damaged, node.ahead_ms
     return not is_serving or any(problems)

@@ -78,9 +78,11 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object],
 
 def _with_prefix(finding: Finding, prefix: str) -> Finding:
     """Make the commands of a remedy refer to an embedded store. `salvage` names it by itself."""
-    first, *others = finding.remedy.split("`dyn-cli")
-    calls = (("`dyn-cli" if each.startswith(" salvage") else prefix) + each for each in others)
-    return finding._replace(remedy=first + "".join(calls))
+    remedy, *calls = finding.remedy.split("`dyn-cli")
+    for arguments in calls:
+        program = "`dyn-cli" if arguments.startswith(" salvage") else prefix
+        remedy += program + arguments
+    return finding._replace(remedy=remedy)
 
 
 def _lines(state: str, findings: Sequence[Finding]) -> Iterator[str]:

@@ -54,8 +54,13 @@ def _text(found: HintFigures) -> Iterator[str | TextTable]:
     if found.kept:
         rows = [
             (
-                *(kept.holder, kept.target, kept.hints, size(kept.bytes), span(kept.age_ms / 1000)),
-                *(kept.per_minute, "?" if kept.eta_s < 0 else span(kept.eta_s)),
+                kept.holder,
+                kept.target,
+                kept.hints,
+                size(kept.bytes),
+                span(kept.age_ms / 1000),
+                kept.per_minute,
+                "?" if kept.eta_s < 0 else span(kept.eta_s),
             )
             for kept in found.kept
         ]

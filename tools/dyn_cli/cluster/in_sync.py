@@ -41,6 +41,7 @@ class InSync:
         import trio
         from msgspec.structs import replace
 
+        # A pair that is left without a problem still lacks a comparison since the first poll.
         is_due = self._asked_s is None or any(not pair.problem for pair in self.left)
         now_s = trio.current_time()
         if self._asked_s is None:
@@ -55,11 +56,17 @@ class InSync:
             pairs=[p for p in report.pairs if p.node not in ignored and p.peer not in ignored],
             silent=[name for name in report.silent if name not in ignored],
         )
-        only = self._partitions
-        wanted = [p for p in self.report.pairs if only is None or p.partition in only]
-        self.pairs, age_ms = len(wanted), self.elapsed_s * 1000
-        self.left = [p for p in wanted if p.problem or not 0 <= p.age_ms < age_ms]
+        wanted = [pair for pair in self.report.pairs if self._is_wanted(pair)]
+        self.pairs = len(wanted)
+        self.left = [pair for pair in wanted if pair.problem or not self._is_compared_again(pair)]
         return [f"{name} does not answer" for name in self.report.silent] + self._progress()
+
+    def _is_wanted(self, pair: PairSync) -> bool:
+        return self._partitions is None or pair.partition in self._partitions
+
+    def _is_compared_again(self, pair: PairSync) -> bool:
+        """Return whether the pair has been compared since the first poll."""
+        return 0 <= pair.age_ms < self.elapsed_s * 1000
 
     def _progress(self) -> list[str]:
         if not self.left:
@@ -81,8 +88,8 @@ def described(pairs: Collection[PairSync]) -> list[str]:
     for pair in pairs:
         problem = pair.problem or "not compared again yet"
         partitions.setdefault((pair.node, pair.peer, problem), []).append(pair.partition)
-    return [
-        f"{f'partition {where[0]}' if len(where) == 1 else f'{len(where)} partitions'}"
-        f" on {node} and {peer}: {problem}"
-        for (node, peer, problem), where in partitions.items()
-    ]
+    lines = []
+    for (node, peer, problem), numbers in partitions.items():
+        where = f"partition {numbers[0]}" if len(numbers) == 1 else f"{len(numbers)} partitions"
+        lines.append(f"{where} on {node} and {peer}: {problem}")
+    return lines

@@ -17,9 +17,12 @@ def job_lines(found: Status, *, is_summed: bool) -> Iterator[str]:
     groups: dict[object, dict[str, JobFigures]] = {}
     for node in found.nodes:
         for job in node.jobs:
+            # `len(groups)` is always a new key, which gives the job a line of its own.
             group = (job.kind, bool(job.waits_for)) if is_summed else len(groups)
             groups.setdefault(group, {})[node.name] = job
-    return (_line(list(each), list(each.values())) for each in groups.values())
+    return (
+        _line(list(jobs_by_node), list(jobs_by_node.values())) for jobs_by_node in groups.values()
+    )
 
 
 def _line(nodes: list[str], jobs: list[JobFigures]) -> str:

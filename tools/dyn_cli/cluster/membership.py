@@ -156,10 +156,12 @@ def loss_lines(loss: Loss) -> list[str]:
             " other nodes were away",
         ),
     )
-    shares = [
-        (max(1, round(100 * count / loss.partitions)), text) for count, text in parts if count
-    ]
-    return [text.format(nodes, share) for share, text in shares]
+    lines = []
+    for partitions, text in parts:
+        if partitions:
+            percent = max(1, round(100 * partitions / loss.partitions))
+            lines.append(text.format(nodes, percent))
+    return lines
 
 
 def _answer(done: Changed, no_change_text: str = "nothing was changed") -> Answer:

@@ -57,26 +57,10 @@ def _text(found: Plan) -> Iterator[str | TextTable]:
     if not found.staged:
         running = "a change is in progress" if found.moves else "nothing has to move"
         yield f"nothing is staged; {running}"
-    nodes = [
-        (
-            *(node.name, node.zone, node.weight),
-            _before_and_after(node.membership, node.membership_after),
-            _before_and_after(str(node.tokens), str(node.tokens_after)),
-            _before_and_after(size(node.bytes), size(node.bytes_after)),
-        )
-        for node in found.nodes
-    ]
-    yield TextTable(("node", "zone", "weight", "membership", "tokens", "size of replicas"), nodes)
+    yield _node_table(found)
     if found.moves:
         yield f"{counted(len(found.moves), 'token')} to move:"
-        moves: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
-        for move in found.moves:
-            moves[move.giver, move.receiver].append(move.bytes)
-        rows = [
-            (*pair, len(each), size(-1 if min(each) < 0 else sum(each)))
-            for pair, each in sorted(moves.items())
-        ]
-        yield TextTable(("from", "to", "tokens", "size"), rows)
+        yield _move_table(found)
     if found.copies:
         unsized = f", plus {found.unsized} of unknown size" if found.unsized else ""
         copies = counted(found.copies, "partition copy", "partition copies")
@@ -95,6 +79,33 @@ def _text(found: Plan) -> Iterator[str | TextTable]:
         yield f"a commit would be refused now: {found.problem}"
     elif found.staged:
         yield "next: dyn-cli cluster commit or clear"
+
+
+def _node_table(plan: Plan) -> TextTable:
+    rows = [
+        (
+            node.name,
+            node.zone,
+            node.weight,
+            _before_and_after(node.membership, node.membership_after),
+            _before_and_after(str(node.tokens), str(node.tokens_after)),
+            _before_and_after(size(node.bytes), size(node.bytes_after)),
+        )
+        for node in plan.nodes
+    ]
+    return TextTable(("node", "zone", "weight", "membership", "tokens", "size of replicas"), rows)
+
+
+def _move_table(plan: Plan) -> TextTable:
+    """Return a table with one row for each pair of nodes between which tokens move."""
+    sizes_by_pair: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+    for move in plan.moves:
+        sizes_by_pair[move.giver, move.receiver].append(move.bytes)
+    rows = []
+    for (giver, receiver), sizes in sorted(sizes_by_pair.items()):
+        total_bytes = -1 if min(sizes) < 0 else sum(sizes)  # A negative size is unknown.
+        rows.append((giver, receiver, len(sizes), size(total_bytes)))
+    return TextTable(("from", "to", "tokens", "size"), rows)
 
 
 def _before_and_after(before: str, after: str) -> str:

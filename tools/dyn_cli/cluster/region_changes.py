@@ -34,7 +34,7 @@ async def add_region(store: Store, name: str, replicas: int | None, show: Show) 
     from dynamo_py.wire.reasons.kinds import Cause
     from dynamo_py.wire.reasons.released import has_cause
 
-    of_starting_nodes = (Cause.TOO_FEW_NODES, Cause.MEMBERS_CHANGING)
+    transient_causes = (Cause.TOO_FEW_NODES, Cause.MEMBERS_CHANGING)
     # Stop retrying before the command's timeout, which would hide the rejection.
     deadline = min(trio.current_time() + STARTING_S, trio.current_effective_deadline() - 1)
     while True:
@@ -42,7 +42,7 @@ async def add_region(store: Store, name: str, replicas: int | None, show: Show) 
             changed = await store.admin.add_region(name, replicas=replicas)
             break
         except WrongState as error:
-            is_transient = any(has_cause(error, cause) for cause in of_starting_nodes)
+            is_transient = any(has_cause(error, cause) for cause in transient_causes)
             if trio.current_time() >= deadline or not is_transient:
                 raise
             show(error.message)

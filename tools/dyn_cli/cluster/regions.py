@@ -43,26 +43,37 @@ async def list_regions(store: Store, timeout_s: float) -> Answer:
 def _text(regions: list[Region]) -> Iterator[str | TextTable]:
     rows = [
         (
-            each.name,
-            each.state,
-            f"{len(each.nodes) - len(each.down)} of {len(each.nodes)}",
-            *_replicas_and_lag(each),
-            ", ".join(["home"] * each.is_home + ["local"] * each.is_local),
+            region.name,
+            region.state,
+            f"{len(region.nodes) - len(region.down)} of {len(region.nodes)}",
+            *_replicas_and_lag(region),
+            _roles(region),
         )
-        for each in regions
+        for region in regions
     ]
     yield TextTable(("region", "state", "nodes up", "replicas", "lag", "role"), rows)
-    for each in regions:
-        if each.down:
-            yield f"{each.name}: cannot reach {', '.join(each.down)}"
-        yield from (f"{each.name}: {reason}" for reason in each.waiting_for)
+    for region in regions:
+        if region.down:
+            yield f"{region.name}: cannot reach {', '.join(region.down)}"
+        yield from (f"{region.name}: {reason}" for reason in region.waiting_for)
+
+
+def _roles(region: Region) -> str:
+    roles = []
+    if region.is_home:
+        roles.append("home")
+    if region.is_local:
+        roles.append("local")
+    return ", ".join(roles)
 
 
 def _replicas_and_lag(region: Region) -> tuple[str, str]:
     if region.state == "waiting":  # It has no data, so a lag of 0 would mislead.
         return "-", "-"
-    counts = dict.fromkeys((region.replicas, region.target_replicas))
-    return " → ".join(map(str, counts)), f"{region.lag_seconds:.1f} s"
+    replicas = str(region.replicas)
+    if region.target_replicas != region.replicas:
+        replicas += f" → {region.target_replicas}"
+    return replicas, f"{region.lag_seconds:.1f} s"
 
 
 @region_commands.command("add")

@@ -93,6 +93,7 @@ def check(settings: Settings, node: str | None) -> Answer:
 
 
 async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
+    """Poll until the replicas are equal or the time is up, then judge whether ``node`` can stop."""
     import trio
 
     from dynamo_py.errors import ProtocolError
@@ -101,32 +102,38 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     status = await store.admin.status()
     # Quorums count within a region, so other regions neither need the node nor cover for it.
     region = "" if node is None else _region_of(node, status)
-    remote = {seen.name for seen in status.nodes if region and seen.region != region}
+    in_other_regions = {
+        member.name for member in status.nodes if region and member.region != region
+    }
     condition = InSync()
     while True:
         ignored = [] if node is None else await _down_elsewhere(store, node, status)
-        pending = await condition.pending(store, status, remote.union(ignored))
+        pending = await condition.pending(store, status, in_other_regions.union(ignored))
         if not pending or trio.current_time() >= deadline_s:
             break
         await trio.sleep(POLL_S)
         status = await store.admin.status()
     assert condition.report is not None
-    pairs, left = condition.report.pairs, condition.left
+    pairs, out_of_sync = condition.report.pairs, condition.left
+
     regions = []
-    if remote or (region and status.waiting_for):
+    if in_other_regions or (region and status.waiting_for):
         with suppress(ProtocolError):  # Nodes of earlier releases cannot list the regions.
             regions = await store.admin.regions()
-    own = next((each for each in regions if each.name == region), None)
-    replicas = own.replicas if own else status.replicas
-    nodes = [seen for seen in status.nodes if seen.region == region and seen.name not in ignored]
+    own_region = next((each for each in regions if each.name == region), None)
+    replicas = own_region.replicas if own_region else status.replicas
+    nodes = [
+        member for member in status.nodes if member.region == region and member.name not in ignored
+    ]
     if ignored:
         nodes = await _without_hints_for(store, ignored, nodes)
-    reasons = [] if node is None else _reasons(node, nodes, replicas, pairs, left)
+    reasons = []
     if node is not None:
+        reasons += _reasons(node, nodes, replicas, pairs, out_of_sync)
         reasons += await _why_others_are_unfit(store, node, nodes)
-    if own and 0 < own.target_replicas < replicas:
-        reasons.append(f"the number of replicas is being lowered to {own.target_replicas}")
-    return Checked(not pending, left, condition.report.silent, node, reasons, ignored)
+    if own_region and 0 < own_region.target_replicas < replicas:
+        reasons.append(f"the number of replicas is being lowered to {own_region.target_replicas}")
+    return Checked(not pending, out_of_sync, condition.report.silent, node, reasons, ignored)
 
 
 async def _down_elsewhere(store: Store, node: str, status: Status) -> list[str]:
@@ -134,13 +141,14 @@ async def _down_elsewhere(store: Store, node: str, status: Status) -> list[str]:
     from dynamo_py.client.routing.router import Routing
     from dynamo_py.ring import NEIGHBOURS_MIN
 
-    if len(status.nodes) <= NEIGHBOURS_MIN or all(seen.state != "down" for seen in status.nodes):
+    is_any_down = any(member.state == "down" for member in status.nodes)
+    if len(status.nodes) <= NEIGHBOURS_MIN or not is_any_down:
         return []
     ring = await store.admin.ring()
-    own = [seen.node for seen in ring.nodes if seen.name == node]
-    if len(ring.nodes) <= NEIGHBOURS_MIN or len(own) != 1:
+    own_ids = [member.node for member in ring.nodes if member.name == node]
+    if len(ring.nodes) <= NEIGHBOURS_MIN or len(own_ids) != 1:
         return []  # The ring may belong to another region.
-    sharing = Routing(ring).sharing_with(own[0]).union(own)
+    sharing = Routing(ring).sharing_with(own_ids[0]).union(own_ids)
     return sorted(n.name for n in ring.nodes if n.state == "down" and n.node not in sharing)
 
 
@@ -150,7 +158,8 @@ async def _without_hints_for(
     """Recount each node's hints, and omit the hints that cannot be delivered anyway."""
     from msgspec.structs import replace
 
-    found, counts = await store.admin.hints(), defaultdict[str, int](int)
+    found = await store.admin.hints()
+    counts: defaultdict[str, int] = defaultdict(int)
     for kept in found.kept:
         if kept.target not in down:
             counts[kept.holder] += kept.hints
@@ -164,18 +173,21 @@ async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeSta
     from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
     from dynamo_py.wire.levels import LEVEL_WITH_VITALS, is_release_known_to_lack
 
-    others = [seen for seen in nodes if seen.name != node and seen.state == "up"]
-    able = [
-        seen
-        for seen in others
-        if seen.release and not is_release_known_to_lack(seen.release, LEVEL_WITH_VITALS)
+    others = [other for other in nodes if other.name != node and other.state == "up"]
+    with_vitals = [
+        other
+        for other in others
+        if other.release and not is_release_known_to_lack(other.release, LEVEL_WITH_VITALS)
     ]
-    vitals = await vitals_of_all(store.low_level.requests, able, CHECK_S, PROBE_S) if able else []
-    answering = {seen.name for seen in others if seen not in able and seen.keys >= 0}
+    vitals = []
+    if with_vitals:
+        vitals = await vitals_of_all(store.low_level.requests, with_vitals, CHECK_S, PROBE_S)
+    # A node that is too old to be probed counts as answering if the status has its stats.
+    answering = {other.name for other in others if other not in with_vitals and other.keys >= 0}
     answering |= {each.node for each in vitals}
-    unfit = {seen.name: "has a full disk" for seen in others if seen.disk_full}
-    unfit |= unfit_nodes(vitals, answering.intersection(seen.name for seen in others))
-    unfit |= {seen.name: "does not answer" for seen in others if seen.name not in answering}
+    unfit = {other.name: "has a full disk" for other in others if other.disk_full}
+    unfit |= unfit_nodes(vitals, answering.intersection(other.name for other in others))
+    unfit |= {other.name: "does not answer" for other in others if other.name not in answering}
     return [f"{name} {reason}" for name, reason in sorted(unfit.items())]
 
 
@@ -191,34 +203,42 @@ def _reasons(
     nodes: Sequence[NodeStatus],
     replicas: int,
     pairs: Sequence[PairSync],
-    left: Sequence[PairSync],
+    out_of_sync: Sequence[PairSync],
 ) -> list[str]:
     """Return the reasons why ``node`` should not be stopped, given its region's nodes and N."""
     reasons = []
-    for seen in nodes:
-        if seen.name != node and seen.state != "up":
-            reasons.append(f"{seen.name} is already {seen.state}")
-        if seen.name != node and seen.incomplete > 0:
-            reasons.append(f"{seen.name} is still copying {counted(seen.incomplete, 'partition')}")
-        if seen.name == node and seen.hints > 0:
-            reasons.append(f"{node} holds {counted(seen.hints, 'hint')} for other nodes")
-    behind = {pair.partition for pair in left if node in (pair.node, pair.peer)}
+    for member in nodes:
+        if member.name != node and member.state != "up":
+            reasons.append(f"{member.name} is already {member.state}")
+        if member.name != node and member.incomplete > 0:
+            reasons.append(
+                f"{member.name} is still copying {counted(member.incomplete, 'partition')}"
+            )
+        if member.name == node and member.hints > 0:
+            reasons.append(f"{node} holds {counted(member.hints, 'hint')} for other nodes")
+    behind = {pair.partition for pair in out_of_sync if node in (pair.node, pair.peer)}
     if behind:
         differ = "differs" if len(behind) == 1 else "differ"
         partitions = counted(len(behind), "partition")
         reasons.append(f"{partitions} of {node} {differ} from other replicas")
+    return reasons + _lost_quorums(node, nodes, replicas, pairs)
+
+
+def _lost_quorums(
+    node: str, nodes: Sequence[NodeStatus], replicas: int, pairs: Sequence[PairSync]
+) -> list[str]:
+    """Return a reason if some keys would lack a majority of their replicas without ``node``."""
+    owners = [member.name for member in nodes if member.tokens > 0]
+    if replicas == 1:  # There are no pairs that would show the node's partitions.
+        return [f"{node} has the only replica of some keys"] if node in owners else []
     primaries: defaultdict[int, set[str]] = defaultdict(set)
     for pair in pairs:
         primaries[pair.partition] |= {pair.node, pair.peer}
-    required = replicas // 2 + 1
-    is_short = any(node in each and len(each) <= required for each in primaries.values())
-    owners = [seen.name for seen in nodes if seen.tokens > 0]
-    if replicas == 1:  # There are no pairs that would show the node's partitions.
-        if node in owners:
-            reasons.append(f"{node} has the only replica of some keys")
-    elif is_short or len(owners) <= required:
-        reasons.append(f"some keys would have fewer than {required} replicas to answer")
-    return reasons
+    majority = replicas // 2 + 1
+    is_needed = any(node in names and len(names) <= majority for names in primaries.values())
+    if is_needed or len(owners) <= majority:
+        return [f"some keys would have fewer than {majority} replicas to answer"]
+    return []
 
 
 def _document(found: Checked) -> dict[str, object]:

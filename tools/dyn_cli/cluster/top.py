@@ -119,27 +119,32 @@ def _document(found: Activity) -> dict[str, object]:
             _key_document(key) | {"per_second": round(rate, 2)} for key, rate in busiest(nodes)
         ],
         "largest": [
-            _key_document(key) | {"bytes": n} for key, n in highest(n.large for n in nodes)
+            _key_document(key) | {"bytes": size_bytes}
+            for key, size_bytes in highest(node.large for node in nodes)
         ],
         "siblings": [
-            _key_document(key) | {"values": n} for key, n in highest(n.siblings for n in nodes)
+            _key_document(key) | {"values": count}
+            for key, count in highest(node.siblings for node in nodes)
         ],
         "slow": [
             {
                 "node": node,
-                "what": each.what,
-                **_key_document(each.key),
-                "ms": took_us(each) / 1000,
-                "age_s": each.age_ms / 1000,
-                "stages": [{"stage": stage, "ms": took / 1000} for stage, took in each.stages],
+                "what": request.what,
+                **_key_document(request.key),
+                "ms": took_us(request) / 1000,
+                "age_s": request.age_ms / 1000,
+                "stages": [
+                    {"stage": stage, "ms": stage_us / 1000} for stage, stage_us in request.stages
+                ],
             }
-            for node, each in latest_slow(nodes)
+            for node, request in latest_slow(nodes)
         ],
         "busiest_groups": [
             _group(key) | {"per_second": round(rate, 2)} for key, rate in busiest_groups(nodes)
         ],
         "largest_groups": [
-            _group(key) | {"keys": n} for key, n in highest(n.large_groups for n in nodes)
+            _group(key) | {"keys": count}
+            for key, count in highest(node.large_groups for node in nodes)
         ],
         **_sources_document(nodes),
         "transactions": _transactions_document(nodes),
@@ -268,34 +273,31 @@ def _extremes(nodes: Sequence[NodeActivity], *kinds: Kind) -> list[NodeActivity]
 
 
 def _text(found: Activity, lists_all: bool) -> Iterator[str | TextTable]:
-    from dynamo_py.client.activity import busiest, busiest_groups, highest, latest_slow
+    from dynamo_py.client.activity import busiest, busiest_groups, highest
     from dynamo_py.diagnosis.condensing import is_large
 
     nodes = found.nodes
     is_short = is_large([*nodes, *found.silent]) and not lists_all
     yield from _requests(found, is_short)
     large = ((key, size(count)) for key, count in highest(node.large for node in nodes))
-    slow = [_slow_row(node, each) for node, each in latest_slow(nodes)]
-    busy_groups = ((group, _rate(n)) for group, n in busiest_groups(nodes))
-    large_groups = ((group, f"{n:,}") for group, n in highest(n.large_groups for n in nodes))
-    hot = [(key, _rate(n)) for key, n in busiest(nodes)]
-    siblings, writers = highest(n.siblings for n in nodes), [n.sibling_writers for n in nodes]
+    busy_groups = ((group, _rate(rate)) for group, rate in busiest_groups(nodes))
+    group_sizes = highest(node.large_groups for node in nodes)
+    large_groups = ((group, f"{keys:,}") for group, keys in group_sizes)
+    hot = [(key, _rate(rate)) for key, rate in busiest(nodes)]
+    hot_clients = [node.hot_clients for node in nodes]
+    siblings = highest(node.siblings for node in nodes)
+    writers = [node.sibling_writers for node in nodes]
     for title, table in (
         *_transactions(nodes, is_short),
         ("busiest clients", _clients(nodes)),
-        ("busiest keys", _keys_with_clients("requests/s", hot, [n.hot_clients for n in nodes])),
+        ("busiest keys", _keys_with_clients("requests/s", hot, hot_clients)),
         ("largest values", _keys("size", large)),
         ("busiest groups", _keys("requests/s", busy_groups, "group")),
         ("largest groups", _keys("keys", large_groups, "group")),
         ("keys with several values", _keys_with_clients("values", siblings, writers)),
         ("held locks", _locks(nodes)),
         ("largest buckets", _buckets(nodes)),
-        (
-            "slow requests",
-            TextTable(
-                ("took", "ago", "node", "request", "bucket", "key", "longest"), slow[:ROWS_MAX]
-            ),
-        ),
+        ("slow requests", _slow_requests(nodes)),
     ):
         if table.rows:
             yield from ("", title, table)
@@ -323,7 +325,10 @@ def _transactions(nodes: Sequence[NodeActivity], is_short: bool) -> Iterator[tup
     yield "transactions", TextTable(columns, rows)
     conflicts = ((key, _rate(rate)) for key, rate in conflict_keys(nodes))
     yield "keys that cause conflicts", _keys("conflicts/s", conflicts)
-    held = ((key, span(s) if s >= 1 else _latency(s * 1000)) for key, s in held_keys(nodes))
+    held = (
+        (key, span(age_s) if age_s >= 1 else _latency(age_s * 1000))
+        for key, age_s in held_keys(nodes)
+    )
     yield "keys held by transactions", _keys("held for", held)
 
 
@@ -396,12 +401,22 @@ def _node_row(stats: dict[str, Any]) -> tuple[object, ...]:
     return (*row, stats["in_flight"])
 
 
-def _slow_row(node: str, each: SlowRequest) -> tuple[object, ...]:
+def _slow_requests(nodes: Sequence[NodeActivity]) -> TextTable:
+    from dynamo_py.client.activity import latest_slow
+
+    rows = [_slow_row(node, request) for node, request in latest_slow(nodes)]
+    columns = ("took", "ago", "node", "request", "bucket", "key", "longest")
+    return TextTable(columns, rows[:ROWS_MAX])
+
+
+def _slow_row(node: str, request: SlowRequest) -> tuple[object, ...]:
     from dynamo_py.client.activity import took_us
 
-    stage, took = max(each.stages, key=lambda step: step[1], default=("", 0))
-    longest, ago = f"{stage}, {_latency(took / 1000)}", span(each.age_ms / 1000)
-    return (_latency(took_us(each) / 1000), ago, node, each.what, *_typed(each.key), longest)
+    stage, stage_us = max(request.stages, key=lambda step: step[1], default=("", 0))
+    longest = f"{stage}, {_latency(stage_us / 1000)}"
+    took = _latency(took_us(request) / 1000)
+    ago = span(request.age_ms / 1000)
+    return (took, ago, node, request.what, *_typed(request.key), longest)
 
 
 def _rate(per_second: float | None) -> str:

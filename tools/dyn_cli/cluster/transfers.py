@@ -104,14 +104,18 @@ def eta_s(each: TransferFigures) -> float | None:
 
 def _table(found: Transfers) -> TextTable:
     rows = []
-    for each in found.transfers:
-        per_second, left_s = rate(each), eta_s(each)
+    for transfer in found.transfers:
+        per_second, left_s = rate(transfer), eta_s(transfer)
         rows.append(
             (
-                *(each.partition, each.giver, each.receiver, f"{each.keys} of {each.keys_total}"),
-                f"{size(each.bytes)} of {size(each.bytes_total)}",
+                transfer.partition,
+                transfer.giver,
+                transfer.receiver,
+                f"{transfer.keys} of {transfer.keys_total}",
+                f"{size(transfer.bytes)} of {size(transfer.bytes_total)}",
                 "" if per_second is None else f"{size(per_second)}/s",
-                *("?" if left_s is None else span(left_s), each.state),
+                "?" if left_s is None else span(left_s),
+                transfer.state,
             )
         )
     return TextTable(
@@ -181,7 +185,8 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
         return []
     if plan.moves:
         down = {node.name for node in status.nodes if node.state == "down"}
-        awaited = sorted(down & {n for move in plan.moves for n in (move.giver, move.receiver)})
+        involved = {name for move in plan.moves for name in (move.giver, move.receiver)}
+        awaited = sorted(down & involved)
         remedy = f": start or remove {', '.join(awaited)}" if awaited else ""
         return [f"{counted(len(plan.moves), 'token')} to move{remedy}"]
     # If the plan copies partitions but moves no token, the cluster is going to spread its replicas
@@ -198,7 +203,8 @@ def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) ->
     from dynamo_py.diagnosis.condensing import is_large
 
     async def follow(store: Store) -> None:
-        polls, jobs = itertools.count(), list[str]()
+        polls = itertools.count()
+        jobs: list[str] = []
 
         async def is_complete() -> bool:
             found = await store.admin.transfers()
@@ -222,9 +228,13 @@ def _changes(is_json: bool) -> Callable[[Transfers, list[str]], None]:
 
     def show(found: Transfers, pending: list[str]) -> None:
         now: list[Any] = [_document(found)] if is_json else list(_lines(found, pending))
-        for each in now:
-            if each not in last:
-                (print_json if is_json else print_text)(each)
+        for output in now:
+            if output in last:
+                continue
+            if is_json:
+                print_json(output)
+            else:
+                print_text(output)
         last[:] = now
 
     return show

@@ -33,7 +33,9 @@ holds."""
 
 
 async def _pending_agreement(store: Store, found: Status) -> list[str]:
-    return [] if found.converged else list(found.waiting_for) or ["the members do not agree yet"]
+    if found.converged:
+        return []
+    return list(found.waiting_for) or ["the members do not agree yet"]
 
 
 def _ignoring(
@@ -107,18 +109,20 @@ class Waiting:
 
     async def until_met(self, store: Store) -> Status:
         """Wait until all conditions hold in the same poll, and return the status from that poll."""
-        found: Status
+        status: Status
 
         async def is_met() -> bool:
-            nonlocal found
-            found = await store.admin.status()
-            pending = [each for ask in self._conditions for each in await ask(store, found)]
+            nonlocal status
+            status = await store.admin.status()
+            pending = []
+            for unmet_reasons in self._conditions:
+                pending += await unmet_reasons(store, status)
             if pending:
                 self._set_pending("; ".join(dict.fromkeys(pending)))
             return not pending
 
         await poll_until(is_met, self._set_pending, poll_s=self._poll_s)
-        return found
+        return status
 
 
 def wait_for(settings: Settings, conditions: Sequence[Pending]) -> Status:

@@ -63,11 +63,16 @@ def list_buckets(settings: Settings, is_all: bool) -> Answer:
     if is_all:
         return _all_buckets(*with_store(settings, _sizes, timeout_s=settings.timeout_s))
     every = ask(settings, lambda store, timeout_s: store.admin.buckets(timeout=timeout_s))
-    found = {name: each for name, each in every.items() if any(asdict(each).values())}
-    document = {"buckets": [_document(*each) for each in found.items()]}
+    found = _with_properties(every)
+    document = {"buckets": [_document(name, each) for name, each in found.items()]}
     rows = [(name, *asdict(each).values()) for name, each in found.items()]
     table = TextTable(("bucket", *PROPERTIES), rows)
     return Answer(document, (table if found else "no bucket has properties",))
+
+
+def _with_properties(buckets: dict[str, BucketProperties]) -> dict[str, BucketProperties]:
+    """Select the buckets that have at least one property set."""
+    return {name: each for name, each in buckets.items() if any(asdict(each).values())}
 
 
 async def _sizes(store: Store) -> tuple[dict[str, BucketProperties], BucketSizes]:
@@ -85,19 +90,18 @@ def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) ->
     from dynamo_py.client.properties import BucketProperties
     from dynamo_py.client.scans.whole_buckets import BucketSize
 
-    with_properties = {name for name, each in properties.items() if any(asdict(each).values())}
-    found = [
-        (name, sizes.by_bucket.get(name, BucketSize()), properties.get(name, BucketProperties()))
-        for name in sorted(with_properties | set(sizes.by_bucket))
-    ]
-    documents = [_document(name, its) | structs.asdict(held) for name, held, its in found]
+    documents = []
+    rows = []
+    for name in sorted({*_with_properties(properties), *sizes.by_bucket}):
+        bucket_size = sizes.by_bucket.get(name, BucketSize())
+        bucket_properties = properties.get(name, BucketProperties())
+        documents.append(_document(name, bucket_properties) | structs.asdict(bucket_size))
+        property_cells = asdict(bucket_properties).values()
+        rows.append((name, bucket_size.keys, size(bucket_size.bytes), *property_cells))
 
     def text() -> Iterator[str | TextTable]:
-        rows = [
-            (name, each.keys, size(each.bytes), *asdict(its).values()) for name, each, its in found
-        ]
         table = TextTable(("bucket", "keys", "size", *PROPERTIES), rows)
-        yield table if found else "no bucket has keys or properties"
+        yield table if rows else "no bucket has keys or properties"
         if sizes.uncounted_partitions:
             partitions = counted(sizes.uncounted_partitions, "partition")
             note(
@@ -154,7 +158,7 @@ async def _check_exists(store: Store, bucket: str) -> None:
     from dynamo_py.wire.keys import bucket_prefix
 
     properties = await store.admin.buckets()
-    known = {name for name, each in properties.items() if any(asdict(each).values())}
+    known = set(_with_properties(properties))
     if bucket in known:
         return
     scan = store.bucket(bucket).scan()
@@ -162,7 +166,8 @@ async def _check_exists(store: Store, bucket: str) -> None:
         return
     if scan.degraded:  # The drop waits for the replicas, or reports that keys may be left.
         return
-    inherited = properties.get(bucket[: bucket.find("/") + 1])
+    type_prefix = bucket[: bucket.find("/") + 1]  # Such as "strong/", or "" without a type.
+    inherited = properties.get(type_prefix)
     if inherited and inherited.w == "everywhere":  # A failed drop may have emptied only one region.
         await confirm_prefix(store.low_level.requests, bucket_prefix(bucket))
     with trio.move_on_after(SUGGEST_S):
@@ -303,13 +308,15 @@ def _read(text: str) -> tuple[str, int | float | str | None]:
         raise usage_error(f"{text!r}: write NAME=VALUE, with one of {', '.join(PROPERTIES)}")
     if value == UNSET:
         return name, None
+    if name == "index":
+        return name, value
     possible = "a number of seconds above 0"
     try:
-        if name == "index":
-            return name, value
         if name in CHOICES:
             possible = ", ".join(CHOICES[name])
-            return name, CHOICES[name][CHOICES[name].index(value)]
+            if value not in CHOICES[name]:
+                raise ValueError(value)
+            return name, value
         if name in QUORUMS:
             possible = "a number from 1, quorum, all"
             return name, quorum(value)

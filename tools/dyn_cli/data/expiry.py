@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 
 def _unless_never(ctx: click.Context, _: click.Parameter, seconds: float | None) -> float | None:
-    if bool(ctx.params.get("never")) == (seconds is not None) and not ctx.resilient_parsing:
+    is_never = bool(ctx.params.get("never"))
+    has_seconds = seconds is not None
+    if is_never == has_seconds and not ctx.resilient_parsing:
         raise click.UsageError("write either SECONDS or --never", ctx)
     return seconds
 

@@ -72,9 +72,12 @@ def _text(
 ) -> Iterator[str | TextTable]:
     yield f"key        {typed(key)} in bucket {bucket}"
     if group is not None:
-        stats = [f"about {group['keys']:,} keys"] if group["keys"] else []
-        stats += [f"{group['per_second']} requests/s"] if group["per_second"] else []
-        yield f"group      {', '.join([typed(key.partition(b'/')[0]), *stats])}"
+        facts = [typed(key.partition(b"/")[0])]
+        if group["keys"]:
+            facts.append(f"about {group['keys']:,} keys")
+        if group["per_second"]:
+            facts.append(f"{group['per_second']} requests/s")
+        yield f"group      {', '.join(facts)}"
     yield f"position   {found.position:#018x}, partition {found.partition}"
     yield f"primaries  {', '.join(found.primaries)}"
     yield f"fallbacks  {', '.join(found.fallbacks) or 'none'}"
@@ -90,10 +93,14 @@ def _text(
         ("node", "role", "state", "holds", "votes", "siblings", "dots", "hint for"),
         [
             (
-                *(each.node, each.role, each.state),
+                each.node,
+                each.role,
+                each.state,
                 "tombstone" if each.tombstone else each.answer,
                 "yes" if each.complete else "no",
-                *(each.siblings, " ".join(each.dots), ", ".join(each.hinted_for)),
+                each.siblings,
+                " ".join(each.dots),
+                ", ".join(each.hinted_for),
             )
             for each in found.holdings
         ],

@@ -45,13 +45,12 @@ def _range(
     if value is not None and start is not None:
         raise click.UsageError("give either VALUE or --from, not both")
     is_array = any(each and each.startswith("[") for each in (value, start, to))
-    if parse or (is_array and len(fields_of(field)) > 1):
+    if parse or (is_array and len(fields_of(field)) > 1):  # An array for a compound index.
         return written_range(field, value, start, to)
     if start is None and to is None:
         return [] if value is None else [_value(value)]
-    return [
-        None if each is None else _value(each) for each in (start if value is None else value, to)
-    ]
+    lower = start if value is None else value
+    return [None if bound is None else _value(bound) for bound in (lower, to)]
 
 
 def _where(texts: tuple[str, ...], *, parse: bool) -> dict[str, object]:

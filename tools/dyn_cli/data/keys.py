@@ -172,9 +172,9 @@ async def put(
     def text() -> Iterator[str]:
         yield from _stored_text(done, "stored")
         if values > 1:
-            nothing = "a put without --context replaces nothing"
+            why = CONCURRENT if options["context"] else "a put without --context replaces nothing"
             note(
-                f"{CONCURRENT if options['context'] else nothing}: the key now has {values} values."
+                f"{why}: the key now has {values} values."
                 f" To store one in place of them: {PROGRAM} set {_key_arguments(bucket, key)} VALUE"
             )
 
@@ -386,19 +386,18 @@ async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bo
 
     count = 0
     async for each in scan:
-        found = each if isinstance(each, Fetched) else None
-        key = each if found is None else found.key
+        key = each.key if isinstance(each, Fetched) else each
         raw = key if isinstance(key, bytes) else key.encode()
+        fetched = each if isinstance(each, Fetched) and has_values else None
         if is_json:
-            is_shown = found is not None and has_values
-            document = found_document(found, found.values) if found and is_shown else {}
+            document = found_document(fetched, fetched.values) if fetched else {}
             print_json({"bucket": bucket, "key": shown(raw), **document, "cursor": scan.cursor})
         else:
             name = typed(raw) if is_terminal(sys.stdout) else line_of(raw)
-            if found is None or not has_values:
+            if fetched is None:
                 print_text(name)
             else:
-                print_bytes(b"".join(value_lines(name, found)))
+                print_bytes(b"".join(value_lines(name, fetched)))
         count += 1
     _note_if_degraded(scan)
     if not count and is_terminal(sys.stdout):

@@ -213,6 +213,7 @@ class DevCluster:
         from dyn_cli.dev.readiness import why_not_joined
 
         before = self._entry
+        # Without --regions, the only region is saved as "" and is called "main".
         regions = {each or "main": each for each in before.regions}
         if region and region not in regions:
             raise Refused(f"the cluster has no region {region!r}, only {', '.join(regions)}")
@@ -260,7 +261,8 @@ class DevCluster:
 
     async def _stop_all(self, numbers: Iterable[int]) -> None:
         """Send SIGTERM to the nodes, and SIGKILL to any that are still running after `STOP_S`."""
-        processes = [p for number in numbers if (p := self.node(number).process) is not None]
+        nodes = map(self.node, numbers)
+        processes = [node.process for node in nodes if node.process is not None]
         for process in processes:
             terminate(process)
         deadline = trio.current_time() + STOP_S
@@ -308,8 +310,8 @@ class DevCluster:
         try:
             self.launch(number)
             states = [self.state(n.number) for n in self._members_in(self.node(number).region)]
-            are_enough = states.count(ProcessState.RUNNING) > len(states) // 2
-            await self._wait([number], why_not_serving if are_enough else why_not_answering)
+            has_majority = states.count(ProcessState.RUNNING) > len(states) // 2
+            await self._wait([number], why_not_serving if has_majority else why_not_answering)
         except BaseException:
             with trio.CancelScope(shield=True):
                 await self._stop_all([number])
@@ -418,19 +420,24 @@ class DevCluster:
     def _check_alive(self, awaited: tuple[int, ...]) -> None:
         """Raise `Refused` if one of these nodes was started by this object and has since exited."""
         for number in awaited:
-            if number in self._log_starts and self.state(number) is ProcessState.STOPPED:
-                last = [*self.tail(number, 1), "its log is empty"][0]
-                if REMOVED in last and len(awaited) > 1:
-                    self._mark_gone(number)
-                    continue
-                name, reason = self.node(number).name, last.removeprefix("dyn-cli: ")
-                if "address already in use" in reason:
-                    reason = reason.partition(": choose")[0] + (
-                        ": end what listens there"
-                        if self._entry.is_founded
-                        else ": choose other ports with --base-port"
-                    )
-                raise Refused(f"{name} did not start: {reason}")
+            was_launched = number in self._log_starts
+            if not was_launched or self.state(number) is not ProcessState.STOPPED:
+                continue
+            (last_line,) = self.tail(number, 1) or ["its log is empty"]
+            if REMOVED in last_line and len(awaited) > 1:
+                self._mark_gone(number)
+                continue
+            raise Refused(f"{self.node(number).name} did not start: {self._why_exited(last_line)}")
+
+    def _why_exited(self, last_line: str) -> str:
+        """Return the error in a node's last log line, with advice that fits a dev cluster."""
+        reason = last_line.removeprefix("dyn-cli: ")
+        if "address already in use" not in reason:
+            return reason
+        problem = reason.partition(": choose")[0]
+        if self._entry.is_founded:
+            return f"{problem}: end what listens there"
+        return f"{problem}: choose other ports with --base-port"
 
     def _mark_gone(self, number: int) -> None:
         """Record that a node has left the cluster, so that the other nodes start without it."""

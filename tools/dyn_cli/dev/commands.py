@@ -214,6 +214,7 @@ def add(
 
     cluster = _opened(directory)
     with cluster.directory.locked():
+        # Reload the state, because another command may have changed it before we got the lock.
         cluster = _opened(directory)
         added = trio.run(
             partial(cluster.add, is_staged=stage, zone=zone, weight=weight, region=region)
@@ -318,21 +319,23 @@ def _with_node(directory: Path, number: int) -> DevCluster:
 
 def _document(cluster: DevCluster) -> dict[str, object]:
     """Return the cluster as a JSON document. Only a secure cluster has ``environment``."""
-    return ({"environment": cluster.variables} if cluster.variables else {}) | {
-        "nodes": [
-            {
-                "number": node.number,
-                "name": node.name,
-                "region": node.region or "main",
-                "pid": cluster.pid(node.number),
-                "client": node.client,
-                "peer": node.peer,
-                "http": node.http,
-                "state": cluster.state(node.number).value,
-            }
-            for node in cluster.nodes
-        ]
-    }
+    document: dict[str, object] = {}
+    if cluster.variables:
+        document["environment"] = cluster.variables
+    document["nodes"] = [
+        {
+            "number": node.number,
+            "name": node.name,
+            "region": node.region or "main",
+            "pid": cluster.pid(node.number),
+            "client": node.client,
+            "peer": node.peer,
+            "http": node.http,
+            "state": cluster.state(node.number).value,
+        }
+        for node in cluster.nodes
+    ]
+    return document
 
 
 def _table(cluster: DevCluster) -> TextTable:

@@ -58,8 +58,8 @@ def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
     finally:
         os.close(output)
         os.close(no_input)
-    seen = _look_up(pid)
-    return ProcessEntry(pid, "" if seen is None else seen[1])
+    _, started = _look_up(pid) or ("", "")
+    return ProcessEntry(pid, started)
 
 
 def state_of(process: ProcessEntry | None) -> ProcessState:
@@ -67,10 +67,15 @@ def state_of(process: ProcessEntry | None) -> ProcessState:
     if process is None:
         return ProcessState.STOPPED
     _reap(process.pid)
-    seen = _look_up(process.pid)
-    if seen is None or seen[1] != process.started or seen[0] in "ZX":
+    found = _look_up(process.pid)
+    if found is None:
         return ProcessState.STOPPED
-    return ProcessState.PAUSED if seen[0] in "Tt" else ProcessState.RUNNING
+    letter, started = found
+    if started != process.started or letter in "ZX":  # Zombie or dead.
+        return ProcessState.STOPPED
+    if letter in "Tt":  # Suspended by a signal or by a debugger.
+        return ProcessState.PAUSED
+    return ProcessState.RUNNING
 
 
 def send(process: ProcessEntry, which: signal.Signals) -> bool:

@@ -78,11 +78,12 @@ def why_not_ready(status: Status | None, ids: Mapping[str, str | None]) -> str |
     """
     if status is None:
         return NO_ANSWER
-    seen = {node.id: node for node in status.nodes}
+    nodes_by_id = {node.id: node for node in status.nodes}
     # With more nodes than partitions, some nodes never get a token.
-    is_every_token_needed = 0 < status.partitions == sum(n.tokens > 0 for n in status.nodes)
+    owners = sum(node.tokens > 0 for node in status.nodes)
+    is_every_token_needed = status.partitions > 0 and owners == status.partitions
     for name, node_id in ids.items():
-        node = None if node_id is None else seen.get(node_id)
+        node = None if node_id is None else nodes_by_id.get(node_id)
         if node is None:
             return f"it does not know {name} yet"
         if node.state != "up":

@@ -48,13 +48,14 @@ def free_base_port(
     width = PORT_STEP * nodes
     lowest, highest = (first, PORT_MAX) if first else (FIRST_PORT, LAST_PORT)
     # Clusters find each other's markers only if all bases are multiples of `PORT_STEP`.
-    bases = range(lowest + -lowest % PORT_STEP, highest - width + 1, width)
+    first_base = lowest + (-lowest % PORT_STEP)
+    bases = range(first_base, highest - width + 1, width)
     # Vary by pid, so that two programs that start concurrently do not try the same ports.
     start = 0 if first else os.getpid()
     offsets = (*range(ports_per_node), MARKER_OFFSET)
     for slot in range(len(bases)):
         base = bases[(start + slot) % len(bases)]
-        ports = (base + PORT_STEP * k + i for k in range(nodes) for i in offsets)
+        ports = (base + PORT_STEP * node + offset for node in range(nodes) for offset in offsets)
         if all(_is_free(port) for port in ports):
             return base
     raise Refused(f"no free ports from {lowest} to {highest}")

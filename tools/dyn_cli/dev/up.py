@@ -47,15 +47,17 @@ def open_or_create(
         regions=regions or (),
     )
     directory = DevDirectory(path)
-    found = directory.load()
-    if found is None:
+    existing = directory.load()
+    if existing is None:
         return _create(directory, wanted, last_port(len(wanted.nodes), base_port or BASE_PORT))
+    nodes_per_region = sum(node.region == existing.nodes[0].region for node in existing.nodes)
+    # For each option: the argument, the cluster's value, and the argument in the same form.
     options = {
-        "regions": (regions, ",".join(found.regions) or "main", ",".join(wanted.regions)),
-        "nodes": (nodes, sum(n.region == found.nodes[0].region for n in found.nodes), nodes),
-        "base-port": (base_port, _port_of(found), _port_of(wanted)),
-        "partitions": (partitions, found.partitions, wanted.partitions),
-        "replicas": (replicas, found.replicas, wanted.replicas),
+        "regions": (regions, ",".join(existing.regions) or "main", ",".join(wanted.regions)),
+        "nodes": (nodes, nodes_per_region, nodes),
+        "base-port": (base_port, _port_of(existing), _port_of(wanted)),
+        "partitions": (partitions, existing.partitions, wanted.partitions),
+        "replicas": (replicas, existing.replicas, wanted.replicas),
     }
     for name, (given, present, asked) in options.items():
         if given is not None and present != asked:
@@ -63,12 +65,12 @@ def open_or_create(
                 f"the cluster in {path} has --{name} {present}: leave the option out, or delete"
                 f" that cluster and its data with dyn-cli dev down --purge{dir_option(path)}"
             )
-    if is_secure and not found.is_secure:
+    if is_secure and not existing.is_secure:
         raise Refused(
             f"the cluster in {path} has no certificates: choose another directory with --dir, or"
             f" delete it and its data with dyn-cli dev down --purge{dir_option(path)}"
         )
-    return DevCluster(directory, found)
+    return DevCluster(directory, existing)
 
 
 def _port_of(cluster: ClusterEntry) -> int:
@@ -76,12 +78,14 @@ def _port_of(cluster: ClusterEntry) -> int:
 
 
 def _create(directory: DevDirectory, wanted: ClusterEntry, highest_port: int) -> DevCluster:
+    """Save a new cluster. Raises a usage error if its nodes would reject their settings."""
     if highest_port > PORT_MAX:
         raise usage_error(
             f"--base-port is too high: the last node would need port {highest_port}, above"
             f" {PORT_MAX}"
         )
     first = wanted.nodes[0]
+    # These configurations are built only to validate the settings.
     for region in filter(None, wanted.regions):
         config_of(None, {"name": first.name, "data_dir": str(directory.path), "region": region})
     config_of(
@@ -107,7 +111,8 @@ def run_up(cluster: DevCluster, *, on_ready: Callable[[], None], is_foreground: 
     A signal never leaves nodes running by accident. If it arrives before the cluster is ready, the
     nodes that this call started are stopped. If it arrives later, all nodes are stopped.
     """
-    is_ready, path = False, cluster.directory.path
+    path = cluster.directory.path
+    is_ready = False
 
     async def up() -> None:
         nonlocal is_ready

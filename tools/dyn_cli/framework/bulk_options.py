@@ -55,8 +55,9 @@ def describe_faults(faults: list[FileFault]) -> str:
     """Describe damaged or missing backup files, with the number of keys per bucket in each."""
     texts = []
     for file, what, keys in faults:
-        has = ", ".join(f"{counted(count, 'key')} of {bucket}" for bucket, count in keys.items())
-        texts.append(f"{file} is {what}{f' ({has})' if has else ''}")
+        counts = [f"{counted(count, 'key')} of {bucket}" for bucket, count in keys.items()]
+        contents = f" ({', '.join(counts)})" if counts else ""
+        texts.append(f"{file} is {what}{contents}")
     return "; ".join(texts)
 
 
@@ -64,13 +65,14 @@ def find_faults(place: BackupPlace, manifest: Manifest) -> list[FileFault]:
     """Read the whole backup, and return the files that are damaged or missing."""
     from dynamo_py.backup.reading import faults_in
 
-    count, found = 1 + len(manifest.records), []
+    count = len(manifest.records) + 1  # One more file holds the settings.
+    faults = []
     with progress_line("checking the backup") as show:
         for number, fault in enumerate(faults_in(place, manifest), 1):
             show(f"{number} of {counted(count, 'file')} checked")
             if fault is not None:
-                found.append(fault)
-    return found
+                faults.append(fault)
+    return faults
 
 
 def note_lag(lag: RegionLag | None, *, can_repeat: bool = True) -> None:
@@ -90,11 +92,13 @@ def describe_lag(lag: RegionLag) -> str:
     """Return a phrase such as ``behind eu by at least 5 min``."""
     if lag.behind is None:
         return "unable to report its lag"
-    amounts = (
-        f"{name} by {f'at least {span(int(lag_s))}' if lag_s >= 1 else 'an unknown time'}"
-        for name, lag_s in sorted(lag.behind.items())
-    )
-    return f"behind {', and '.join(amounts)}" if lag.behind else "up to date"
+    if not lag.behind:
+        return "up to date"
+    phrases = []
+    for region, lag_s in sorted(lag.behind.items()):
+        amount = f"at least {span(int(lag_s))}" if lag_s >= 1 else "an unknown time"
+        phrases.append(f"{region} by {amount}")
+    return f"behind {', and '.join(phrases)}"
 
 
 def lag_fields(lag: RegionLag | None) -> dict[str, object]:

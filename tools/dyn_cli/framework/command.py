@@ -61,10 +61,13 @@ def settings_of(ctx: click.Context) -> Settings:
         collected.get("timeout_s"),
         data,
     )
-    return settings if nodes or not os.environ.get("DYN_URL", "").strip() else _at_url(settings)
+    if not nodes and os.environ.get("DYN_URL", "").strip():
+        return _at_url(settings)
+    return settings
 
 
 def _at_url(settings: Settings) -> Settings:
+    """Point the settings at the store in ``DYN_URL``, or record why that is not possible."""
     from dynamo_py.client.urls import ClusterUrl, chosen_store
     from dynamo_py.errors import InvalidRequest
 
@@ -72,8 +75,8 @@ def _at_url(settings: Settings) -> Settings:
         url = chosen_store(None, os.environ)
     except InvalidRequest as error:
         return settings._replace(nodes=(), url_problem=error.message)
-    is_same = isinstance(url, ClusterUrl) and set(url.addresses) & set(settings.nodes)
-    if os.environ.get("DYN_NODES", "").strip() and not is_same:
+    shares_a_node = isinstance(url, ClusterUrl) and set(url.addresses) & set(settings.nodes)
+    if os.environ.get("DYN_NODES", "").strip() and not shares_a_node:
         # `open_store` would use one store and `connect` the other, so either choice may be wrong.
         problem = "DYN_URL and DYN_NODES have no node in common: unset one of them, or use --node"
         return settings._replace(nodes=(), url_problem=problem)

@@ -60,13 +60,15 @@ def with_store(
     call = _Call(work, timeout_s)
     with ExitStack() as cleanup:
         if settings.data is None:
-            variables: dict[str, Any] = {**options_from(os.environ)}
-            option = (settings.connect_options() or variables).get
-            nodes, access = checked_access(settings.nodes, option("credential"), option("tls"))
-            requests = ThreadedRequests(
-                clock_and_random, nodes, cluster=option("cluster"), access=access
+            from_environment: dict[str, Any] = {**options_from(os.environ)}
+            options = settings.connect_options() or from_environment
+            nodes, access = checked_access(
+                settings.nodes, options.get("credential"), options.get("tls")
             )
-            requests.require_region(required_region(option("region")))
+            requests = ThreadedRequests(
+                clock_and_random, nodes, cluster=options.get("cluster"), access=access
+            )
+            requests.require_region(required_region(options.get("region")))
         else:
             from dynamo_py.sync.node import shared_requests
 
@@ -149,16 +151,15 @@ def with_store_in_trio(
     import trio
 
     from dynamo_py.client.connecting import connect
-    from dynamo_py.errors import NodeUnavailable, with_cause
-    from dynamo_py.wire.reasons.kinds import Cause
-    from dynamo_py.wire.reasons.sentences import no_answer_within
+    from dynamo_py.errors import NodeUnavailable
 
     call = _Call(work, timeout_s)
     if settings.data is not None:
         return trio.run(_with_embedded_store, settings.data, call, timeout_s)
 
     async def connected() -> T:
-        is_connected, refused = False, None
+        is_connected = False
+        refused = None
         with trio.CancelScope() as scope:
             if timeout_s is not None:
                 scope.deadline = trio.current_time() + timeout_s
@@ -178,15 +179,24 @@ def with_store_in_trio(
         if refused is not None:
             raise refused
         assert timeout_s is not None, "only a timeout ends the loop"
-        reason = f"{no_answer_within(timeout_s)}: it may still be starting, see its log"
-        silence = NodeUnavailable(
-            f"no node answered within {timeout_s:g} s: {', '.join(settings.nodes)}",
-            reasons=dict.fromkeys(settings.nodes, reason),
-            outcome="not_applied",
-        )
-        raise with_cause(silence, Cause.NO_NODE_ANSWERED)
+        raise _no_node_answered(settings.nodes, timeout_s)
 
     return trio.run(connected)
+
+
+def _no_node_answered(nodes: tuple[str, ...], timeout_s: float) -> Exception:
+    """Return the error for a timeout during the first attempt to connect."""
+    from dynamo_py.errors import NodeUnavailable, with_cause
+    from dynamo_py.wire.reasons.kinds import Cause
+    from dynamo_py.wire.reasons.sentences import no_answer_within
+
+    reason = f"{no_answer_within(timeout_s)}: it may still be starting, see its log"
+    error = NodeUnavailable(
+        f"no node answered within {timeout_s:g} s: {', '.join(nodes)}",
+        reasons=dict.fromkeys(nodes, reason),
+        outcome="not_applied",
+    )
+    return with_cause(error, Cause.NO_NODE_ANSWERED)
 
 
 async def _with_embedded_store(data: Path, call: _Call[T], timeout_s: float | None) -> T:

@@ -163,7 +163,8 @@ def _usage_text(error: click.UsageError) -> str:
     path, command = context.command_path, context.command
     if isinstance(error, click.NoSuchOption):
         name = error.option_name
-        known = OPTIONS.get(f"{path.partition(' ')[2]}/{name}") or OPTIONS.get(name)
+        _, _, subcommand = path.partition(" ")
+        known = OPTIONS.get(f"{subcommand}/{name}") or OPTIONS.get(name)
         if known is not None:
             return f"no option {name}: {known}"
         if command.name == "lock":

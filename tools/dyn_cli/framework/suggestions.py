@@ -137,8 +137,10 @@ def suggestion_for(word: str, context: click.Context) -> str | None:
     if known is not None:
         return known
     assert isinstance(root.command, click.Group)
-    below = [f"`{context.command_path} {path}`" for path in _named(word, group)]
-    found = below or [f"`{root.command_path} {path}`" for path in _named(word, root.command)]
+    # Look for a command of that name below the current group first, and then everywhere.
+    found = [f"`{context.command_path} {path}`" for path in _named(word, group)]
+    if not found:
+        found = [f"`{root.command_path} {path}`" for path in _named(word, root.command)]
     return f"use {' or '.join(found)}" if found else None
 
 

@@ -113,11 +113,12 @@ def descendants(without: Collection[int] = ()) -> list[Process]:
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as file:
             # The numbers come after the name, which may contain any character, and the state.
-            parent, group, session = map(int, file.read().rpartition(b")")[2].split()[1:4])
+            _, _, after_name = file.read().rpartition(b")")
+            parent, group, session = map(int, after_name.split()[1:4])
             if pid not in without:
                 children.setdefault(parent, []).append(Process(pid, group, session))
     found = children.pop(os.getpid(), [])
-    for process in found:
+    for process in found:  # The list grows during the loop, which makes this breadth-first.
         found += children.pop(process.pid, [])
     return found
 
@@ -187,6 +188,7 @@ class JobGuard:
             self._channel.send(ABORTED)
             return
         set_subreaper(True)
+        # SIGCHLD writes a byte to this pipe, which wakes `_sleep` when a child exits.
         woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -227,14 +229,17 @@ class JobGuard:
     def _reap(self) -> bool:
         """Reap the children that have exited, and return whether any children remain."""
         try:
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] == self._command.pid and self._command.returncode is None:
-                    self._command.returncode = os.waitstatus_to_exitcode(ended[1])
-                    self._is_interrupted |= self._command.returncode < 0
+            while True:
+                pid, wait_status = os.waitpid(-1, os.WNOHANG)
+                if not pid:
+                    return True
+                if pid == self._command.pid and self._command.returncode is None:
+                    self._command.returncode = os.waitstatus_to_exitcode(wait_status)
+                    if self._command.returncode < 0:  # A signal has killed it.
+                        self._is_interrupted = True
                     self._lingering_at_s = now_s() + LINGER_S
         except ChildProcessError:
             return False
-        return True
 
     def _has_only_daemons(self) -> bool:
         """Return whether the command has exited by itself and left only fully detached processes.

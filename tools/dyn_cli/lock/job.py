@@ -71,7 +71,8 @@ class LockedJob:
             self._watch(process)
         finally:
             ours.close()
-            if self._reports.keys().isdisjoint((guard.EXITED, guard.ABORTED, guard.NOT_STARTED)):
+            final_reports = (guard.EXITED, guard.ABORTED, guard.NOT_STARTED)
+            if not any(word in self._reports for word in final_reports):
                 _kill_descendants(unrelated)
             guard.set_subreaper(False)
         return self._status()
@@ -123,11 +124,11 @@ class LockedJob:
     def _relay(self, received: Received) -> None:
         number, is_typed = received
         self._has_seen_ctrl_c |= is_typed and number == signal.SIGINT
-        is_delivered = is_typed and guard.STARTED in self._reports
+        has_job_received_it = is_typed and guard.STARTED in self._reports
         if number != signal.SIGTSTP:
-            self._channel.send(guard.TYPED if is_delivered else guard.FORWARD, number)
+            self._channel.send(guard.TYPED if has_job_received_it else guard.FORWARD, number)
             return
-        if is_delivered:
+        if has_job_received_it:
             self._channel.send(guard.TYPED, number)
         else:
             # Use SIGSTOP, which cannot be caught: the job must not keep running while the lease is

@@ -39,7 +39,8 @@ def held_signals() -> Iterator[Collection[int]]:
     pending when the block exits are discarded.
     """
     relayed = [n for n in RELAYED_SIGNALS if signal.getsignal(n) is not signal.SIG_IGN]
-    numbers, main = [*relayed, signal.SIGCHLD], threading.get_ident()
+    numbers = [*relayed, signal.SIGCHLD]
+    main = threading.get_ident()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     # Existing threads do not block these signals, so a handler redirects them to this thread.
     handlers = {n: signal.signal(n, lambda n, _: signal.pthread_kill(main, n)) for n in numbers}
@@ -64,7 +65,8 @@ def next_signal(numbers: Collection[int], timeout_s: float) -> Received | None:
     number = _libc.sigtimedwait(wanted, info, timeout)
     if number < 0:
         return None
-    return Received(number, number in _KEYBOARD_SIGNALS and info[2] == _SI_KERNEL)
+    si_code = info[2]
+    return Received(number, number in _KEYBOARD_SIGNALS and si_code == _SI_KERNEL)
 
 
 def suspend() -> None:

@@ -78,14 +78,14 @@ def _offer_security(config: NodeConfig) -> None:
     is_founder = config.expect or not config.seeds
     if not is_founder or config.security.directory or config.log_format != "text":
         return
-    found = exposure(
+    warning = exposure(
         config.security, filter(None, (config.listen, config.peer_listen, config.http_listen))
     )
-    if not found or (Path(config.data_dir) / NODE_FILE).exists():
+    if not warning or (Path(config.data_dir) / NODE_FILE).exists():
         return
     start = shlex.join(["dyn-cli", *sys.argv[1:], "--security", "certs/nodes"])
     click.echo(
-        f"{found[0].upper()}{found[1:]}.\n"
+        f"{warning[0].upper()}{warning[1:]}.\n"
         "To choose who may, stop it, and start it with certificates:\n\n"
         f"  {init_command(hosts_of_cluster(config))}\n"
         f"  {start}\n\n"

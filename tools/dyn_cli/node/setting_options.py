@@ -24,15 +24,19 @@ def with_setting_options(command: F) -> F:
     texts = explanations()
     for name, setting in reversed(SETTINGS.items()):
         if setting.option:
-            text = f"{texts.get(name, '').partition('. ')[0].rstrip('.')}."
+            first_sentence, _, _ = texts.get(name, "").partition(". ")
+            text = f"{first_sentence.rstrip('.')}."
             if setting.default is NODEFAULT:
                 text += " Required."
             elif setting.default:
                 text += f"  [default: {setting.default}]"
             if not is_named_alike(name, setting.option):
                 text += f"  ({name})"
-            names = setting.option, name.replace(".", "__")
-            command = click.option(*names, help=text, **_parser_arguments(setting))(command)
+            parameter = name.replace(".", "__")
+            option = click.option(
+                setting.option, parameter, help=text, **_parser_arguments(setting)
+            )
+            command = option(command)
     return command
 
 
@@ -42,17 +46,18 @@ def explanations() -> dict[str, str]:
         module = ast.parse(inspect.getsource(config))
     except OSError:
         return {}
-    sections = {kind.__name__: f"{name}." for name, kind in SECTIONS.items()} | {"NodeConfig": ""}
-    found = {}
-    for kind in module.body:
-        if isinstance(kind, ast.ClassDef) and kind.name in sections:
-            for pair in pairwise(kind.body):
-                match pair:
-                    case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
-                        found[sections[kind.name] + name] = " ".join(text.split()).replace(
-                            "``", "`"
-                        )
-    return found
+    prefixes = {kind.__name__: f"{name}." for name, kind in SECTIONS.items()} | {"NodeConfig": ""}
+    docstrings = {}
+    for statement in module.body:
+        if not isinstance(statement, ast.ClassDef) or statement.name not in prefixes:
+            continue
+        # A field's docstring is the string that follows its annotation.
+        for pair in pairwise(statement.body):
+            match pair:
+                case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                    one_line = " ".join(text.split())
+                    docstrings[prefixes[statement.name] + name] = one_line.replace("``", "`")
+    return docstrings
 
 
 def _parser_arguments(setting: Setting) -> dict[str, Any]:

@@ -27,7 +27,7 @@ def config_of(config_file: Path | None, given: dict[str, Any]) -> NodeConfig:
     ``given`` holds the command-line options. They override environment variables, which in turn
     override the file.
     """
-    from dynamo_py.config import SETTINGS, config_from_mapping, nearest_setting
+    from dynamo_py.config import SETTINGS, config_from_mapping
     from dynamo_py.errors import InvalidRequest
 
     # A Python parameter name cannot contain a dot, so the options use ``__`` instead.
@@ -37,19 +37,26 @@ def config_of(config_file: Path | None, given: dict[str, Any]) -> NodeConfig:
         in_file = {} if config_file is None else read_toml(config_file)
         _resolve_directory(in_file, config_file)
         variables, set_by = _variables()
-        outside = variables | options
-        _resolve_directory(outside, None)
-        fields = in_file | outside
-        for name in ("name", "data_dir"):
-            if not fields.get(name):
-                unknown = (key for key in in_file if key not in SETTINGS)
-                typo = next((key for key in unknown if nearest_setting(key) == name), None)
-                hint = f": the file has {typo!r}, which is called {name!r}" if typo else ""
-                raise usage_error(f"missing {SETTINGS[name].option}{hint}")
+        overrides = variables | options
+        _resolve_directory(overrides, None)
+        fields = in_file | overrides
+        _check_required(fields, in_file)
         set_by |= {name: SETTINGS[name].option for name in options}
         return config_from_mapping(fields, lambda name: set_by.get(name, path))
     except InvalidRequest as error:
         raise usage_error(error.message) from None
+
+
+def _check_required(fields: dict[str, Any], in_file: dict[str, Any]) -> None:
+    """Raise a usage error if a required setting is missing, and name a likely typo in the file."""
+    from dynamo_py.config import SETTINGS, nearest_setting
+
+    for name in ("name", "data_dir"):
+        if not fields.get(name):
+            unknown = (key for key in in_file if key not in SETTINGS)
+            typo = next((key for key in unknown if nearest_setting(key) == name), None)
+            hint = f": the file has {typo!r}, which is called {name!r}" if typo else ""
+            raise usage_error(f"missing {SETTINGS[name].option}{hint}")
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -77,6 +84,7 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 
 def _resolve_directory(fields: dict[str, Any], config_file: Path | None) -> None:
+    """Resolve the directory settings in place, relative to ``config_file`` if there is one."""
     from dynamo_py.storage.directory import data_directory
 
     beside = None if config_file is None else config_file.parent

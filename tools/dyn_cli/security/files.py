@@ -73,14 +73,15 @@ class SecurityFiles:
                 )
         authority, name = self._new_authority(), _new_node_name()
         names = [*_with_loopback(hosts), name]
-        signed = authority.sign_node(NODES_NAME, names), authority.sign_user(admin)
+        for_nodes = authority.sign_node(NODES_NAME, names)
+        for_admin = authority.sign_user(admin)
         self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self.nodes.mkdir(mode=0o700)
         write_private(self._key, authority.key)
         self._write_authorities(authority.certificate)
         self._first_admin.write_text(f"{admin}\n", encoding="utf-8")
         self._node_names.write_text(f"{name}\n", encoding="utf-8")
-        self._write_signed(*signed, authority.certificate)
+        self._write_signed(for_nodes, for_admin, authority.certificate)
 
     def renew(self, hosts: Sequence[str]) -> None:
         """Reissue the node and admin certificates, adding ``hosts`` to the node certificate.
@@ -90,13 +91,16 @@ class SecurityFiles:
         from dynamo_py.net.tls.security_files import read_text
 
         self._require_authority()
-        known, admin = self._known_authorities(), read_text(self._first_admin)
-        names = dict.fromkeys([*self._current_hosts(bool(hosts)), *hosts, self._ensure_node_name()])
+        known = self._known_authorities()
+        admin = read_text(self._first_admin)
+        current_hosts = self._current_hosts(are_others_given=bool(hosts))
+        names = dict.fromkeys([*current_hosts, *hosts, self._ensure_node_name()])
         if self._next_key.exists():
             self._next_key.replace(self._key)
         authority = self._authority()
-        signed = authority.sign_node(NODES_NAME, names), authority.sign_user(admin)
-        self._write_signed(*signed, authority.certificate)
+        for_nodes = authority.sign_node(NODES_NAME, names)
+        for_admin = authority.sign_user(admin)
+        self._write_signed(for_nodes, for_admin, authority.certificate)
         self._write_authorities(known)
 
     def sign_user(self, name: str) -> Path:
@@ -154,6 +158,7 @@ class SecurityFiles:
         from dynamo_py.security.node_names import fingerprint, names_of
 
         known = read_text(self._node_names).split() if is_present(self._node_names) else []
+        # The file lists names, which are URIs, and fingerprints.
         names = [each for each in known if "://" in each] or [_new_node_name()]
         try:
             present = read_certificates(self.nodes / "tls.crt")[0]

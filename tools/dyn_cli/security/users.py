@@ -218,7 +218,7 @@ def _checked(
         return f"the role {role}"
     if right is None:
         raise usage_error(f"say which right: {', '.join(RIGHTS)}; or --role ROLE")
-    if everything == (bucket is not None):
+    if everything == (bucket is not None):  # Both are given, or neither.
         raise usage_error(
             "say what it is for: --all, or --bucket BUCKET, and perhaps --prefix PREFIX"
         )
@@ -256,8 +256,9 @@ def _login(user: User) -> str:
 
     Any user can log in with a certificate, so that method is listed only if there is no other.
     """
-    tokens = [f"token {each}" for each in user.tokens]
-    return ", ".join((["password"] if user.has_password else []) + tokens) or "certificate"
+    methods = ["password"] if user.has_password else []
+    methods += [f"token {each}" for each in user.tokens]
+    return ", ".join(methods) or "certificate"
 
 
 def _rights(user: User) -> list[str]:
@@ -271,12 +272,12 @@ def _new_password(user: str, instead: str = "") -> str:
     A short password is accepted with a warning. If the password is empty, ``instead`` is appended
     to the error message to suggest an alternative.
     """
-    password = (
-        sys.stdin.readline().rstrip("\r\n") if sys.stdin and not is_terminal(sys.stdin) else ""
-    )
+    password = ""
     if is_terminal(sys.stdin):
         question = f"New password of {user}"
         password = click.prompt(question, hide_input=True, confirmation_prompt=True, err=True)
+    elif sys.stdin:
+        password = sys.stdin.readline().rstrip("\r\n")
     if not password:
         raise usage_error(f"there is no password: type it, or pass it on standard input{instead}")
     if len(password) < SHORT_PASSWORD_CHARACTERS:
