@@ -104,10 +104,12 @@ class Checkout:
         """Return an order with the first free number, for the items that no earlier order has."""
         number = 1
         for latest in await self.orders(customer, limit=1):
-            cart, number = cart.merge(latest.emptied_cart()), latest.number + 1
+            cart = cart.merge(latest.emptied_cart())
+            number = latest.number + 1
         # A scan is not part of the transaction. This read makes concurrent checkouts conflict.
         while newer := await tx.read(self._orders, _key(customer, number)):
-            cart, number = cart.merge(newer.emptied_cart()), number + 1
+            cart = cart.merge(newer.emptied_cart())
+            number += 1
         return Order(number, datetime.now(UTC), cart)
 
     async def _convert_counter(self, item: str) -> None:

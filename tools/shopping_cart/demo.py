@@ -229,6 +229,9 @@ class Story:
         """Read from all replicas, which triggers read repair, until every node has the final
         cart."""
 
+        def has_only_final_cart(copy: dynamo_py.Fetched) -> bool:
+            return [carts.decode_cart(value).contents() for value in copy.values] == [FINAL]
+
         async def is_repaired() -> bool:
             try:
                 await self._carts.get(CUSTOMER, r="all", timeout=READ_S)
@@ -238,8 +241,7 @@ class Story:
                 if error.retryable:
                     return False
                 raise
-            carts_there = [list(map(carts.decode_cart, copy.values)) for copy in copies]
-            return all([cart.contents() for cart in each] == [FINAL] for each in carts_there)
+            return all(has_only_final_cart(copy) for copy in copies)
 
         await wait_until(is_repaired, "the nodes' copies still differ", within_s=CONVERGED_S)
 

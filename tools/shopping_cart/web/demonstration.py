@@ -81,15 +81,19 @@ class Demonstration:
         step = self._story.next_step(
             self._monotonic(), versions=len(view.versions), are_equal=view.are_equal
         )
+        authors = [*self._shoppers, ""]  # Versions by an unknown device come last.
+        versions = sorted(
+            view.versions.values(), key=lambda version: (authors.index(version.by), version.id)
+        )
         return ShownState(
-            step,
-            self._cluster.network.is_cut,
-            self._story.met_after_s,
-            screens,
-            view.copies,
-            sorted(view.versions.values(), key=lambda v: ([*self._shoppers, ""].index(v.by), v.id)),
-            sales,
-            dict(self._notices),
+            step=step,
+            is_cut=self._cluster.network.is_cut,
+            met_after_s=self._story.met_after_s,
+            devices=screens,
+            copies=view.copies,
+            versions=versions,
+            sales=sales,
+            notices=dict(self._notices),
         )
 
     def cut(self) -> None:

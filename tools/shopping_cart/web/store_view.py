@@ -55,31 +55,32 @@ class StoreView:
 
 async def read_view(shoppers: Iterable[Shopper], authors: Mapping[bytes, str]) -> StoreView:
     """Read each node's replica. ``authors`` maps a stored value to the device that wrote it."""
-    found: dict[str, CartCopy] = {}
+    copies_by_node: dict[str, CartCopy] = {}
     view = StoreView()
 
     async def read_side(shopper: Shopper) -> None:
         kept_for = await _kept_for(shopper)
         for node in shopper.nodes:
             copy = await _copy_of(shopper, node.name)
-            for sibling in () if copy is None else copy.siblings:
+            siblings = () if copy is None else copy.siblings
+            for sibling in siblings:
                 items = carts.decode_cart(sibling.value).contents()
                 author = authors.get(sibling.value, "")
                 view.versions[sibling.dot] = Version(sibling.dot, author, items)
-            found[node.name] = CartCopy(
-                node.name,
-                shopper.name,
-                f"http://{node.http}/",
-                copy is not None,
-                [] if copy is None else [sibling.dot for sibling in copy.siblings],
-                kept_for.get(node.name, []),
+            copies_by_node[node.name] = CartCopy(
+                node=node.name,
+                device=shopper.name,
+                console=f"http://{node.http}/",
+                is_up=copy is not None,
+                versions=[sibling.dot for sibling in siblings],
+                kept_for=kept_for.get(node.name, []),
             )
 
-    both = tuple(shoppers)
+    devices = tuple(shoppers)
     async with trio.open_nursery() as nursery:
-        for each in both:
-            nursery.start_soon(read_side, each)
-    view.copies = [found[node.name] for each in both for node in each.nodes]
+        for device in devices:
+            nursery.start_soon(read_side, device)
+    view.copies = [copies_by_node[node.name] for device in devices for node in device.nodes]
     return view
 
 
