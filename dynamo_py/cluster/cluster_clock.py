@@ -133,24 +133,29 @@ class ClusterClock:
         now_s = self.monotonic()
         self._read_own(now_s)
         sent_ms = milliseconds(timestamp)
-        is_advancing = timestamp == timestamp_at(sent_ms) or self._is_advancing(
-            node, sent_ms, now_s
-        )
+        is_wall_time = timestamp == timestamp_at(sent_ms)  # A hybrid timestamp has a counter too.
+        is_advancing = is_wall_time or self._is_advancing(node, sent_ms, now_s)
         if is_advancing:
-            reading_ms = sent_ms - now_s * 1000
-            before = self._others.pop(node, _ClockRange(reading_ms, reading_ms, now_s))
-            self._others[node] = readings = before.updated(reading_ms, now_s)
-            was_set = before.ambiguous_until_s or readings.ambiguous_until_s
-            if not was_set and reading_ms - before.earliest_ms > TOLERATED_MS:
-                # The sender's clock has jumped together with this node's clock. So this machine was
-                # suspended, and neither clock was set.
-                self._own = None
-        elif is_advancing is False:
+            self._record_reading(node, sent_ms - now_s * 1000, now_s)
+        elif is_advancing is False:  # None means that it is too early to tell.
             self._others.pop(node, None)
-        for other, readings in list(self._others.items()):
+        self._drop_old_readings(now_s)
+        correct_ms = self._find_medians(now_s)
+        self._report(self._own_ms - correct_ms, now_s)
+
+    def _record_reading(self, node: bytes, reading_ms: float, now_s: float) -> None:
+        before = self._others.pop(node, _ClockRange(reading_ms, reading_ms, now_s))
+        self._others[node] = readings = before.updated(reading_ms, now_s)
+        was_set = before.ambiguous_until_s or readings.ambiguous_until_s
+        if not was_set and reading_ms - before.earliest_ms > TOLERATED_MS:
+            # The sender's clock has jumped together with this node's clock. So this machine was
+            # suspended, and neither clock was set.
+            self._own = None
+
+    def _drop_old_readings(self, now_s: float) -> None:
+        for node, readings in list(self._others.items()):  # Oldest first.
             if now_s - readings.at_s > KEPT_S or len(self._others) > CLOCKS_MAX:
-                del self._others[other]
-        self._report(self._own_ms - self._find_medians(now_s), now_s)
+                del self._others[node]
 
     def _is_advancing(self, node: bytes, sent_ms: int, now_s: float) -> bool | None:
         """Return whether the hybrid timestamps of ``node`` advance; None if not yet known."""
@@ -164,9 +169,11 @@ class ClusterClock:
 
     def _read_own(self, now_s: float) -> None:
         """Read this node's clock, and recompute the cluster time if the clock has jumped."""
-        before_ms, self._own_ms = self._own_ms, self._own_wall_ms() - now_s * 1000
+        before_ms = self._own_ms
+        self._own_ms = self._own_wall_ms() - now_s * 1000
         ahead_ms = self._own_ms - before_ms
         if ahead_ms > TOLERATED_MS:
+            # If this machine was suspended, the other clocks have advanced by the same amount.
             for other, readings in self._others.items():
                 self._others[other] = readings._replace(latest_ms=readings.latest_ms + ahead_ms)
         if abs(ahead_ms) > TOLERATED_MS:
@@ -179,11 +186,13 @@ class ClusterClock:
         clocks = (self._own, *self._others.values())
         earliest = sorted([readings.earliest_ms for readings in clocks])
         latest = sorted([readings.latest_ms for readings in clocks])
-        self._earliest_ms = self._own_if_close(earliest[(len(earliest) - 1) // 2])
-        self._latest_ms = self._own_if_close(latest[len(latest) // 2])
+        lower_median = (len(clocks) - 1) // 2
+        upper_median = len(clocks) // 2
+        self._earliest_ms = self._own_if_close(earliest[lower_median])
+        self._latest_ms = self._own_if_close(latest[upper_median])
         # Use the later readings, so that the clock of a machine that was suspended is not reported
         # as wrong.
-        return latest[(len(latest) - 1) // 2]
+        return latest[lower_median]
 
     def _own_if_close(self, median_ms: float) -> float:
         return median_ms if abs(median_ms - self._own_ms) > TOLERATED_MS else self._own_ms

@@ -284,10 +284,12 @@ class Membership:
         view, mine = self.view, self._own_digest()
         digests = {found.get(seen.node) for seen in view.others_up}
         has_majority = len(view.local_up) * 2 > len(view.local_nodes)
+        is_converged = digests <= {mine}
+        have_same_users = all(each and each.access == mine.access for each in digests)
         return StateAgreement(
-            digests <= {mine},
-            digests <= {mine} and len(view.up) == len(view.nodes),
-            has_majority and all(each and each.access == mine.access for each in digests),
+            is_converged=is_converged,
+            is_known_to_all=is_converged and len(view.up) == len(view.nodes),
+            has_current_users=has_majority and have_same_users,
         )
 
     def digests(self) -> TableDigests:
@@ -498,8 +500,11 @@ class Membership:
                 await self._work.wait()
 
     def _pause_s(self, *, is_differing: bool) -> float:
-        if is_differing or not self.is_gossip_direct:
-            return RETRY_S if is_differing else math.inf
+        """Return how long `_synchronise` waits for an event before it compares states anyway."""
+        if is_differing:
+            return RETRY_S
+        if not self.is_gossip_direct:
+            return math.inf
         has_compared = any(self._is_heard(each.node) for each in self._agent.partners())
         return RECHECK_S if has_compared else SETTLE_S
 
@@ -556,18 +561,25 @@ class Membership:
         will fetch the state from this node. ``is_remote`` selects the nodes that are not known to
         be in this region, instead of the nodes that are.
         """
-        mine, members = self._own_digest(), self.state.members
-        return [
-            partner
-            for partner in self._agent.partners()
+        mine = self._own_digest()
+        own_site = self._sites.get(self._me)
+        differing = []
+        for partner in self._agent.partners():
             # Include members that this node knows only from gossip, because all the members in its
             # own state may be gone.
-            if partner.node in self.view.up
-            or (partner.state is gossip.State.ALIVE and members.get(partner.node) is None)
-            if (theirs := self._digest_of(partner.node) or mine) != mine
-            if includes_older or theirs.version >= mine.version
-            if (self._sites.get(partner.node) != self._sites.get(self._me)) == is_remote
-        ]
+            is_unlisted = self.state.members.get(partner.node) is None
+            is_alive = partner.state is gossip.State.ALIVE
+            if not (partner.node in self.view.up or (is_unlisted and is_alive)):
+                continue
+            theirs = self._digest_of(partner.node)
+            if theirs is None or theirs == mine:
+                continue
+            if theirs.version < mine.version and not includes_older:
+                continue
+            is_at_other_site = self._sites.get(partner.node) != own_site
+            if is_at_other_site == is_remote:
+                differing.append(partner)
+        return differing
 
     def _is_heard(self, node: bytes) -> bool:
         """Return whether gossip keeps this node informed of the digest of ``node``."""
@@ -731,14 +743,36 @@ class Membership:
     def _build(self) -> ClusterView:
         state = self.state
         known = {member.node: member for member in self._agent.members()}
+        nodes = self._node_views(known)
+        return ClusterView(
+            me=self._me,
+            cluster=state.cluster,
+            cluster_id=state.cluster_id,
+            placement=state.placement,
+            members=state.members,
+            nodes=nodes,
+            up=frozenset(node for node, seen in nodes.items() if seen.state != DOWN),
+            hinted=self._nodes_with_pending_hints(nodes, known),
+            buckets=state.buckets,
+            drained=frozenset(node for node, seen in nodes.items() if seen.state == DRAINED),
+            access=state.access,
+            region=state.region,
+            remote=state.remote,
+            roster=self._roster,
+            last_levels=self._last_levels,
+        )
+
+    def _node_views(self, known: dict[bytes, gossip.Member]) -> dict[bytes, NodeView]:
+        """Combine each member's entry with its gossip record, and update `_last_levels`."""
+        # An address from a handshake counts until its node publishes addresses again.
         moved = {
             node: address
             for node, (address, version) in self._handshake_addresses.items()
             if version == _address_version(known.get(node))
         }
         nodes = {}
-        machines = state.members.machines
-        for entry in state.members.present:
+        machines = self.state.members.machines
+        for entry in self.state.members.present:
             member = known.get(entry.node)
             remembered = self._remembered.get(entry.node, "")
             if entry.node == self._me:
@@ -750,9 +784,12 @@ class Membership:
                     self._last_levels[entry.node] = addresses.level
             peer = addresses.peer or (remembered if member is None else member.address)
             if moved and entry.node != self._me:
-                # A member may have moved to this member's address, which is then no longer valid.
-                peer = moved.get(entry.node, "" if peer in moved.values() else peer)
-                liveness = liveness if peer else DOWN
+                if entry.node in moved:
+                    peer = moved[entry.node]
+                elif peer in moved.values():
+                    peer = ""  # Another member has moved to this address.
+                if not peer:
+                    liveness = DOWN
             if addresses.drained and liveness == UP:
                 liveness = DRAINED
             nodes[entry.node] = NodeView(
@@ -769,33 +806,20 @@ class Membership:
                 machines.get(entry.node, ""),
                 entry.region,
             )
-        up = frozenset(node for node, seen in nodes.items() if seen.state != DOWN)
-        return ClusterView(
-            self._me,
-            state.cluster,
-            state.cluster_id,
-            state.placement,
-            state.members,
-            nodes,
-            up,
-            self._nodes_with_pending_hints(nodes, known),
-            state.buckets,
-            frozenset(node for node, seen in nodes.items() if seen.state == DRAINED),
-            state.access,
-            state.region,
-            state.remote,
-            self._roster,
-            self._last_levels,
-        )
+        return nodes
 
     def _level_of(self, addresses: Addresses) -> int:
         """Return a member's level. If it is unknown, assume the level that handshakes demand."""
-        if addresses.level == UNKNOWN_LEVEL and self.state.members.has_transactions:
+        if addresses.level != UNKNOWN_LEVEL:
+            return addresses.level
+        members = self.state.members
+        if members.has_transactions:
             return LEVEL_WITH_TRANSACTIONS
-        if addresses.level == UNKNOWN_LEVEL and self.state.members.has_neighbourhoods:
+        if members.has_neighbourhoods:
             return LEVEL_WITH_NEIGHBOURHOODS
-        is_implied = addresses.level == UNKNOWN_LEVEL and self.state.members.regions.entries
-        return LEVEL_WITH_REGIONS if is_implied else addresses.level
+        if members.regions.entries:
+            return LEVEL_WITH_REGIONS
+        return UNKNOWN_LEVEL
 
     def _nodes_with_pending_hints(
         self, nodes: dict[bytes, NodeView], known: dict[bytes, gossip.Member]

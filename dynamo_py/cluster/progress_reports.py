@@ -63,13 +63,13 @@ class ProgressReports:
         heard_at = self._heard_at(sender)
         if heard_at == -math.inf:
             return None
-        return [
-            node
-            for node in view.local_nodes
-            if (member := self._agent.member(node)) is None
-            or member.state is not gossip.State.ALIVE
-            or self._changed_at.get(node, -math.inf) >= heard_at
-        ]
+        return [node for node in view.local_nodes if self._was_absent(node, since=heard_at)]
+
+    def _was_absent(self, node: bytes, *, since: float) -> bool:
+        member = self._agent.member(node)
+        if member is None or member.state is not gossip.State.ALIVE:
+            return True
+        return self._changed_at.get(node, -math.inf) >= since
 
     def substitutes(self, view: ClusterView) -> tuple[bytes, ...]:
         """Return the members that need this node's report because its partners are silent.
@@ -77,10 +77,12 @@ class ProgressReports:
         These are the other primaries of its partitions, without which it reaches no strict quorum.
         """
         now = self._monotonic()
-        self._reporting_since, since = min(self._reporting_since, now), now - self._cut_off_s
+        self._reporting_since = min(self._reporting_since, now)
+        since = now - self._cut_off_s
         partners = [each.node for each in self._agent.partners() if each.node in view.local_nodes]
         heard = sum(self._agent.received_at(node, None) >= since for node in partners)
-        if heard >= min(HEARD_MIN, len(partners)) or since < self._reporting_since:
+        has_just_started = since < self._reporting_since
+        if heard >= min(HEARD_MIN, len(partners)) or has_just_started:
             return ()
         lists = map(view.preference_list, view.placement.partitions_of(view.me))
         primaries = {node for each in lists for node in each.primaries if node in view.up}

@@ -185,7 +185,8 @@ class Placement:
 
     def bitmap(self, node: bytes) -> int:
         """Return one node's entry of `bitmaps`, or 0, without computing all preference lists."""
-        if len(self.ring.nodes) <= self.ring.replicas or "bitmaps" in vars(self):
+        are_all_cached = "bitmaps" in vars(self)
+        if len(self.ring.nodes) <= self.ring.replicas or are_all_cached:
             return self.bitmaps.get(node, 0)
         if node not in self._bitmaps:
             self._bitmaps[node] = bitmap_of(self.partitions_of(node))
@@ -196,6 +197,7 @@ class Placement:
         """The result of `partitions_of` for each primary, as in `dynamo_py.wire.bitmaps`."""
         held: dict[bytes, list[int]] = {node: [] for node in self.ring.nodes}
         if len(held) == len(self.preference_list(0).primaries):
+            # Every node is a primary of every partition.
             return dict.fromkeys(held, bitmap_of(range(self.partitions)))
         for partition, each in enumerate(self.preference_lists):
             for node in each.primaries:
@@ -383,14 +385,20 @@ class ClusterView:
         """
         found = self._gateways.get((region, partition))
         if found is None:
-            nodes = sorted(self.nodes_in(region))
-            first = sum(node < self.me for node in self.local_nodes) % (len(nodes) or 1)
-            placement = self.placement_in(region) if nodes else None
-            primaries = placement.preference_list(partition).primaries if placement else ()
-            found = [n for n in nodes[first:] + nodes[:first] if n in primaries and n in self.up]
-            found.sort(key=lambda node: self.nodes[node].state != UP)
-            self._gateways[region, partition] = found
+            found = self._gateways[region, partition] = self._compute_gateways(region, partition)
         return found
+
+    def _compute_gateways(self, region: str, partition: int) -> list[bytes]:
+        nodes = sorted(self.nodes_in(region))
+        if not nodes:
+            return []
+        own_rank = sum(node < self.me for node in self.local_nodes)
+        first = own_rank % len(nodes)
+        preferred_first = nodes[first:] + nodes[:first]
+        primaries = self.placement_in(region).preference_list(partition).primaries
+        gateways = [node for node in preferred_first if node in primaries and node in self.up]
+        gateways.sort(key=lambda node: self.nodes[node].state != UP)
+        return gateways
 
     def members_known_to_lack(self, level: int) -> list[str]:
         """Return the sorted names of the members below ``level``, without those of unknown level.
@@ -488,13 +496,14 @@ class ClusterView:
         if not self.roster.listings:
             return frozenset(self.nodes)
         cache = self._holders
-        if None not in cache:
+        if None not in cache:  # This key holds the old members without a listing.
             cache[None] = frozenset(self.members.old_members).difference(self.roster.listings)
         if partition not in cache:
             near = (at.neighbourhood(partition) for at in (self.placement, *self.remote.values()))
             listed = self.roster.nodes_listing(partition) | cache[None]
-            asked = listed.union(*near) if listed <= self.nodes.keys() else self.nodes
-            cache[partition] = frozenset(node for node in asked if node in self.nodes)
+            are_all_members = listed <= self.nodes.keys()
+            candidates = listed.union(*near) if are_all_members else self.nodes
+            cache[partition] = frozenset(node for node in candidates if node in self.nodes)
         return cache[partition]
 
     def unsettled_removals(self) -> list[bytes]:
@@ -507,12 +516,16 @@ class ClusterView:
         primaries = self.preference_list(partition).primaries
         fallbacks_up = (node for node in self.fallbacks(partition) if node in self.up)
         drained = self.drained
+        nearest_first = sorted(
+            primaries, key=lambda node: (node != self.me, node not in self.up, node in drained)
+        )
+        drained_last = sorted(islice(fallbacks_up, FALLBACKS_MAX), key=drained.__contains__)
         return Route(
-            primaries,
-            tuple(sorted(primaries, key=lambda n: (n != self.me, n not in self.up, n in drained))),
-            tuple(sorted(primaries)),
-            tuple(sorted(islice(fallbacks_up, FALLBACKS_MAX), key=drained.__contains__)),
-            self.placement.digest(partition),
+            primaries=primaries,
+            nearest_first=tuple(nearest_first),
+            replicas=tuple(sorted(primaries)),
+            fallbacks_up=tuple(drained_last),
+            placement_digest=self.placement.digest(partition),
         )
 
     def nodes_with_pending_hints(self, prefix: bytes) -> frozenset[bytes]:
@@ -570,10 +583,13 @@ class ClusterView:
         ):
             if kind == "zone" and self.placement.unspread_partitions:
                 break  # The warning about the pending switch of the zone rule is more specific.
-            lists = {each.primaries for each in self.placement.preference_lists} if labels else ()
-            counts = {len(set(map(domain_of, primaries))) for primaries in lists}
-            if labels and (count := min(counts)) < replicas:
-                keys = "each key" if len(counts) == 1 else "some keys"
+            if not labels:
+                continue
+            lists = {each.primaries for each in self.placement.preference_lists}
+            domain_counts = {len(set(map(domain_of, primaries))) for primaries in lists}
+            count = min(domain_counts)
+            if count < replicas:
+                keys = "each key" if len(domain_counts) == 1 else "some keys"
                 domains = f"1 {kind}" if count == 1 else f"{count} {kind}s"
                 advice = "add nodes on others, so that the loss of one takes one replica"
                 return [f"the {replicas} replicas of {keys} are on {domains}: {advice}", *warnings]

@@ -42,12 +42,12 @@ def duplicate_name_waits(view: ClusterView) -> list[str]:
     lines = []
     for entries in view.members.duplicate_names():
         nodes = (view.nodes[entry.node] for entry in entries)
-        each = " and ".join(
-            f"{seen.node.hex()} ({seen.state} at {seen.peer_address or 'no known address'})"
-            for seen in nodes
+        described = " and ".join(
+            f"{node.node.hex()} ({node.state} at {node.peer_address or 'no known address'})"
+            for node in nodes
         )
         lines.append(
-            f"{entries[0].name} is the name of {each}: `dyn-cli cluster leave ID`, or `remove ID`"
-            " for one that is lost"
+            f"{entries[0].name} is the name of {described}: `dyn-cli cluster leave ID`, or"
+            " `remove ID` for one that is lost"
         )
     return lines

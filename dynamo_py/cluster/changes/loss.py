@@ -37,25 +37,26 @@ def loss_without(view: ClusterView, names: Collection[str]) -> Loss:
     by the region in which it loses the largest share of its replicas.
     """
     members = view.members
-    lost = {
-        entry.node
-        for entry in members.present
-        if any(is_called(entry, name) for name in names) or (not names and entry.staged == REMOVED)
-    }
+    if names:
+        lost = {e.node for e in members.present if any(is_called(e, name) for name in names)}
+    else:
+        lost = {e.node for e in members.present if e.staged == REMOVED}
     regions = {entry.region for entry in members.present if entry.node in lost}
     placements = [view.placement_in(region) for region in regions]
     lost.update(e.node for e in members.present if e.region in regions and not view.is_up(e.node))
     for placement in placements:
         lost.update(owner for owner in placement.ring.owners if members.is_removed(owner))
+    # The numbers of partitions that lose all of their replicas, a majority, or fewer.
     gone = newest = touched = 0
     for partition in range(view.ring.partitions):
-        lists = (placement.preference_list(partition).primaries for placement in placements)
-        share = max((len(lost.intersection(each)) / len(each) for each in lists), default=0)
-        if share == 1:
+        by_region = (placement.preference_list(partition).primaries for placement in placements)
+        shares = (len(lost.intersection(primaries)) / len(primaries) for primaries in by_region)
+        lost_share = max(shares, default=0)
+        if lost_share == 1:
             gone += 1
-        elif 2 * share > 1:
+        elif lost_share > 1 / 2:
             newest += 1
-        elif share:
+        elif lost_share > 0:
             touched += 1
-    found = sorted(entry.name for entry in members.entries if entry.node in lost)
-    return Loss(found, view.ring.partitions, gone, newest, touched)
+    lost_names = sorted(entry.name for entry in members.entries if entry.node in lost)
+    return Loss(lost_names, view.ring.partitions, gone, newest, touched)

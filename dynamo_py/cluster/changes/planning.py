@@ -51,32 +51,24 @@ def plan_of(
         partition for change in ring.changes(now, then) for partition in _gained_replicas(change)
     ]
     moves = ring.plan(before.owners, after.owners, sizes)
-    primaries = [found.primaries for found in ring.PreferenceLists(then).all()]
+    nodes = [
+        _plan_node(entry, after.members.get(entry.node), now, then, held, will_hold)
+        for entry in sorted(before.members.entries, key=lambda entry: entry.name)
+        if entry.state != REMOVED or now.tokens_of(entry.node)
+    ]
     return Plan(
-        list(staged),
-        [
-            _plan_node(entry, after.members.get(entry.node), now, then, held, will_hold)
-            for entry in sorted(before.members.entries, key=lambda entry: entry.name)
-            if entry.state != REMOVED or now.tokens_of(entry.node)
-        ],
-        [
-            PlanMove(
-                move.token,
-                _name(before.members, move.giver),
-                _name(before.members, move.receiver),
-                UNKNOWN if move.size_bytes is None else move.size_bytes,
-            )
-            for move in moves
-        ],
-        len(copies),
-        sum(sizes.get(partition, 0) for partition in copies),
-        sum(partition not in sizes for partition in copies),
-        then.partitions,
-        then.replicas_in_force,
-        len({then.zone_of(node) for node in then.nodes}),
-        sum(len({then.zone_of(node) for node in each}) == len(each) for each in primaries),
-        problem,
-        list(silent),
+        staged=list(staged),
+        nodes=nodes,
+        moves=[_plan_move(move, before.members) for move in moves],
+        copies=len(copies),
+        bytes=sum(sizes.get(partition, 0) for partition in copies),
+        unsized=sum(partition not in sizes for partition in copies),
+        partitions=then.partitions,
+        replicas=then.replicas_in_force,
+        zones=len({then.zone_of(node) for node in then.nodes}),
+        spread=_spread_partitions(then),
+        problem=problem,
+        silent=list(silent),
     )
 
 
@@ -96,6 +88,25 @@ def combined(plans: Sequence[Plan]) -> Plan:
 def _gained_replicas(change: ring.Change) -> list[int]:
     """Return a list that repeats the partition once for each node that gains a replica of it."""
     return [change.partition] * len(change.gainers)
+
+
+def _spread_partitions(placed: ring.Ring) -> int:
+    """Return the number of partitions whose primaries are all in different zones."""
+    count = 0
+    for preference_list in ring.PreferenceLists(placed).all():
+        zones = {placed.zone_of(node) for node in preference_list.primaries}
+        if len(zones) == len(preference_list.primaries):
+            count += 1
+    return count
+
+
+def _plan_move(move: ring.Transfer, members: MemberMap) -> PlanMove:
+    return PlanMove(
+        move.token,
+        _name(members, move.giver),
+        _name(members, move.receiver),
+        UNKNOWN if move.size_bytes is None else move.size_bytes,
+    )
 
 
 def _plan_node(

@@ -105,24 +105,26 @@ def obstacles(
     view: ClusterView, region: RegionEntry, stats: Mapping[bytes, NodeFacts | None]
 ) -> Iterator[str]:
     """Yield each reason why the region cannot make its next transition yet."""
-    placement, nodes = view.placement_in(region.id), view.nodes_in(region.id)
-    is_step_down = is_handing_over(after := next_count(region.current, region.target.replicas))
-    for seen in sorted(nodes.values(), key=lambda seen: seen.name):
-        found = stats.get(seen.node)
-        if found is None:
-            yield f"{seen.name} {'does not answer' if view.is_up(seen.node) else 'is down'}"
-        elif found.starting or found.incomplete:
-            yield f"{seen.name} has replicas that are not in sync yet"
-        elif is_changing(region) and found.replica_counts != [region.current, region.target]:
-            yield f"{seen.name} has not stored the change yet"
-        elif found.table_digest != f"{placement.table.digest:016x}":
-            yield f"{seen.name} has another ownership table"
-        elif is_changing(region) and found.members_digest != f"{view.members.digest:016x}":
-            yield f"{seen.name} has a different list of members or zone rule"
-        elif found.replica_work:
-            yield f"{seen.name} {found.replica_work}"
-        elif found.hints and is_step_down:
-            yield f"{seen.name} has hints to deliver"
+    placement = view.placement_in(region.id)
+    nodes = view.nodes_in(region.id)
+    after = next_count(region.current, region.target.replicas)
+    is_step_down = is_handing_over(after)
+    for member in sorted(nodes.values(), key=lambda member: member.name):
+        facts = stats.get(member.node)
+        if facts is None:
+            yield f"{member.name} {'does not answer' if view.is_up(member.node) else 'is down'}"
+        elif facts.starting or facts.incomplete:
+            yield f"{member.name} has replicas that are not in sync yet"
+        elif is_changing(region) and facts.replica_counts != [region.current, region.target]:
+            yield f"{member.name} has not stored the change yet"
+        elif facts.table_digest != f"{placement.table.digest:016x}":
+            yield f"{member.name} has another ownership table"
+        elif is_changing(region) and facts.members_digest != f"{view.members.digest:016x}":
+            yield f"{member.name} has a different list of members or zone rule"
+        elif facts.replica_work:
+            yield f"{member.name} {facts.replica_work}"
+        elif facts.hints and is_step_down:
+            yield f"{member.name} has hints to deliver"
     if not nodes.keys() >= set(placement.ring.owners):
         yield "the tokens of a removed member have not been taken over yet"
     # The bucket may have been changed concurrently with the target.

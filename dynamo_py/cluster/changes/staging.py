@@ -128,7 +128,7 @@ def commit(entries: Iterable[MemberEntry]) -> list[MemberEntry]:
 
 def _committed(entry: MemberEntry) -> MemberEntry:
     is_taken_back = entry.state == LEAVING and entry.staged == MEMBER
-    taken_back = entry.taken_back + is_taken_back
+    taken_back = entry.taken_back + 1 if is_taken_back else entry.taken_back
     return _next_version(entry, state=entry.staged, staged="", taken_back=taken_back)
 
 
@@ -168,7 +168,9 @@ def is_done(members: MemberMap, change: StateRequest, *, is_staged: bool) -> boo
 
 def _has_successor(entry: MemberEntry, name: str, members: MemberMap) -> bool:
     successor = members.get(entry.successor)
-    return not name if successor is None else is_called(successor, name)
+    if successor is None:
+        return not name
+    return is_called(successor, name)
 
 
 def _next_version(entry: MemberEntry, **fields: str | bytes | int) -> MemberEntry:
@@ -264,7 +266,7 @@ def changed_regions(before: MemberMap, after: MemberMap) -> list[str]:
 def refuse_no_holders(after: MemberMap, region_name: str = "") -> None:
     """Raise `WrongState` if no member would be left to hold data, even with ``--force``."""
     if not holders(after):
-        advice = region_name and f" in region {region_name}: use `dyn-cli region remove`"
+        advice = f" in region {region_name}: use `dyn-cli region remove`" if region_name else ""
         raise WrongState(f"no member would be left to hold data{advice}")
 
 
@@ -321,8 +323,8 @@ def refuse_unsafe(
 
 
 def _refuse_too_few(before: MemberMap, after: MemberMap, replicas: int) -> None:
-    left, were = len(holders(after)), len(holders(before))
-    if left < replicas and left < were:
+    left = len(holders(after))
+    if left < replicas and left < len(holders(before)):
         raise WrongState(
             f"{left} {'member' if left == 1 else 'members'} would be left, and {replicas} replicas"
             " are to be kept: let another node join first, or --force"

@@ -69,12 +69,15 @@ class Discovery:
         self._book.keep_levels({n: at for n, at in view.last_levels.items() if n in view.nodes})
 
     def _keep_links(self, view: ClusterView) -> None:
-        book, is_removed = self._book.addresses, self._removal.is_removed
-        before = [book[node] for node in book if not is_removed(node)]
-        kept = self._others([*view.peer_addresses.values(), *self._seeds.addresses, *before])
+        stored = [
+            address
+            for node, address in self._book.addresses.items()
+            if not self._removal.is_removed(node)
+        ]
+        kept = self._others([*view.peer_addresses.values(), *self._seeds.addresses, *stored])
         self._links.keep(kept, limits_of_node(len(view.nodes)))
-        for each in (self._handshakes, self._removal):
-            each.keep(kept)
+        self._handshakes.keep(kept)
+        self._removal.keep(kept)
         self._links.set_far(
             {n.peer_address for n in view.nodes.values() if n.region != view.region}
         )
@@ -88,22 +91,28 @@ class Discovery:
 
         Once links are opened on demand, gossip no longer gets the aliases of live members.
         """
+        # The result of `_without_aliases` that gossip has, or None if gossip has all addresses.
         narrowed: tuple[str, ...] | None = None
         while True:
             if name := self._ports.unverified_name:
                 with suppress(NodeUnavailable):
-                    found = nodes_at(await self._seeds.look_up(name))
-                    self._ports.verify_name(is_shared=len(found) > 1)
+                    nodes = nodes_at(await self._seeds.look_up(name))
+                    self._ports.verify_name(is_shared=len(nodes) > 1)
                     membership.set_addresses(self._ports.published)
-            if self._seeds.reasons or len(membership.view.up) < len(membership.view.nodes):
+
+            is_any_down = len(membership.view.up) < len(membership.view.nodes)
+            if self._seeds.reasons or is_any_down:
                 before = self._seeds.addresses
                 await self._seeds.refresh()
                 if self._seeds.addresses != before:
                     membership.set_seeds(self.addresses)
                     self._keep_links(membership.view)
                     narrowed = None
-            if narrowed is not None or limits_of_node(len(membership.view.nodes)):
-                earlier, narrowed = narrowed, self._without_aliases(membership.view)
-                if narrowed != earlier:
+
+            are_links_on_demand = limits_of_node(len(membership.view.nodes)) is not None
+            if narrowed is not None or are_links_on_demand:
+                addresses = self._without_aliases(membership.view)
+                if addresses != narrowed:
+                    narrowed = addresses
                     membership.set_seeds(narrowed)
             await trio.sleep(LOOK_UP_S)

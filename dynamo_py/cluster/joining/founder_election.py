@@ -117,7 +117,10 @@ def elected_by(votes: Sequence[FounderVote], needed: int) -> bytes:
     """Return the founder with ``needed`` votes in a single ballot, or empty bytes if there is
     none."""
     ballots = Counter((v.accepted_round, v.accepted_from, v.founder) for v in votes if v.founder)
-    return next((ballot[2] for ballot, count in ballots.items() if count >= needed), b"")
+    for (_, _, founder), count in ballots.items():
+        if count >= needed:
+            return founder
+    return b""
 
 
 class FounderElection:
@@ -176,6 +179,7 @@ class FounderElection:
     async def _ballot(self, addresses: Sequence[str]) -> bytes:
         """Run one ballot, and return the elected founder. Raises `NodeUnavailable` if it fails."""
         me = self._voter.node
+        # Phase 1: ask for promises.
         self._round += 1
         ballot = (self._round, me)
         votes = await self._ask(addresses, ElectFounder(*ballot))
@@ -183,10 +187,10 @@ class FounderElection:
         self._check_no_cluster()
         voters = {vote.voter for vote in votes}
         elected = elected_by(votes, self._expect)
-        is_complete = len(votes) == len(addresses) and self._are_all_nodes(elected, voters)
+        have_all_voted = len(votes) == len(addresses) and self._are_all_nodes(elected, voters)
         # Accept an earlier result even if this ballot has been superseded. Otherwise a busy
         # proposer could keep the founder waiting.
-        if elected in voters or (elected and not is_complete):
+        if elected in voters or (elected and not have_all_voted):
             return elected
         promises = [v for v in votes if (v.promised_round, v.promised_to) == ballot]
         needed = self._expect
@@ -194,13 +198,16 @@ class FounderElection:
             raise _undecided(f"{len(votes)} of the {needed} expected nodes are there to found it")
         if len(promises) < needed:
             raise _undecided(_CONCURRENT_BALLOTS)
+        # Phase 2: ask for votes for the founder of the most recent earlier vote, or for this node.
         latest = max(promises, key=lambda vote: (vote.accepted_round, vote.accepted_from))
         founder = latest.founder or me
-        # The chosen founder has lost its disk, and with it its id.
-        if is_complete and founder not in voters:
-            founder, needed = me, len(votes)
+        if have_all_voted and founder not in voters:
+            # The chosen founder has lost its disk, and with it its id.
+            founder = me
+            needed = len(votes)
         votes = await self._ask(addresses, ElectFounder(*ballot, founder))
-        if sum((v.accepted_round, v.accepted_from) == ballot for v in votes) < needed:
+        accepted = [v for v in votes if (v.accepted_round, v.accepted_from) == ballot]
+        if len(accepted) < needed:
             raise _undecided(_CONCURRENT_BALLOTS)
         return founder
 

@@ -127,24 +127,23 @@ class Handshakes:
     @property
     def _peer_level_min(self) -> int:
         """The lowest protocol level that another node must support to be accepted."""
-        has_users = self._is_member and self._membership.view.access.entries
-        partitions = self._membership.view.ring.partitions if self._is_member else 0
-        has_machines = self._is_member and self._membership.view.members.machines
-        is_spread = self._is_member and self._membership.view.members.spreads_over_zones
-        has_regions = self._is_member and self._membership.view.regions.entries
-        # An older node would reject every write that it coordinates in such a bucket.
-        has_everywhere = self._is_member and any(
-            entry.properties.w == EVERYWHERE for entry in self._membership.view.buckets.entries
-        )
-        return max(
-            LEVEL_WITH_NEIGHBOURHOODS if self._has_neighbourhoods else 0,
+        level = max(
             LEVEL_WITH_TRANSACTIONS if self._has_transactions else 0,
-            LEVEL_WITH_REGIONS if has_regions or has_everywhere else 0,
-            LEVEL_WITH_ACCESS if has_users else 0,
             LEVEL_WITH_FIELDS if self._storage.has_fields else 0,
-            LEVEL_WITH_MACHINES if has_machines else 0,
-            LEVEL_WITH_MANY_PARTITIONS if partitions > EARLIER_PARTITIONS_MAX else 0,
-            LEVEL_WITH_ZONE_SPREAD if is_spread else 0,
+        )
+        if not self._is_member:
+            return level
+        view = self._membership.view
+        # An older node would reject every write that it coordinates in such a bucket.
+        has_everywhere = any(entry.properties.w == EVERYWHERE for entry in view.buckets.entries)
+        return max(
+            level,
+            LEVEL_WITH_NEIGHBOURHOODS if view.members.has_neighbourhoods else 0,
+            LEVEL_WITH_REGIONS if view.regions.entries or has_everywhere else 0,
+            LEVEL_WITH_ACCESS if view.access.entries else 0,
+            LEVEL_WITH_MACHINES if view.members.machines else 0,
+            LEVEL_WITH_MANY_PARTITIONS if view.ring.partitions > EARLIER_PARTITIONS_MAX else 0,
+            LEVEL_WITH_ZONE_SPREAD if view.members.spreads_over_zones else 0,
         )
 
     @property

@@ -31,9 +31,11 @@ def ignored_settings(config: NodeConfig, state: ClusterState, node: bytes) -> li
     if config.replicas == state.members.regions.founding_replicas:
         # The setting took effect, and stays in the configuration after N has been changed.
         in_force.pop("replicas", None)
-    return config.warnings() + [
-        f"{setting} is {held}, not {getattr(config, setting)}: it cannot be changed by a start"
-        + ("; use `dyn-cli cluster replicas`" if setting == "replicas" else "")
-        for setting, held in in_force.items()
-        if setting in config.given and getattr(config, setting) != held
-    ]
+    warnings = list(config.warnings())
+    for setting, fixed in in_force.items():
+        if setting in config.given and (given := getattr(config, setting)) != fixed:
+            advice = "; use `dyn-cli cluster replicas`" if setting == "replicas" else ""
+            warnings.append(
+                f"{setting} is {fixed}, not {given}: it cannot be changed by a start{advice}"
+            )
+    return warnings

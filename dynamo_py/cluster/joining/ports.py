@@ -76,12 +76,17 @@ class Ports:
         The first host is kept, unless other machines cannot use it because it is a loopback address
         or is not named in this node's certificate. Returns whether `advertised` has changed.
         """
-        host, before = address.rpartition(":")[0], self.advertised
-        if host not in WILDCARDS and self._is_better(host):
-            if self._host and not has_host_name(f"{self._host}:"):
+        host = address.rpartition(":")[0]
+        if host in WILDCARDS:
+            return False
+        before = self.advertised
+        # An IP address that is not advertised is kept, in case the DNS name turns out to be shared.
+        if self._is_better(host):
+            is_replacing_ip_address = self._host and not has_host_name(f"{self._host}:")
+            if is_replacing_ip_address:
                 self._ip_address = "" if self._host.startswith(_LOOPBACK) else self._host
             self._host = host
-        elif not (host in WILDCARDS or host.startswith(_LOOPBACK) or has_host_name(address)):
+        elif not host.startswith(_LOOPBACK) and not has_host_name(address):
             self._ip_address = host
         return self.advertised != before
 

@@ -88,10 +88,11 @@ class Removal:
             log.warning("link of a removed node closed", node=_name_of(view.members, node))
         self.standing = standing_of(view.members, view.me)
         mine = view.members.get(view.me)
-        before, self._state = self._state, "" if mine is None else mine.state
+        before = self._state
+        self._state = "" if mine is None else mine.state
         if self._state == REMOVED and before != REMOVED:
-            self._has_left = before == LEAVING and not view.ring.tokens_of(view.me)
-            self._has_left |= self._is_region_leaving
+            has_given_up_tokens = before == LEAVING and not view.ring.tokens_of(view.me)
+            self._has_left = has_given_up_tokens or self._is_region_leaving
             if not self._has_left:
                 self._error = removed_error(self._cluster, self._name)
             self._removed.set()
@@ -137,8 +138,10 @@ class Removal:
 
         The sender may be unknown here, if a removed region has admitted it during a split.
         """
-        regions = (each.id for each in self._members.regions.entries if each.state == REMOVED)
-        return any(_region_tag(region) in standing for region in regions) or any(
+        for region in self._members.regions.entries:
+            if region.state == REMOVED and _region_tag(region.id) in standing:
+                return True
+        return any(
             entry.state == REMOVED and standing.endswith(entry.node.hex())
             for entry in self._members.entries
         )

@@ -103,7 +103,8 @@ class SecondCluster:
         is_addressed = terms.member == view.name_of(view.me) or not terms.process
         if self._predates_members() and is_addressed:
             has_purged = self.watermark_of(view.me) != self._watermark_at_start
-            if self._evidence or has_purged or terms.watermark not in (0, self._watermark_at_start):
+            is_watermark_different = terms.watermark not in (0, self._watermark_at_start)
+            if self._evidence or has_purged or is_watermark_different:
                 self._stop(_ROLLED_BACK, name, terms.peer_address)
                 raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
             self._may_rejoin = True

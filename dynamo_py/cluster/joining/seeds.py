@@ -80,6 +80,7 @@ class Seeds:
             except NodeUnavailable as error:  # Keep trying the addresses from earlier lookups.
                 self.reasons[seed] = error.message
             return
+        # The lookup has timed out, so assume that the name belongs to a single node.
         self._found.setdefault(seed, (seed,))
 
 
@@ -89,6 +90,7 @@ def nodes_at(resolved: Sequence[str]) -> Sequence[str]:
     A node may have both an IPv4 and an IPv6 address, so only one family is used. That is the family
     with more addresses, or IPv4 if there is a tie.
     """
-    found = [numeric_address(each) for each in resolved]
-    with_v6 = [address for address in found if address.startswith("[")]
-    return max([address for address in found if address not in with_v6], with_v6, key=len)
+    addresses = [numeric_address(endpoint) for endpoint in resolved]
+    ipv6 = [address for address in addresses if address.startswith("[")]
+    ipv4 = [address for address in addresses if not address.startswith("[")]
+    return ipv6 if len(ipv6) > len(ipv4) else ipv4

@@ -172,14 +172,12 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
     def _rights_of(self, name: str) -> Rights:
         roles = [role.scope.decode(errors="replace") for role in self.given(name, ROLE)]
         given = [entry for each in {name, *roles} for entry in self.given(each, *RIGHTS)]
-        return Rights(
-            *(
-                _outermost_prefixes(
-                    entry.scope for entry in given if RIGHTS.index(entry.kind) >= least
-                )
-                for least in range(len(RIGHTS))
-            )
-        )
+        scopes_by_right = []
+        for index in range(len(RIGHTS)):
+            sufficient = RIGHTS[index:]  # Each right includes the weaker rights.
+            scopes = (entry.scope for entry in given if entry.kind in sufficient)
+            scopes_by_right.append(_outermost_prefixes(scopes))
+        return Rights(*scopes_by_right)
 
     def _version(self, name: str) -> int:
         user = self._users.get(name)
@@ -252,10 +250,13 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         return self._by_key.get(self._key(entry), entry)
 
     def _toggled(self, entry: AccessEntry, within: Scopes = ADMIN_OF_ALL) -> AccessEntry:
+        """Return the entry that grants ``entry`` if it is revoked, and otherwise revokes it."""
         known = self._current_or(entry)
         version = self._next_version()
-        version += version % 2 == known.version % 2
-        if version % 2:
+        if version % 2 == known.version % 2:
+            version += 1
+        is_granted = version % 2 == 1
+        if is_granted:
             live_limit = Limit(
                 ENTRIES_MAX,
                 f"there are {ENTRIES_MAX} users, credentials and rights, which is the limit: remove"

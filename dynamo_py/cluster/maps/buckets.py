@@ -184,16 +184,15 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         steps_up = [(count, count) for count in range(current + 1, target + 1)]
         steps_down = [(count, count - 1) for count in range(current, target, -1)]
         for replicas, other in steps_up + steps_down:
-            names = ", ".join(
-                f"bucket {name.decode()}"
-                for name, properties in sorted(self._properties.items())
-                if _quorums_overlap(properties, current, current)
-                and not (
-                    _quorums_overlap(properties, replicas, other)
-                    and _quorums_overlap(properties, other, replicas)
-                )
-            )
-            if names:
+            affected = []
+            for name, properties in sorted(self._properties.items()):
+                overlaps_now = _quorums_overlap(properties, current, current)
+                overlaps_then = _quorums_overlap(properties, replicas, other)
+                overlaps_then &= _quorums_overlap(properties, other, replicas)
+                if overlaps_now and not overlaps_then:
+                    affected.append(f"bucket {name.decode()}")
+            if affected:
+                names = ", ".join(affected)
                 when = f"with N={other}" if other == replicas else f"while N is lowered to {other}"
                 raise WrongState(
                     f"{when}, reads in {names} could miss acknowledged writes, because"
@@ -221,23 +220,28 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         bucket_prefix(change.bucket)  # Raises if the bucket name is invalid.
         first = INITIAL_PROPERTIES.get(change.bucket, NO_PROPERTIES)
         current = self._by_key.get(change.bucket) or BucketEntry(change.bucket, 0, first)
-        before, known = without_history(current.properties), history_of(current)
+        before = without_history(current.properties)
+        history_before = history_of(current)
+
         properties = _with_given(before, change, replicas)
-        history = _history_after(known, change, properties, now_ms)
-        properties, inherited = history.applied_to(properties), self._type_codec(change.bucket)
+        history = _history_after(history_before, change, properties, now_ms)
+        properties = history.applied_to(properties)
         if change.index_change and change.index_change.exists:
-            properties = _with_codec_for(change.index_change, properties, inherited)
+            inherited_codec = self._type_codec(change.bucket)
+            properties = _with_codec_for(change.index_change, properties, inherited_codec)
         self._check_codec(change.bucket, properties, history)
-        if (properties, history) == (before, known):
+        if properties == before and history == history_before:
             return current
+
         if is_settled:
-            history = history.settled(known)
+            history = history.settled(history_before)
         if len(properties.http) > len(before.http):  # A merge may have exceeded the limit.
             _check_property("http", properties.http, replicas)
         if set(properties.indexes) - set(before.indexes):
             history.check_size()
         version = max(self._next_version(), version_min)
-        if change != SetBucket(change.bucket, index_change=change.index_change):
+        is_only_index_change = change == SetBucket(change.bucket, index_change=change.index_change)
+        if not is_only_index_change:
             history = msgspec.structs.replace(history, properties_version=version)
         entry = entry_with(change.bucket, version, properties, history)
         if self._is_deleted(current) and not self._is_deleted(entry):

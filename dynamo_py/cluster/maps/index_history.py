@@ -163,10 +163,12 @@ def merged_entry(lower: BucketEntry, higher: BucketEntry, *, inherits_codec: boo
     loser, winner = sorted((lower, higher), key=lambda each: history_of(each).properties_version)
     history = history_of(winner).merged(history_of(loser))
     properties = history.applied_to(without_history(winner.properties))
+    # The history lacks an ensured index of the winner only if that index was dropped long ago.
     if forgotten := set(history_of(winner).ensured) - history.times.keys():
         kept = (name for name in properties.indexes if name not in forgotten)
         properties = properties.with_indexed(",".join(kept))
     if history.ensured and not (properties.codec or inherits_codec):
         properties = properties._replace(codec=loser.properties.codec)
-    is_same = (properties, history) == (without_history(higher.properties), history_of(higher))
-    return higher if is_same else entry_with(higher.bucket, higher.version + 1, properties, history)
+    if properties == without_history(higher.properties) and history == history_of(higher):
+        return higher
+    return entry_with(higher.bucket, higher.version + 1, properties, history)

@@ -176,25 +176,29 @@ class MemberMap:
         spreads_over_zones |= self.spreads_over_zones
         has_transactions |= self.has_transactions
         has_neighbourhoods |= self.has_neighbourhoods
-        merged, known = dict(self._by_node), self.regions.merged(regions)
+        merged_regions = self.regions.merged(regions)
+        merged = dict(self._by_node)
         for entry in entries:
             held = merged.get(entry.node)
             has_neighbourhoods |= entry.joined_with_roster
-            if entry != held and entry.region in known:
+            if entry != held and entry.region in merged_regions:
                 merged[entry.node] = entry if held is None else _merged(held, entry)
-        removed = {region.id for region in known.entries if region.state == REMOVED}
-        for entry in list(merged.values()) if removed else ():
-            if entry.region in removed:
-                merged[entry.node] = entry._replace(state=REMOVED, staged="")
-        is_same_rule = spreads_over_zones == self.spreads_over_zones
-        is_same_rule &= has_transactions == self.has_transactions
-        is_same_rule &= has_neighbourhoods == self.has_neighbourhoods
-        if merged == self._by_node and is_same_rule and known is self.regions:
+        removed_regions = {each.id for each in merged_regions.entries if each.state == REMOVED}
+        if removed_regions:
+            for entry in list(merged.values()):
+                if entry.region in removed_regions:
+                    merged[entry.node] = entry._replace(state=REMOVED, staged="")
+        has_same_flags = (
+            spreads_over_zones == self.spreads_over_zones
+            and has_transactions == self.has_transactions
+            and has_neighbourhoods == self.has_neighbourhoods
+        )
+        if merged == self._by_node and has_same_flags and merged_regions is self.regions:
             return self
         return MemberMap(
             merged.values(),
             spreads_over_zones=spreads_over_zones,
-            regions=known,
+            regions=merged_regions,
             has_transactions=has_transactions,
             has_neighbourhoods=has_neighbourhoods,
         )
@@ -227,10 +231,18 @@ def stored_entries(entries: Iterable[MemberEntry]) -> list[MemberEntry]:
 
     All releases then compute the same digests, and can read the stored entries.
     """
-    return [
-        e if e.joined_with_roster else e[: -1 if e.region else -2 if e.machine else -3]  # type: ignore[misc]
-        for e in entries
-    ]
+    return [_without_unused_fields(entry) for entry in entries]  # type: ignore[misc]
+
+
+def _without_unused_fields(entry: MemberEntry) -> tuple[object, ...]:
+    # The last three fields are `machine`, `region` and `joined_with_roster`.
+    if entry.joined_with_roster:
+        return entry
+    if entry.region:
+        return entry[:-1]
+    if entry.machine:
+        return entry[:-2]
+    return entry[:-3]
 
 
 def _merged(held: MemberEntry, other: MemberEntry) -> MemberEntry:

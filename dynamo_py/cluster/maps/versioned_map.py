@@ -55,9 +55,8 @@ class Limit(NamedTuple):
             raise WrongState(self.full)
         own = sum(scope.startswith(within) for scope in used)
         is_own_share_used = own >= self.entries // 2
-        if EVERYTHING not in within and (
-            is_own_share_used or len(used) >= self.entries - self.entries // 5
-        ):
+        is_only_reserve_left = len(used) >= self.entries - self.entries // 5
+        if EVERYTHING not in within and (is_own_share_used or is_only_reserve_left):
             raise WrongState(
                 f"{own} of {self.entries} are used for what you administer, and {len(used)} in all:"
                 " the rest is for others. Withdraw some, or ask an admin of everything"
@@ -138,29 +137,37 @@ class VersionedMap(Generic[Key, E]):
         """
         mine, precedence = self._by_key, self._precedence
         theirs = {self._key(entry): entry for entry in sorted(entries, key=precedence)}
-        my_floor_entry, their_floor_entry = mine.get(self.FLOOR), theirs.get(self.FLOOR)
-        # Each side's floor applies only if it is at least as recent as the other side's.
-        my_floor, their_floor = 0, -1
-        if my_floor_entry is not None and (
-            their_floor_entry is None or precedence(my_floor_entry) >= precedence(their_floor_entry)
-        ):
-            my_floor = self._floor_of(my_floor_entry)
-        if their_floor_entry is not None and (
-            my_floor_entry is None or precedence(their_floor_entry) >= precedence(my_floor_entry)
-        ):
-            their_floor = self._floor_of(their_floor_entry)
-        found = {key: e for key, e in mine.items() if key in theirs or e.version > their_floor}
+        my_floor, their_floor = self._floors_in_force(theirs)
+        # An entry that only one side has was deleted, unless it is above the other side's floor.
+        merged = {key: e for key, e in mine.items() if key in theirs or e.version > their_floor}
         for key, entry in theirs.items():
             known = mine.get(key)
             if known is None:
                 if entry.version > my_floor:
-                    found[key] = entry
+                    merged[key] = entry
             elif entry != known:
-                found[key] = self._merged_entry(*sorted((entry, known), key=precedence))
-        if found == mine:
+                lower, higher = sorted((entry, known), key=precedence)
+                merged[key] = self._merged_entry(lower, higher)
+        if merged == mine:
             return self
-        after = type(self)(found.values())
+        after = type(self)(merged.values())  # A subclass may drop outdated entries.
         return self if after._by_key == mine else after
+
+    def _floors_in_force(self, theirs: Mapping[Key, E]) -> tuple[int, int]:
+        """Return the floors of this map and of ``theirs`` that apply when they are merged.
+
+        Each side's floor applies only if it is at least as recent as the other side's.
+        """
+        my_entry = self._by_key.get(self.FLOOR)
+        their_entry = theirs.get(self.FLOOR)
+        if my_entry is not None and their_entry is not None:
+            if self._precedence(my_entry) < self._precedence(their_entry):
+                my_entry = None
+            elif self._precedence(their_entry) < self._precedence(my_entry):
+                their_entry = None
+        my_floor = 0 if my_entry is None else self._floor_of(my_entry)
+        their_floor = -1 if their_entry is None else self._floor_of(their_entry)
+        return my_floor, their_floor
 
     def with_floor(self, *, is_raised: bool) -> Self:
         """Return the map with deleted entries purged and the floor raised.
@@ -168,12 +175,18 @@ class VersionedMap(Generic[Key, E]):
         If ``is_raised`` is False, keep all entries and reset the floor to 0 instead. Return this
         same object if there are too few entries to purge, or if there is no floor to reset.
         """
-        kept = [entry for entry in self.entries if not (is_raised and self._is_deleted(entry))]
-        if len(self.entries) - len(kept) <= DELETED_MAX if is_raised else not self.floor:
-            return self
-        until = self._next_version() - 1 if is_raised else 0
+        if is_raised:
+            kept = [entry for entry in self.entries if not self._is_deleted(entry)]
+            if len(self.entries) - len(kept) <= DELETED_MAX:
+                return self
+            floor = self._next_version() - 1
+        else:
+            if not self.floor:
+                return self
+            kept = self.entries
+            floor = 0
         version = self._by_key[self.FLOOR].version + 1 if self.FLOOR in self._by_key else 1
-        return type(self)([*kept, self._floor_entry(version, until)])
+        return type(self)([*kept, self._floor_entry(version, floor)])
 
     def _next_version(self) -> int:
         """Return a version that is higher than any current or purged entry's version."""
