@@ -103,8 +103,10 @@ class Handshake:
                 if not data:
                     raise session.closed_early()
                 return self._advance(session, data)
-            if session is not None and data and not (data := session.decrypt(data)):
-                return b""  # The TLS record is still incomplete.
+            if session is not None and data:
+                data = session.decrypt(data)
+                if not data:
+                    return b""  # The TLS record is still incomplete.
             if (found := self._first.feed(data)) is not None:
                 self._result = self._accepted(*found)
         except DynamoError as error:
@@ -114,9 +116,12 @@ class Handshake:
     def lost(self, error: OSError) -> None:
         """Fail the handshake because the connection was lost or timed out, unless it is already
         over."""
+        if self.is_over:
+            return
         if isinstance(error, TimeoutError):
-            self._result = self._result or no_handshake(self.remote)
-        self._result = self._result or NodeUnavailable(f"the connection to {self.remote} was lost")
+            self._result = no_handshake(self.remote)
+        else:
+            self._result = NodeUnavailable(f"the connection to {self.remote} was lost")
 
     @property
     def is_over(self) -> bool:

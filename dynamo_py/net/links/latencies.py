@@ -86,7 +86,10 @@ class _Peer:
     def measure(self, took_s: float, now: float) -> None:
         """Record a response time. Its weight grows with the time since the previous measurement."""
         own_s = took_s - self.in_flight * QUEUED_S  # `own_s`, inlined to save a call.
-        own_s = 0.0 if own_s < 0 else own_s if own_s < LATENCY_S_MAX else LATENCY_S_MAX
+        if own_s < 0:
+            own_s = 0.0
+        elif own_s > LATENCY_S_MAX:
+            own_s = LATENCY_S_MAX
         age_s = now - self.measured_s
         if age_s >= STALE_S:
             self.latency_s = own_s

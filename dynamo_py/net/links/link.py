@@ -303,7 +303,7 @@ class LinkCore:
             on_reply(self._refusal())
             return
         request_id = self._next_id
-        self._next_id = request_id % _FIELD_MAX + 1
+        self._next_id = request_id % _FIELD_MAX + 1  # Skip 0, which marks a one-way message.
         now_s = self._monotonic()
         try:
             number, body = encode_request(message, self.level)
@@ -330,9 +330,11 @@ class LinkCore:
         self, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
     ) -> None:
         """Send small ``messages`` like `request`, but encode their frames together."""
-        ids, level = range(self._next_id, self._next_id + len(messages)), self.level
+        ids = range(self._next_id, self._next_id + len(messages))
+        level = self.level
         callbacks = [partial(on_reply, index) for index in range(len(messages))]
-        now_s, frames = self._monotonic(), None
+        now_s = self._monotonic()
+        frames = None
         has_room = len(self._pending) + len(ids) <= REQUESTS_PER_LINK_MAX and not self._is_full
         if self._lost is None and has_room and ids.stop <= _FIELD_MAX:
             with suppress(ProtocolError, MemoryError):
@@ -348,7 +350,8 @@ class LinkCore:
                 self.request(message, wait_s=wait_s, on_reply=callback)
             return
         self._next_id = ids.stop
-        self._pending.update(zip(ids, zip(repeat(now_s + wait_s), callbacks), strict=True))
+        deadlines_and_callbacks = zip(repeat(now_s + wait_s), callbacks)
+        self._pending.update(zip(ids, deadlines_and_callbacks, strict=True))
         self._send(frames)
 
     def tell(self, message: Message) -> None:
@@ -370,7 +373,8 @@ class LinkCore:
         """Send each of ``replies`` in its own frame. Do nothing if the link is lost."""
         if self._lost is not None:
             return
-        level, small = self.level, []
+        level = self.level
+        small = []
         for request_id, message, flags in replies:
             if not request_id:
                 continue
@@ -494,7 +498,8 @@ class LinkCore:
             waiting = self._pending.pop(request_id, None)
             if waiting is not None:
                 error = DeadlineExceeded(f"{self.connection.remote} did not answer in time")
-                waiting[1](error)
+                _, on_reply = waiting
+                on_reply(error)
         if self._owner.probe is not None:
             self._check_silence(now)
             # Requests that have just timed out count too, because their callers may retry
@@ -516,7 +521,7 @@ class LinkCore:
         self._received_before, self._swept_s = self.received, now
         if self._silent_s >= SILENT_S:
             self.close(NodeUnavailable(f"{self.connection.remote} was silent for {SILENT_S:g} s"))
-        elif self._silent_s >= SUSPECT_AFTER_S > before_s:
+        elif before_s < SUSPECT_AFTER_S <= self._silent_s:  # Only once for each silence.
             self._owner.on_silent(self)
         elif self._silent_s >= PROBE_AFTER_S:
             self.probe()
@@ -603,7 +608,10 @@ class LinkCore:
                 continue
             if frame.sent_ms != sent_ms:  # Requests that were sent together share their delay.
                 sent_ms = frame.sent_ms
-                delay_ms = sent_ms and int(self._transit_delay.delay_ms(sent_ms, self._monotonic()))
+                if sent_ms:
+                    delay_ms = int(self._transit_delay.delay_ms(sent_ms, self._monotonic()))
+                else:
+                    delay_ms = 0
             if not delay_ms or not frame.wait_ms:
                 requests.append(frame)
             elif delayed := self._with_delay(frame, delay_ms):
@@ -671,7 +679,8 @@ class LinkCore:
     def _answer(self, request_id: int, answer: Message | DynamoError) -> None:
         waiting = self._pending.pop(request_id, None)
         if waiting is not None:
-            waiting[1](answer)
+            _, on_reply = waiting
+            on_reply(answer)
 
     def _take_outbound(self) -> bytes | memoryview:
         """Remove and return the next bytes to send: the whole queue, or one chunk of a long

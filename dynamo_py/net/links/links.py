@@ -112,7 +112,9 @@ class Links(OutgoingLinks[Link]):
         if not self.is_reachable(address):
             return None
         destination = self._destination(address)
-        first_link = destination.changes + (destination.link is None)
+        first_link = destination.changes
+        if destination.link is None:
+            first_link += 1  # Establishing the link will count as one more change.
         return lambda: destination.unbroken_since <= first_link
 
     def has_failed(self, address: str) -> bool:

@@ -165,11 +165,10 @@ class Listener:
                         await connection.aclose()
                         continue
                     if len(self._handshakes) >= HANDSHAKES_MAX:
-                        self._handshakes.pop(next(iter(self._handshakes))).cancel()
-                    self._handshakes[connection] = trio.CancelScope()
-                    nursery.start_soon(
-                        self._serve, connection, arrived, self._handshakes[connection]
-                    )
+                        oldest = next(iter(self._handshakes))
+                        self._handshakes.pop(oldest).cancel()
+                    handshake = self._handshakes[connection] = trio.CancelScope()
+                    nursery.start_soon(self._serve, connection, arrived, handshake)
         finally:
             with trio.CancelScope(shield=True):
                 await self._listening.aclose()

@@ -414,6 +414,11 @@ class OutgoingLinks(Generic[L]):
     # --- connecting ------------------------------------------------------------------------------
 
     async def _keep_connected(self, destination: Destination[L], stops: int) -> None:
+        """Dial, run the link and dial again, until `_stop` is called for ``destination``.
+
+        ``stops`` is the value of `Destination.stops` when this task was started. It is compared
+        after each wait, because a task may notice its cancellation late.
+        """
         while destination.stops == stops:
             if not destination.is_dialing:
                 await self._wait(self._event(), destination.pause_s)
@@ -554,7 +559,8 @@ class OutgoingLinks(Generic[L]):
         received = link.received
         link.probe()
         try:
-            self._discard((await self._dial(destination, self._connect))[0])
+            second_link, _ = await self._dial(destination, self._connect)
+            self._discard(second_link)
             unacknowledged_bytes = link.connection.unacknowledged_bytes()
             await self._wait(self._event(), PROBE_GRACE_S)
             if link.is_silent_since(received, unacknowledged_bytes):
@@ -574,7 +580,8 @@ class OutgoingLinks(Generic[L]):
             # A callback may send a request on a link that is already swept. That must set the
             # event.
             self._next_sweep_s = math.inf
-            due_s, has_sent, self._has_sent = self._sweep_once(), self._has_sent, False
+            due_s = self._sweep_once()
+            has_sent, self._has_sent = self._has_sent, False
             # If requests were sent recently, schedule another sweep even if none is pending.
             # Otherwise requests that are sent one after another would each wake this task.
             self._next_sweep_s = min(due_s, SILENCE_STEP_S) if has_sent else due_s
@@ -585,20 +592,22 @@ class OutgoingLinks(Generic[L]):
         """Fail the requests that have timed out, and return the seconds until the next sweep is
         due."""
         now = self._monotonic()
-        times = []
-        for each in list(self._active):
-            if each.link is not None and (at := each.link.sweep(now)) is not None:
-                times.append(at)
-            elif each.queue:
-                until_s = self._waits_until(each)
-                self._fail_queued(each, now if now < until_s else math.inf)
-                times += (min(queued.deadline, until_s) for queued in each.queue)
+        due_times = []
+        for destination in list(self._active):
+            link_due_s = None if destination.link is None else destination.link.sweep(now)
+            if link_due_s is not None:
+                due_times.append(link_due_s)
+            elif destination.queue:
+                until_s = self._waits_until(destination)
+                # Once the dial has taken too long, all messages fail, whatever their deadlines are.
+                self._fail_queued(destination, now if now < until_s else math.inf)
+                due_times += (min(queued.deadline, until_s) for queued in destination.queue)
         if self._limits is not None and self._active:
             if now >= self._idle_check_at:
                 self._idle_check_at = now + on_demand.IDLE_CHECK_S
                 self._close_expired(now)
-            times.append(self._idle_check_at)
-        return max(0.0, min(times) - now) if times else math.inf
+            due_times.append(self._idle_check_at)
+        return max(0.0, min(due_times) - now) if due_times else math.inf
 
     def _check(self) -> None:
         for address, destination in self._destinations.items():

@@ -305,16 +305,8 @@ class TcpListening:
         await event_loop().yield_to_requests()
         while True:
             try:
-                for listening in self._sockets:
-                    with suppress(BlockingIOError):
-                        connected, remote = listening.accept()
-                        if remote is None:  # On macOS, the client has already disconnected.
-                            connected.close()
-                            continue
-                        if has_spare_descriptors(connected.fileno()):
-                            return TcpConnection(connected, _text(remote))
-                        connected.close()  # The client can try another node immediately.
-                        self._log_refusal(OSError(errno.EMFILE, ""))
+                if (connection := self._accept_now()) is not None:
+                    return connection
                 await self._wait()
                 continue
             except (OSError, MemoryError) as error:
@@ -326,6 +318,20 @@ class TcpListening:
                     raise
             if is_limit:
                 await trio.sleep(ACCEPT_RETRY_S)
+
+    def _accept_now(self) -> TcpConnection | None:
+        """Try each socket once without waiting. Return the first usable connection, or None."""
+        for listening in self._sockets:
+            with suppress(BlockingIOError):
+                connected, remote = listening.accept()
+                if remote is None:  # On macOS, the client has already disconnected.
+                    connected.close()
+                    continue
+                if has_spare_descriptors(connected.fileno()):
+                    return TcpConnection(connected, _text(remote))
+                connected.close()  # The client can try another node immediately.
+                self._log_refusal(OSError(errno.EMFILE, ""))
+        return None
 
     def _log_refusal(self, error: Exception) -> bool:
         """Return whether ``accept`` failed because of a resource limit, and log the error if so."""

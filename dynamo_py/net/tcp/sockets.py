@@ -96,17 +96,19 @@ def places(address: str, found: Iterable[tuple[Any, ...]]) -> list[Endpoint]:
     IPv4 and IPv6 addresses alternate, because one family may be unreachable (RFC 8305, section 4).
     Raises `NodeUnavailable` if ``found`` is empty.
     """
-    seen: Counter[int] = Counter()
-    turns: dict[str, int] = {}
+    count_by_family: Counter[int] = Counter()
+    rank_in_family: dict[str, int] = {}
     for family, _, _, _, sockaddr in found:
-        host, scope = sockaddr[0], sockaddr[3] if len(sockaddr) > 3 else 0
+        host = sockaddr[0]
+        scope = sockaddr[3] if len(sockaddr) > 3 else 0  # Only IPv6 addresses have a scope id.
         numeric_host = f"{host}%{scope}" if scope else host
-        if numeric_host not in turns:
-            turns[numeric_host] = seen[family]
-            seen[family] += 1
-    if not turns:
+        if numeric_host not in rank_in_family:
+            rank_in_family[numeric_host] = count_by_family[family]
+            count_by_family[family] += 1
+    if not rank_in_family:
         raise NodeUnavailable("the host has no address")
-    return [Endpoint(address, host) for host in sorted(turns, key=turns.__getitem__)]
+    alternating = sorted(rank_in_family, key=rank_in_family.__getitem__)
+    return [Endpoint(address, host) for host in alternating]
 
 
 @contextmanager

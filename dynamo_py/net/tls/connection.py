@@ -111,7 +111,8 @@ class HandshakeTurns:
         """Raise `HandshakeRefused` if the queue is too long, or if ``host`` has failed too
         often."""
         now_s = self._monotonic()
-        if self._new and self._new * max(self._turn_s, now_s - self._turn_start_s) > self.queue_s:
+        turn_s = max(self._turn_s, now_s - self._turn_start_s)  # The current turn may be longer.
+        if self._new and self._new * turn_s > self.queue_s:
             raise HandshakeRefused("more TLS handshakes arrive than this node can do in time")
         self._refuse_failing(host, now_s)
 
@@ -126,9 +127,10 @@ class HandshakeTurns:
         # Cap the penalty, so that a thousand idle handshakes that time out together do not extend
         # it.
         self._failures_expire_s[host] = min(until_s, now_s + FAILED_S * FAILED_MAX)
-        while (oldest := next(iter(self._failures_expire_s))) != host and self._failures_expire_s[
-            oldest
-        ] <= now_s:
+        while True:  # Forget the hosts whose failures have expired.
+            oldest = next(iter(self._failures_expire_s))
+            if oldest == host or self._failures_expire_s[oldest] > now_s:
+                return
             del self._failures_expire_s[oldest]
 
     async def advance(self, session: TlsSession, data: bytes, *, host: str = "") -> bool:
@@ -422,40 +424,45 @@ class AcceptedConnection:
         first = self._first or await self._carrier.receive_some(max_bytes)
         self._first, self._is_known = b"", True
         if first and first[0] == HANDSHAKE:
-            session = self._new_session()
-            advance = partial(self._turns.advance, host=self._host)
-            secure = TlsConnection(self._carrier, session, advance)
-            self.send_now = _send_nothing  # The other side would not understand plain text.
-            try:
-                if is_new:
-                    self._turns.refuse_repeated(first)
-                with trio.move_on_after(HANDSHAKE_S) as limit:
-                    await secure.shake_hands(first)
-            except HandshakeRefused:
-                self._carrier.send_now(REFUSAL)
-                raise
-            except DynamoError as error:
-                self._turns.record_failure(self._host)
-                if isinstance(error, NodeUnavailable):
-                    raise
-                log.info("connection refused", remote=self.remote, reason=error.message)
-                raise NodeUnavailable(error.message) from error
-            if limit.cancelled_caught:
-                self._turns.record_failure(self._host)
-                raise NodeUnavailable(
-                    f"the TLS handshake with {self.remote} took longer than {HANDSHAKE_S:g} s"
-                )
-            self._use(secure)
-            self.is_encrypted = True
-            if shown := session.certificates:
-                try:
-                    self.certificate = self._read_certificate(shown)
-                # OpenSSL accepts some certificates that `cryptography` cannot parse.
-                except ValueError as error:
-                    raise NodeUnavailable(
-                        f"{self.remote} has an odd certificate: {error}"
-                    ) from error
+            await self._start_tls(first, is_new=is_new)
         return first
+
+    async def _start_tls(self, first: bytes, *, is_new: bool) -> None:
+        """Complete the TLS handshake that begins with ``first``, and use TLS from then on.
+
+        ``is_new`` is False if `receive_now` has already checked these bytes for a replay.
+        """
+        session = self._new_session()
+        advance = partial(self._turns.advance, host=self._host)
+        secure = TlsConnection(self._carrier, session, advance)
+        self.send_now = _send_nothing  # The other side would not understand plain text.
+        try:
+            if is_new:
+                self._turns.refuse_repeated(first)
+            with trio.move_on_after(HANDSHAKE_S) as limit:
+                await secure.shake_hands(first)
+        except HandshakeRefused:
+            self._carrier.send_now(REFUSAL)
+            raise
+        except DynamoError as error:
+            self._turns.record_failure(self._host)
+            if isinstance(error, NodeUnavailable):
+                raise
+            log.info("connection refused", remote=self.remote, reason=error.message)
+            raise NodeUnavailable(error.message) from error
+        if limit.cancelled_caught:
+            self._turns.record_failure(self._host)
+            raise NodeUnavailable(
+                f"the TLS handshake with {self.remote} took longer than {HANDSHAKE_S:g} s"
+            )
+        self._use(secure)
+        self.is_encrypted = True
+        if presented := session.certificates:
+            try:
+                self.certificate = self._read_certificate(presented)
+            # OpenSSL accepts some certificates that `cryptography` cannot parse.
+            except ValueError as error:
+                raise NodeUnavailable(f"{self.remote} has an odd certificate: {error}") from error
 
     async def aclose(self) -> None:
         """Close the connection immediately."""

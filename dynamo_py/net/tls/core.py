@@ -170,7 +170,8 @@ class TlsSession:
         begin, view = 0, memoryview(data)
         if self._unsent:
             yield self._unsent
-            begin, self._unsent = 1, memoryview(b"")
+            self._unsent = memoryview(b"")
+            begin = 1  # The unsent bytes included the first byte of `data`. See `send_now`.
         for start in range(begin, len(data), PIECE_BYTES):
             yield self._encrypt(view[start : start + PIECE_BYTES])
 
@@ -248,7 +249,7 @@ class TlsSession:
 
     def _why_not_trusted(self, error: ssl.SSLCertVerificationError) -> str:
         whose = f"the certificate of {self._remote}"
-        match error.verify_code:
+        match error.verify_code:  # The numbers of OpenSSL's X509_V_ERR constants.
             case 10:
                 option = ", with --user NAME for a client" if self._host is None else ""
                 return f"{whose} has expired: renew it (dyn-cli security renew DIR{option})"
