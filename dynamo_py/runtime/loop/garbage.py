@@ -85,8 +85,11 @@ class NewObjects:
 
     def collect_if_due(self) -> None:
         """Collect new objects if `NEW_S` has passed. Under load, postpone it up to `NEW_MAX_S`."""
-        gathered_s = self._monotonic() - self._collected_s
-        if gathered_s >= NEW_S and (gc.get_count()[0] < FEW_OBJECTS or gathered_s >= NEW_MAX_S):
+        elapsed_s = self._monotonic() - self._collected_s
+        if elapsed_s < NEW_S:
+            return
+        new_objects = gc.get_count()[0]
+        if new_objects < FEW_OBJECTS or elapsed_s >= NEW_MAX_S:
             gc.collect(0)
             # Count from the end, so that a slow collection does not make the next one due.
             self._collected_s = self._monotonic()

@@ -40,7 +40,8 @@ class ReadThreads:
 
     def start(self, read: _Call, on_end: _Call, /) -> bool:
         """See `DiskReads.start`."""
-        if len(self._threads) <= min(self._unfinished, READS_MAX - 1):
+        are_all_busy = len(self._threads) <= self._unfinished
+        if are_all_busy and len(self._threads) < READS_MAX:
             with suppress(OSError, RuntimeError, MemoryError):  # The process is at a limit.
                 self._add_thread()
             if not self._threads:
@@ -53,16 +54,20 @@ class ReadThreads:
         if self._pipe is None:
             self._pipe = os.pipe()
             os.set_blocking(self._pipe[0], False)
-        event_loop().watch(self._pipe[0], self._deliver, finish=self._stop_threads)
-        thread = threading.Thread(None, self._serve, "disk reads", (self._pipe[1],), daemon=True)
+        read_end, write_end = self._pipe
+        event_loop().watch(read_end, self._deliver, finish=self._stop_threads)
+        thread = threading.Thread(
+            target=self._serve, name="disk reads", args=(write_end,), daemon=True
+        )
         thread.start()
         self._threads.append(thread)
 
     def _serve(self, pipe: int) -> None:
         while job := self._queued.get():
-            job[0]()
-            self._finished.append(job[1])
-            del job  # An idle thread must not keep the values alive.
+            read, on_end = job
+            read()
+            self._finished.append(on_end)
+            del job, read, on_end  # An idle thread must not keep the values alive.
             if not self._is_signalled:
                 self._is_signalled = True
                 os.write(pipe, b"\0")

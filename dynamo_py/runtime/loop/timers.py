@@ -144,13 +144,14 @@ class Timers:
     def _call_due(self, now: float) -> None:
         heap = self._heap
         while heap and heap[0][0] <= now:
-            timer = heapq.heappop(heap)[2]
+            _, _, timer = heapq.heappop(heap)
             if not timer.steps:
-                continue
-            at_s, call = timer.steps[timer.next]
+                continue  # The timer was cancelled.
+            delay_s, call = timer.steps[timer.next]
             timer.next += 1
             if timer.next < len(timer.steps):
-                self._add(timer, timer.steps[timer.next][0] - at_s)
+                next_delay_s, _ = timer.steps[timer.next]
+                self._add(timer, next_delay_s - delay_s)
             try:
                 call()
             except Exception as error:
