@@ -144,7 +144,9 @@ class Authority:
             others = _REVOCATION_LIST.sub(without_own, lists)
         except ValueError as error:
             raise InvalidRequest(f"a revocation list cannot be read: {error}") from error
-        return others + b"\n" * (others[-1:] not in (b"", b"\n")), own
+        if others and not others.endswith(b"\n"):
+            others += b"\n"
+        return others, own
 
     def _sign(
         self,

@@ -51,9 +51,16 @@ class Validity(NamedTuple):
 
     def concern(self, now_s: float) -> Concern:
         """Return a warning that the certificate expires soon or has expired, with the remedy."""
-        day, left = datetime.fromtimestamp(self.expires_s, UTC).date(), self.days_left(now_s)
-        days = f"{int(left)} days" if left >= 2 else "a day" if left >= 1 else "less than a day"
-        when = f"expires in {days}, on {day}" if left >= 0 else f"has expired on {day}"
+        day = datetime.fromtimestamp(self.expires_s, UTC).date()
+        days_left = self.days_left(now_s)
+        if days_left >= 2:
+            when = f"expires in {int(days_left)} days, on {day}"
+        elif days_left >= 1:
+            when = f"expires in a day, on {day}"
+        elif days_left >= 0:
+            when = f"expires in less than a day, on {day}"
+        else:
+            when = f"has expired on {day}"
         place = f"in {self.file}" if self.file else "with which a client connects"
         whose = f"the certificate of {self.subject or 'nobody'} {place}"
         option = " --authority" if self.is_authority else ""
@@ -115,15 +122,14 @@ def _serial_with_issuer(
 
 def _canonical(name: x509.Name) -> str:
     """Return a name with its case and white space normalized (RFC 5280, section 7.1)."""
-    return ",".join(
-        "+".join(
-            sorted(
-                f"{each.rfc4514_attribute_name}={' '.join(str(each.value).casefold().split())}"
-                for each in part
-            )
-        )
-        for part in reversed(name.rdns)
-    )
+    parts = []
+    for part in reversed(name.rdns):
+        attributes = []
+        for attribute in part:
+            words = str(attribute.value).casefold().split()
+            attributes.append(f"{attribute.rfc4514_attribute_name}={' '.join(words)}")
+        parts.append("+".join(sorted(attributes)))
+    return ",".join(parts)
 
 
 def common_name(certificate: x509.Certificate) -> str:

@@ -59,12 +59,9 @@ def init_command(hosts: Sequence[str]) -> str:
 
 def hosts_of_cluster(config: NodeConfig, learned: Iterable[str] = ()) -> list[str]:
     """Return the hosts of the cluster's nodes, from the settings and the ``learned`` addresses."""
-    own = _hosts(
-        [
-            *(config.advertise, config.peer_advertise, config.http_advertise),
-            *(config.listen, config.peer_listen, config.http_listen),
-        ]
-    )
+    advertised = (config.advertise, config.peer_advertise, config.http_advertise)
+    bound = (config.listen, config.peer_listen, config.http_listen)
+    own = _hosts(advertised + bound)
     if not own and not config.expect:  # With `expect`, the seeds already include this node.
         own = _hosts_of_machine()
     return list(dict.fromkeys([*own, *_hosts([*config.seeds, *learned])]))
@@ -87,5 +84,6 @@ def _hosts_of_machine() -> list[str]:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # The interface has no IPv4 address.
                 answer = ioctl(any_socket, _GET_ADDRESS, struct.pack("256s", name.encode()))
+                # The answer has 16 bytes of name, 4 of family and port, and then the address.
                 found.append(socket.inet_ntoa(answer[20:24]))
     return [host for host in found if not f"{host}:".startswith(LOOPBACK)]

@@ -183,9 +183,10 @@ class NodeSecurity:
         """
         self.check(connection, PEER)
         shown = connection.certificate
-        if shown is not None and shown.expires_s < min(
-            self._reconnect_horizon_s(), self.keys.expires_s
-        ):
+        if shown is None:
+            return
+        expires_soon = shown.expires_s < self._reconnect_horizon_s()
+        if expires_soon and shown.expires_s < self.keys.expires_s:
             raise WrongState("the certificates with which this connection was made expire soon")
 
     def _reconnect_horizon_s(self) -> float:
@@ -360,9 +361,12 @@ class NodeSecurity:
                 log.warning("revocation list out of date", reason=reason)
         for validity in self.keys.validities:
             passed = [days for days in (*WARNED_DAYS, 0) if validity.days_left(now_s) < days]
-            if passed and self._warned.get(validity) != passed[-1]:
-                self._warned[validity] = passed[-1]
-                write = log.warning if passed[-1] else log.error
+            if not passed:
+                continue
+            threshold_days = passed[-1]
+            if self._warned.get(validity) != threshold_days:
+                self._warned[validity] = threshold_days
+                write = log.warning if threshold_days > 0 else log.error
                 write("certificate expires", reason=concern_line(validity.concern(now_s)))
 
 
@@ -417,6 +421,7 @@ class _SecureTransport:
             name = self._names.get(address, address)
             if name == address or isinstance(error, NoTls):
                 raise
+            # The certificate may be valid only for the name that has resolved to this IP address.
             return await connect_tls(self._plain, address, lambda _: connecting(name))
 
     async def _checked(self, connection: TlsConnection) -> Connection:
