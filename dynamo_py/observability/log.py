@@ -79,7 +79,8 @@ class _Handler(logging.StreamHandler[TextIO]):
         if record.exc_info is not None:
             kept = copy.copy(record)
             kept.exc_info = None
-        (message, facts), now_s = _kind_of(record), self.monotonic()
+        message, facts = _kind_of(record)
+        now_s = self.monotonic()
         if not self._repeated.hold_back(message, facts, kept, now_s):
             if facts != ():
                 self._write(self._repeated.earlier(facts, now_s))

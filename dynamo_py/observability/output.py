@@ -91,7 +91,9 @@ class Output(io.RawIOBase):
             bytes_max = PENDING_BYTES_MAX // 2 if has_lost else PENDING_BYTES_MAX
             if self._pending and self._pending_bytes + len(line) > bytes_max:
                 lost = self._count_lost(line)
-                self._pending.append(lost + int(self._pending.pop()) if has_lost else lost)
+                if has_lost:
+                    lost += int(self._pending.pop())
+                self._pending.append(lost)
             else:
                 self._pending.append(line)
                 self._pending_bytes += len(line)
@@ -176,7 +178,8 @@ class Output(io.RawIOBase):
             if not poll.poll(None if may_block else 0):
                 raise BlockingIOError
             with suppress(BlockingIOError):
-                rest = rest[os.write(self._file, rest[: select.PIPE_BUF]) :]
+                written_bytes = os.write(self._file, rest[: select.PIPE_BUF])
+                rest = rest[written_bytes:]
                 self._is_partial_line = bool(rest)
 
 
