@@ -166,6 +166,7 @@ class Assignment:
         The worst case is O(nodes**2) bitmask operations, but usually the first step finds a spare
         token.
         """
+        # For each node that the search has reached: the node that takes its token, and that token.
         taken_from: dict[int, tuple[int, int]] = {}
         queue = deque([receiver])
         done: set[int] = set()
@@ -179,7 +180,9 @@ class Assignment:
             spare = takeable & (self.free | self.surplus)
             if spare:
                 return [*moves, Move(node, self._choose_spare(spare, cursor))]
-            for giver in () if direct else range(len(self.owned)):
+            if direct:
+                return None
+            for giver in range(len(self.owned)):
                 options = 0 if giver in done else self.owned[giver] & takeable
                 if not options:
                     continue

@@ -149,7 +149,8 @@ def claim(
     if replicas < 1:
         raise ValueError(f"the number of replicas must be at least 1, not {replicas}")
     machines = _nodes_by_machine(claimants)
-    if replicas <= len(machines) < sum(map(len, machines.values())):
+    are_machines_shared = any(len(nodes) > 1 for nodes in machines.values())
+    if are_machines_shared and len(machines) >= replicas:
         return _claim_by_machine(present, claimants, replicas, machines, prefers_own_zone)
     owners = tuple(present)
     # Iterate to a fixed point, so that claiming the result again changes nothing. The loop
@@ -262,7 +263,9 @@ class _Separation:
         for tokens, is_enforced in zip(assignment.owned, self.enforced, strict=True):
             if is_enforced:
                 enforced |= tokens
-        return enforced and enforced & assignment.clashing(self.domains)
+        if not enforced:
+            return 0
+        return enforced & assignment.clashing(self.domains)
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,7 +294,8 @@ def _claim_once(
     prefers_own_zone: bool,
 ) -> tuple[Node, ...]:
     weights = {node: claimant.weight for node, claimant in claimants.items()}
-    is_by_zone = prefers_own_zone and sum(map(bool, weights.values())) >= OWN_ZONE_NODES_MIN
+    weighted_count = sum(weight > 0 for weight in weights.values())
+    is_by_zone = prefers_own_zone and weighted_count >= OWN_ZONE_NODES_MIN
     quotas = quotas_of(present, weights)
     if is_by_zone:
         labels = {node: claimant.zone for node, claimant in claimants.items()}
@@ -306,27 +310,34 @@ def _claim_once(
     nodes = sorted(quotas)
     numbers = {node: number for number, node in enumerate(nodes)}
     task = _Task(
-        tuple(numbers.get(owner) for owner in present),
-        nodes,
-        [quotas[node] for node in nodes],
-        _separations(nodes, quotas, claimants, replicas, len(present)),
-        min(replicas, len(nodes)),
-        forced_moves,
+        present=tuple(numbers.get(owner) for owner in present),
+        nodes=nodes,
+        quotas=[quotas[node] for node in nodes],
+        separations=_separations(nodes, quotas, claimants, replicas, len(present)),
+        spacing=min(replicas, len(nodes)),
+        forced_moves=forced_moves,
     )
+    best = _best_assignment(task)
+    zones = task.separations[0].domains
+    has_one_zone_per_replica = len(set(zones)) == replicas
+    if has_one_zone_per_replica and 1 < replicas < len(nodes):
+        balance_replicas(best, zones)
+    if is_by_zone and forced_moves:
+        _limit_copies(task, best, [claimants[node].zone for node in nodes])
+    return tuple(nodes[number] for number in best.complete_owners())
+
+
+def _best_assignment(task: _Task) -> Assignment:
+    """Try the candidates until the best so far has no enforced clashes and few unforced moves."""
     best: Assignment | None = None
     for assignment in _candidates(task):
         if best is None or _cost(assignment, task) < _cost(best, task):
             best = assignment
         is_apart = not any(each.clashing(best) for each in task.separations)
-        if is_apart and _is_cheap(best.moved.bit_count(), forced_moves):
+        if is_apart and _is_cheap(best.moved.bit_count(), task.forced_moves):
             break
     assert best is not None
-    zones = task.separations[0].domains
-    if 1 < len(set(zones)) == replicas < len(nodes):
-        balance_replicas(best, zones)
-    if is_by_zone and forced_moves:
-        _limit_copies(task, best, [claimants[node].zone for node in nodes])
-    return tuple(nodes[number] for number in best.complete_owners())
+    return best
 
 
 def _limit_copies(task: _Task, assignment: Assignment, zones: list[str]) -> None:
@@ -419,6 +430,7 @@ def _cover_deficits(
         max(0, quota - count)
         for quota, count in zip(assignment.quotas, assignment.counts, strict=True)
     ]
+    # Each node looks for its next token one stride further on, to spread its new tokens evenly.
     strides = [size // count if count else size for count in deficits]
     cursors = [position_of(node) % size for node in nodes]
     while any(deficits):
@@ -428,6 +440,7 @@ def _cover_deficits(
         slack = max(0, strides[receiver] - assignment.spacing)
         stride = assignment.spacing + slack
         if uneven:
+            # A hash varies the stride around the same mean, in the same way on every machine.
             seed = nodes[receiver] + deficits[receiver].to_bytes(4, "big")
             stride = assignment.spacing + position_of(seed) % (2 * slack + 1)
         cursors[receiver] = (token + stride) % size
@@ -460,9 +473,10 @@ def _repair(assignment: Assignment, separation: _Separation) -> None:
             if _exchange(assignment, separation.domains, token):
                 progress = True
             elif failures < FAILURES_MAX:
-                is_removed = _reorder_around(assignment, separation.domains, token)
-                progress |= is_removed
-                failures += not is_removed
+                if _reorder_around(assignment, separation.domains, token):
+                    progress = True
+                else:
+                    failures += 1
 
 
 def _exchange(assignment: Assignment, domains: Domains, token: int) -> bool:

@@ -53,14 +53,17 @@ class _CopyCounter:
 
     def of_move(self, token: int, giver: int, receiver: int) -> _Copies:
         """Return the cost of moving ``token``, if all other tokens keep their `owners`."""
-        owner, gainers = self.owners[token], list[int]()
+        owner = self.owners[token]
+        gainers: list[int] = []
+        # Go backwards through the partitions, for as long as their walks reach the token.
         for distance in range(self._walk_max):
             self.owners[token] = giver
             before, walked = self._primaries(token - distance)
             if walked <= distance:
                 break
             self.owners[token] = receiver
-            gainers += (node for node in self._primaries(token - distance)[0] if node not in before)
+            after, _ = self._primaries(token - distance)
+            gainers += (node for node in after if node not in before)
         self.owners[token] = owner
         return _Copies(len(gainers), len(gainers) - gainers.count(receiver))
 
@@ -105,25 +108,32 @@ def _has_rare_zone(assignment: Assignment, zones: Domains) -> bool:
     quotas: Counter[int] = Counter()
     for zone, quota in zip(zones, assignment.quotas, strict=True):
         quotas[zone] += quota
-    _, tokens = quotas.most_common(assignment.spacing)[-1]
-    is_few = len(quotas) <= WALK_PER_REPLICA_MAX
-    return is_few and 2 * assignment.size > tokens * WALK_PER_REPLICA_MAX * assignment.spacing
+    _, rarest_tokens = quotas.most_common(assignment.spacing)[-1]  # Among the N largest zones.
+    has_few_zones = len(quotas) <= WALK_PER_REPLICA_MAX
+    walk_max = WALK_PER_REPLICA_MAX * assignment.spacing
+    # On average, that zone's tokens are more than half of the longest walk apart.
+    is_rare = 2 * assignment.size > rarest_tokens * walk_max
+    return has_few_zones and is_rare
 
 
 def _give_cheaper(
     assignment: Assignment, counter: _CopyCounter, apart: Sequence[Domains], token: int, wanted: int
 ) -> int:
     """Replace ``token`` with one that costs about ``wanted``. Return the number of copies saved."""
-    owners, replicas, giver = counter.owners, assignment.spacing, assignment.initial[token]
+    owners = counter.owners
+    replicas = assignment.spacing
+    giver = assignment.initial[token]
     assert giver is not None
 
     def fits(at: int, node: int) -> bool:
+        """Return whether ``node`` can own the token ``at`` without a clash."""
         near = [owners[(at + step) % len(owners)] for step in range(1 - replicas, replicas) if step]
         return all(domains[node] != domains[other] for domains in apart for other in near)
 
     if not fits(token, giver):
         return 0
-    receiver, owners[token] = owners[token], giver
+    receiver = owners[token]
+    owners[token] = giver
     others = (at for at in tokens_in(assignment.owned[giver]) if assignment.initial[at] == giver)
     options = token, *islice((at for at in others if fits(at, receiver)), OPTIONS_MAX)
     costs = {at: counter.of_move(at, giver, receiver) for at in options}

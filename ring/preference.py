@@ -100,10 +100,16 @@ class PreferenceLists:
         if not self._has_same_domains(later):
             return range(self.ring.partitions)
         changed = _changed_tokens(self.ring.owners, later.ring.owners)
-        found, lists = self.reaching(changed), self._lists
+        candidates = self.reaching(changed)
         if self._zones != later._zones:
-            return found  # A small zone's new node can change a list from anywhere on the ring.
-        return [at for at in found if not ((old := lists[at]) and changed.isdisjoint(old.walked))]
+            # A small zone's new node can change a list from anywhere on the ring.
+            return candidates
+        differing = []
+        for partition in candidates:
+            known = self._lists[partition]
+            if known is None or not changed.isdisjoint(known.walked):
+                differing.append(partition)
+        return differing
 
     def flipped(self, token: int, receiver: Node) -> dict[int, PreferenceList]:
         """Return, by partition, the lists that may change if ``receiver`` gets ``token``.
@@ -122,20 +128,25 @@ class PreferenceLists:
         all primaries. No walk continues beyond such a run of tokens. Takes O(N) per token if each
         node's tokens are well spread, and O(Q) in total at worst.
         """
-        ring, found = self.ring, set(tokens)
+        ring = self.ring
         size, needed = ring.partitions, ring.replicas_in_force
-        if len(found) * needed * 2 >= size:
-            return range(size)
+        partitions = set(tokens)
+        if len(partitions) * needed * 2 >= size:
+            return range(size)  # The search would cover much of the ring anyway.
+        # Unless the primaries are spread over few zones, all nodes count as being in one zone.
+        zones = self._zones or [""]
         for token in tokens:
-            met: dict[Zone, set[Zone | Machine]] = {zone: set() for zone in self._zones or [""]}
-            at = token
-            while (at := (at - 1) % size) not in found:
+            domains_by_zone: dict[Zone, set[Zone | Machine]] = {zone: set() for zone in zones}
+            at = (token - 1) % size
+            while at not in partitions:
                 owner = ring.owners[at]
-                met[ring.zone_of(owner) if self._zones else ""].add(self._domain_of(owner))
-                if min(map(len, met.values())) >= needed:
+                zone = ring.zone_of(owner) if self._zones else ""
+                domains_by_zone[zone].add(self._domain_of(owner))
+                if min(map(len, domains_by_zone.values())) >= needed:
                     break
-                found.add(at)
-        return sorted(found)
+                partitions.add(at)
+                at = (at - 1) % size
+        return sorted(partitions)
 
     def partitions_of(self, node: Node) -> list[int]:
         """Return the partitions of which ``node`` is a primary, in order.
@@ -169,24 +180,27 @@ class PreferenceLists:
 
         Yielding all of them takes O(Q) at worst.
         """
-        primaries, machine_of = self.of_partition(partition).primaries, self.ring.machine_of
-        met, machines = set(primaries), set(map(machine_of, primaries))
-        self._machines = self._machines or len(set(map(machine_of, self.ring.nodes)))
-        passed_over = []
-        nodes = len(self.ring.nodes)
+        machine_of = self.ring.machine_of
+        if not self._machines:
+            self._machines = len(set(map(machine_of, self.ring.nodes)))
+        primaries = self.of_partition(partition).primaries
+        visited = set(primaries)
+        used_machines = set(map(machine_of, primaries))
+        passed_over = []  # These nodes wait until every machine has been used.
+        node_count = len(self.ring.nodes)
         for token in self._clockwise_from(partition):
-            if len(met) == nodes:
+            if len(visited) == node_count:
                 break
             owner = self.ring.owners[token]
-            if owner in met:
+            if owner in visited:
                 continue
-            met.add(owner)
-            if machine_of(owner) in machines:
+            visited.add(owner)
+            if machine_of(owner) in used_machines:
                 passed_over.append(owner)
             else:
-                machines.add(machine_of(owner))
+                used_machines.add(machine_of(owner))
                 yield owner
-            if len(machines) == self._machines:
+            if len(used_machines) == self._machines:
                 yield from passed_over
                 passed_over.clear()
         yield from passed_over
@@ -230,6 +244,7 @@ class PreferenceLists:
         return found
 
     def _in_rounds(self, partition: int) -> PreferenceList:
+        """Walk clockwise once per round, and take at most one node per failure domain each time."""
         owners, domain_of = self.ring.owners, self._domain_of
         primaries: tuple[Node, ...] = ()
         walked: list[int] = []
@@ -247,6 +262,7 @@ class PreferenceLists:
         return PreferenceList(primaries, tuple(walked))
 
     def _spread_over_zones(self, partition: int) -> PreferenceList:
+        """Choose each primary from the zones, and then the machines, with the fewest so far."""
         ring = self.ring
         distances: dict[Node, int] = {}
         """Maps each primary chosen so far to the distance from the partition to its first token."""
@@ -292,8 +308,9 @@ def _rounds(nodes_by_domain: Counter[Zone | Machine], primaries: int) -> tuple[i
     (2, 1)
     """
     rounds: list[int] = []
-    while (left := primaries - sum(rounds)) > 0:
-        rounds.append(min(left, sum(count > len(rounds) for count in nodes_by_domain.values())))
+    while (missing := primaries - sum(rounds)) > 0:
+        domains_with_nodes = sum(count > len(rounds) for count in nodes_by_domain.values())
+        rounds.append(min(missing, domains_with_nodes))
     return tuple(rounds)
 
 

@@ -90,11 +90,15 @@ class ReplicaLoads:
     def _gap(self, zone: int, token: int) -> int:
         """Return the distance back to the zone's previous token, or the ring size if it has
         none."""
-        before = self._tokens[zone] & ((1 << token) - 1)
-        if before:
-            return token - before.bit_length() + 1
-        others = self._tokens[zone] >> token + 1 << token + 1
-        return token + self._size - others.bit_length() + 1 if others else self._size
+        below = self._tokens[zone] & ((1 << token) - 1)
+        if below:
+            previous = below.bit_length() - 1
+            return token - previous
+        above = (self._tokens[zone] >> (token + 1)) << (token + 1)
+        if above:  # The previous token is the zone's last, because the ring wraps around.
+            previous = above.bit_length() - 1
+            return token + self._size - previous
+        return self._size
 
     def _next_owner(self, zone: int, token: int) -> int:
         """Return the owner of the zone's next token after ``token``."""
@@ -156,7 +160,7 @@ def _improve(assignment: Assignment, loads: ReplicaLoads, zones: Domains, token:
         loads.swap(token, other)
         if loads.unevenness < before:
             return
-        loads.swap(token, other)
+        loads.swap(token, other)  # Undo the swap.
 
 
 def _may_swap(assignment: Assignment, token: int, other: int) -> bool:

@@ -39,7 +39,8 @@ def round_robin(
     O(slots * (Q + ways * nodes * slots)), where ways is the number of permutations tried.
     """
     nodes = sorted(quotas)
-    best: tuple[int, int, tuple[int, ...]] | None = None
+    best: tuple[int, tuple[int, ...]] | None = None
+    kept_max = -1
     # `first` determines where the pattern wraps around. A node's tokens may be too close there.
     for first in range(min(slots, len(present))):
         slot_of = _slots_by_token(len(present), slots, first)
@@ -49,18 +50,19 @@ def round_robin(
             if owner in held:
                 held[owner][slot] += 1
         for own_slots in _slot_permutations(nodes, quotas, slots):
-            kept = 0
+            kept = 0  # The number of tokens that would not move.
             for node, slot in zip(nodes, own_slots, strict=True):
                 if sizes[slot] > quotas[node]:
                     break
                 shared = sum(count for at, count in enumerate(held[node]) if at not in own_slots)
                 kept += held[node][slot] + min(shared, quotas[node] - sizes[slot])
-            else:
-                if best is None or kept > best[0]:
-                    best = (kept, first, own_slots)
+            else:  # Each node's slot fits into its quota.
+                if kept > kept_max:
+                    kept_max = kept
+                    best = (first, own_slots)
     if best is None:
         return None
-    _, first, own_slots = best
+    first, own_slots = best
     node_of = dict(zip(own_slots, nodes, strict=True))
     return _deal(present, quotas, node_of, _slots_by_token(len(present), slots, first))
 
@@ -87,26 +89,29 @@ def _deal(
     node_of: Mapping[int, Node],
     slot_of: Sequence[int],
 ) -> tuple[Node, ...]:
+    """Give each node its own slot (see ``node_of``), and divide the shared slots by quota."""
     target = [node_of.get(slot) for slot in slot_of]
-    left = dict(quotas)
+    deficits = dict(quotas)
     for owner in target:
         if owner is not None:
-            left[owner] -= 1
+            deficits[owner] -= 1
     # In shared slots, the current owners keep their tokens as far as their quotas allow.
     shared = [token for token, owner in enumerate(target) if owner is None]
     if len(present) > CONTIGUOUS_TOKENS_MAX:
         # The next node gets this slot from one owner after another. If its first tokens were all in
         # one half of the ring, the preference lists of the other half would be very long.
-        shared = [shared[at] for at in sorted(range(len(shared)), key=lambda at: f"{at:b}"[::-1])]
+        bit_reversed_order = sorted(range(len(shared)), key=lambda at: f"{at:b}"[::-1])
+        shared = [shared[at] for at in bit_reversed_order]
     for token in shared:
-        if left.get(owner := present[token], 0) > 0:
+        owner = present[token]
+        if deficits.get(owner, 0) > 0:
             target[token] = owner
-            left[owner] -= 1
+            deficits[owner] -= 1
     for token, owner in enumerate(target):
         if owner is None:
             # Choose the node with the largest deficit, so that nodes alternate in a shared slot.
-            receiver = max(sorted(left), key=left.__getitem__)
+            receiver = max(sorted(deficits), key=deficits.__getitem__)
             target[token] = receiver
-            left[receiver] -= 1
-    assert not any(left.values())
+            deficits[receiver] -= 1
+    assert not any(deficits.values())
     return tuple(owner for owner in target if owner is not None)

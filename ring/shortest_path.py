@@ -81,7 +81,8 @@ def cheapest_owners(
     if search is None:
         return None
     prices = [0] * len(quotas)
-    best: tuple[int, list[int]] | None = None
+    best: list[int] | None = None
+    best_cost = 0
     for number in range(ROUNDS_MAX):
         owners = search.shortest_path(prices)
         if owners is None:
@@ -89,14 +90,16 @@ def cheapest_owners(
         excess_by_node = [owners.count(node) - quota for node, quota in enumerate(quotas)]
         misses = sum(map(abs, excess_by_node))
         moves = sum(map(ne, present, owners))
-        if best is None or moves + misses < best[0]:
-            best = (moves + misses, owners)
+        if best is None or moves + misses < best_cost:
+            best = owners
+            best_cost = moves + misses
         if misses <= MISSES_ACCEPTED:
             break
+        # Adjust each price in proportion to the node's excess, by less in each later round.
         for node, excess in enumerate(excess_by_node):
             step = 2 * MOVE_COST * len(quotas) * excess * SLOWDOWN
             prices[node] += step // (len(present) * (SLOWDOWN + number))
-    return best and best[1]
+    return best
 
 
 class _Search:
@@ -124,10 +127,12 @@ class _Search:
         size, distinct = len(present), range(max(domains) + 1)
         self._anchor = {start + offset: owner for offset, owner in enumerate(anchor)}
         self._order = [(start + step) % size for step in range(len(anchor), size)]
+        """The tokens outside the anchor, in the order in which the search visits them."""
         self._members = [
             [node for node, of_node in enumerate(domains) if of_node == domain]
             for domain in distinct
         ]
+        """The nodes of each failure domain."""
         self._costs = [
             [
                 0 if node == owner else MOVE_COST + _jitter(token, node)
@@ -135,6 +140,7 @@ class _Search:
             ]
             for token, owner in enumerate(present)
         ]
+        """The cost of giving each token to each node."""
         states = list(permutations(distinct, len(anchor)))
         numbers = {state: number for number, state in enumerate(states)}
         self._sources: list[list[int]] = [[] for _ in states]
@@ -144,6 +150,7 @@ class _Search:
                 if domain not in state:
                     self._sources[numbers[(*state, domain)[1:]]].append(number)
         self._last = [state[-1] for state in states]
+        """For each state, the failure domain of its most recent token."""
         first = tuple(domains[owner] for owner in anchor)
         self._start = numbers[first]
         self._closing = [numbers[state] for state in states if _fits_before(state, first)]
@@ -153,6 +160,7 @@ class _Search:
         """Return the cheapest owner list at these prices, or None if no path completes the ring."""
         costs = [UNREACHED] * len(self._sources)
         costs[self._start] = 0
+        # For each token: the best previous state for each state, and each domain's cheapest node.
         taken: list[tuple[list[int], list[int]]] = []
         for token in self._order:
             offers = [cost + price for cost, price in zip(self._costs[token], prices, strict=True)]
@@ -167,6 +175,7 @@ class _Search:
         # Compare with half of `UNREACHED`, because negative prices may have lowered the cost.
         if costs[state] >= UNREACHED // 2:
             return None
+        # Follow the path backwards from its final state.
         owners = self._anchor.copy()
         for token, (steps, cheapest) in zip(reversed(self._order), reversed(taken), strict=True):
             owners[token] = cheapest[self._last[state]]

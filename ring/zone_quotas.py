@@ -39,32 +39,39 @@ def kept_within_zones(
     zones: Mapping[Node, str],
 ) -> dict[Node, int]:
     """Return the quotas closest to ``quotas`` with which the fewest tokens change their zone."""
-    if not 1 < len({zone for node, zone in zones.items() if weights[node]}) <= ZONES_MAX:
+    zone_count = len({zone for node, zone in zones.items() if weights[node]})
+    if not 1 < zone_count <= ZONES_MAX:
         return dict(quotas)
-    size, total, counts = len(present), sum(weights.values()), Counter(present)
+    size = len(present)
+    total = sum(weights.values())
+    counts = Counter(present)
     allowed = {node: allowed_tokens(size, weight, total) for node, weight in weights.items()}
     if all(counts[node] in allowed.get(node, ()) for node in (*counts, *weights)):
-        return dict(counts)
-    adjusted, gains = Counter(quotas), Counter[str]()
+        return dict(counts)  # No token has to move.
+    adjusted = Counter(quotas)
+    gains = Counter[str]()  # The number of tokens that each zone would gain, or lose if negative.
     for node, zone in zones.items():
         gains[zone] += adjusted[node] - counts[node]
 
     def steps(sign: int) -> list[Node]:
         """List a node once for each useful change of its quota by ``sign``, the fairest first."""
-        ranked = sorted(
-            (sign * (quota * total - size * weights[node]), sign * (quota - counts[node]), node)
-            for node in weights
-            for quota in allowed[node]
-            if sign * (quota - adjusted[node]) > 0
-        )
-        found, left = [], {zone: -sign * gain for zone, gain in gains.items()}
-        for _, _, node in ranked:
-            if left[zones[node]] > 0:
-                left[zones[node]] -= 1
-                found.append(node)
-        return found
+        ranked = []
+        for node, weight in weights.items():
+            for quota in allowed[node]:
+                if sign * (quota - adjusted[node]) > 0:
+                    beyond_share = sign * (quota * total - size * weight)
+                    beyond_present = sign * (quota - counts[node])
+                    ranked.append((beyond_share, beyond_present, node))
+        # A change is useful while it brings its zone's gain closer to 0.
+        useful_by_zone = {zone: -sign * gain for zone, gain in gains.items()}
+        nodes = []
+        for _, _, node in sorted(ranked):
+            if useful_by_zone[zones[node]] > 0:
+                useful_by_zone[zones[node]] -= 1
+                nodes.append(node)
+        return nodes
 
     for lowered, raised in zip(steps(-1), steps(1), strict=False):
         adjusted[lowered] -= 1
         adjusted[raised] += 1
-    return dict(+adjusted)
+    return {node: quota for node, quota in adjusted.items() if quota > 0}
