@@ -107,6 +107,7 @@ class Agent:
         self._bytes_received = 0
         self._malformed = 0
         self._received_at: dict[bytes, dict[int | None, float]] = {}
+        """The times for `received_at`, by member and topic. The topic None means any message."""
 
     async def run(self) -> None:
         """Run the protocol until cancelled."""
@@ -279,11 +280,14 @@ class Agent:
         self._stepped = trio.Event()
         if self._is_performing:
             return
-        self._is_performing, has_changes = True, False
+        self._is_performing = True
+        has_changes = False
         try:
             while self._actions:
-                self._perform(action := self._actions.popleft())
-                has_changes |= not isinstance(action, Send)
+                action = self._actions.popleft()
+                self._perform(action)
+                if not isinstance(action, Send):
+                    has_changes = True
                 if has_changes and not self._actions:
                     has_changes = False
                     for callback in self._on_reported:

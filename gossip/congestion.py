@@ -70,16 +70,17 @@ class Congestion:
         """Record an ack from ``node``. It is ignored unless it answers a recorded ping."""
         if (sent_at := self._sent_at.pop((node, sequence), None)) is None:
             return
-        known, partners = self._measured, self._config.partners
-        known[node] = _measure(now - sent_at, known.pop(node, None))
-        if len(known) > 2 * partners:
-            del known[next(iter(known))]
+        measured, partners = self._measured, self._config.partners
+        measured[node] = _measure(now - sent_at, measured.pop(node, None))
+        if len(measured) > 2 * partners:
+            del measured[next(iter(measured))]
         self._senders.append(node)
-        current = [known[each].timeout_s for each in known if each in self._senders]
+        timeouts_s = [measured[member].timeout_s for member in measured if member in self._senders]
         # Half of the partners are enough, and former partners then drop out quickly.
-        recent = sorted(current[-(partners // 2 + OUTLIERS) :], reverse=True)
-        if len(recent) > OUTLIERS:
-            wanted = recent[OUTLIERS] / self._config.ack_timeout_s
+        sample_size = partners // 2 + OUTLIERS
+        slowest_first = sorted(timeouts_s[-sample_size:], reverse=True)
+        if len(slowest_first) > OUTLIERS:
+            wanted = slowest_first[OUTLIERS] / self._config.ack_timeout_s
             self._peak = min(FACTOR_MAX, max(wanted, self.factor(now)))
             self._peak_at = now
 

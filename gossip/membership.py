@@ -271,11 +271,12 @@ class Membership:
         queue = self._far_queues.get(self.sites.of(to), self.queue)
         if not queue:
             return ()
-        found: dict[Key, Update] = {}
+        updates: dict[Key, Update] = {}  # Built to measure their size, and reused below.
 
         def bytes_of(key: Key) -> int:
-            found[key] = self._update_on(key[0], (key[1],))
-            return found[key].bytes_max()
+            node, topic = key
+            updates[key] = self._update_on(node, (topic,))
+            return updates[key].bytes_max()
 
         near_sends = retransmissions(self.table.live_count, self._config.retransmit_factor)
         keys = queue.take(
@@ -287,7 +288,7 @@ class Membership:
         for node, topic in keys:
             topics_by_node.setdefault(node, []).append(topic)
         return tuple(
-            found[node, topics[0]] if len(topics) == 1 else self._update_on(node, topics)
+            updates[node, topics[0]] if len(topics) == 1 else self._update_on(node, topics)
             for node, topics in topics_by_node.items()
         )
 
@@ -353,8 +354,12 @@ class Membership:
         if count <= EAGER_MEMBERS_MAX:
             self._enqueue(key)
         elif not is_old:
-            skipped = max(0, retransmissions(count, self._config.retransmit_factor) - LAZY_SENDS)
-            self._enqueue(key, skipped if key[1] in self._config.lazy_topics else 0)
+            _, topic = key
+            if topic in self._config.lazy_topics:
+                sends_max = retransmissions(count, self._config.retransmit_factor)
+                self._enqueue(key, sent=max(0, sends_max - LAZY_SENDS))
+            else:
+                self._enqueue(key)
 
     def _enqueue(self, key: Key, sent: int = 0) -> None:
         self.queue.put(key, sent)
@@ -365,9 +370,8 @@ class Membership:
     def _start_or_end_suspicion(self, now: float, before: Member | None, after: Member) -> None:
         if after.state is not State.SUSPECT:
             self._suspicions.pop(after.node, None)
-        elif before is None or (before.incarnation, before.state) != (
-            after.incarnation,
-            after.state,
+        elif (
+            before is None or before.state != after.state or before.incarnation != after.incarnation
         ):
             self._suspicions[after.node] = Suspicion(now, factor=self.congestion.factor(now))
 

@@ -71,8 +71,11 @@ def differing_ranges(
     low = b""
     for entry in theirs:
         if _summary(table, _within(nodes, low, entry.high)) != entry.fingerprint:
-            joined = ranges.pop()[0] if ranges and ranges[-1][1] == low else low
-            ranges.append((joined, entry.high))
+            start = low
+            is_adjacent = ranges and ranges[-1][1] == low
+            if is_adjacent:
+                start, _ = ranges.pop()
+            ranges.append((start, entry.high))
         low = entry.high
     return ranges
 

@@ -377,13 +377,13 @@ class Swim:
         """
         if now < self._payload_sync_at:
             return
-        silent = [peer for peer in self._membership.table.peers() if not peer.payloads]
+        lacking = [peer for peer in self._membership.table.peers() if not peer.payloads]
         self._payload_sync_at = math.inf
-        if silent and self._payload_backoff_s < self._config.sync_interval_s:
-            peer = self._random.choice(silent)
+        if lacking and self._payload_backoff_s < self._config.sync_interval_s:
+            peer = self._random.choice(lacking)
             if not self._membership.is_partner(peer.node):
                 # Otherwise, all nodes would connect to a member that has just started.
-                peer = self._random.choice(self._membership.near_partners() or silent)
+                peer = self._random.choice(self._membership.near_partners() or lacking)
             self._start_push_pull(peer.address)
             # Back off, because the member may have no payloads at all.
             self._payload_backoff_s *= 2
@@ -398,11 +398,13 @@ class Swim:
         """
         if now < self._reconnect_at:
             return
-        peers = self._membership.table.peers()
-        attempts, wait = (1, self._config.reconnect_interval_s)
-        if not peers:
-            attempts, wait = (CONCURRENT_SEEDS_MAX, self._config.period_s)
-        self._reconnect_at = now + wait * self._membership.congestion.factor(now)
+        if self._membership.table.peers():
+            attempts = 1
+            wait_s = self._config.reconnect_interval_s
+        else:
+            attempts = CONCURRENT_SEEDS_MAX
+            wait_s = self._config.period_s
+        self._reconnect_at = now + wait_s * self._membership.congestion.factor(now)
         unreached = self._unreached_addresses()
         for _ in range(min(attempts, len(unreached))):
             if 0 < self._config.partners < len(unreached):
@@ -549,7 +551,9 @@ class Swim:
                     self._schedule_payload_sync(now, change.before, change.after)
                     if change.after.state is not State.ALIVE:
                         self._direct.release(now, change.after.node)
-        return changes and changes + self._membership.take_changes()
+        if not changes:
+            return changes
+        return changes + self._membership.take_changes()  # `release` may have added changes.
 
     def _schedule_payload_sync(self, now: float, before: Member | None, after: Member) -> None:
         """Schedule a push-pull if a member has just become live and its payloads are unknown.
