@@ -177,9 +177,11 @@ class Batch:
         answered.
         """
         assert self._waiting is not None, "sent once"
-        peers, all_waiting, self._waiting = self._dependencies.peers, self._waiting, None
+        peers = self._dependencies.peers
+        all_waiting, self._waiting = self._waiting, None
         for (_, node), waiting in all_waiting.items():
-            for portion in _portions(waiting) if len(waiting) > 1 else (waiting,):
+            portions = _portions(waiting) if len(waiting) > 1 else (waiting,)
+            for portion in portions:
                 message, on_reply = portion[0]
                 if len(portion) > 1:
                     message, on_reply = _joined(portion), partial(_split_reply, portion)

@@ -44,6 +44,7 @@ def check_put(put: Put, view: ClusterView) -> None:
 
 def check_strong(message: Get | Put, view: ClusterView) -> None:
     """Raise an error if ``message`` is not a valid request for a strong bucket."""
+    # The only quorum that a strong request may name is w="everywhere".
     if any(message.quorum) and not (isinstance(message, Put) and message.quorum == _EVERYWHERE):
         raise InvalidRequest(
             "a majority decides in a strong bucket: leave the quorum out, or read one copy with r=1"

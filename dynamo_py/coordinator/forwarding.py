@@ -158,7 +158,9 @@ class Forwarding:
         deadline: float,
         ask: Callable[[ClusterView, bytes, Get | Put, float], Awaitable[Message]],
     ) -> Asked:
-        began_s, first = self._monotonic(), message
+        """Send ``message`` to one node after another, until one replies or this node is next."""
+        began_s = self._monotonic()
+        first = message  # Each retry is derived from the request as it first arrived.
         unreached: list[bytes] = []
         silent: list[bytes] = []
         for node in nodes:
@@ -173,14 +175,17 @@ class Forwarding:
                 reply = await ask(view, node, message, left_s)
             except (NodeUnavailable, DeadlineExceeded, StorageError) as error:
                 self._in_flight.record_reply(node, error)
-                (silent if error.outcome == "unknown" else unreached).append(node)
+                if error.outcome == "unknown":
+                    silent.append(node)
+                else:
+                    unreached.append(node)
                 continue
             except DynamoError as error:
-                is_write, was_sent = isinstance(first, Put), bool(silent)
                 raise with_final_outcome(
-                    error, is_write=is_write, has_earlier_attempt=was_sent
+                    error, is_write=isinstance(first, Put), has_earlier_attempt=bool(silent)
                 ) from None
-            if not isinstance(reply, Stored if isinstance(first, Put) else Fetched):
+            expected_type = Stored if isinstance(first, Put) else Fetched
+            if not isinstance(reply, expected_type):
                 kind, asked = type(reply).__name__, type(first).__name__.lower()
                 raise ProtocolError(f"a {asked} was answered by a {kind}", outcome="unknown")
             return Asked(reply, message, unreached, silent)

@@ -130,18 +130,18 @@ class PutCoordinator:
             outcomes = self._replica.write(writes, on_commit, hinted_for=stands_in_for)
         except (DynamoError, MemoryError) as error:
             outcomes = [refusal_of(error)] * len(writes)
-        open_: dict[Hashable, PutGroup] = {}
+        filling: dict[Hashable, PutGroup] = {}  # The groups to which further puts are added.
         for (put, route, needs), written in zip(accepted, outcomes, strict=True):
             if isinstance(written, DynamoError):
                 answer([put.number], [written])
                 continue
             common = (route.replicas, route.fallbacks_up, needs)
-            group = open_.get(common)
+            group = filling.get(common)
             if group is None or group.size_bytes >= BATCH_BYTES_MAX:
                 timeline = Timeline("put", self._dependencies.clock.monotonic, began_s)
                 own_slot = route.replicas.index(stands_in_for or view.me)
                 group = PutGroup(batch, timeline, route, needs, own_slot, self._is_voting, answer)
-                open_[common] = group
+                filling[common] = group
                 groups.append(group)
             group.add(put, route.placement_digest, written)
         for group in groups:
@@ -163,9 +163,8 @@ class PutCoordinator:
         for put in puts:
             route = view.route(put.partition)
             primaries = route.primaries
-            if (is_primary and view.me not in primaries) or (
-                gate.is_active and not gate.admits(put.partition)
-            ):
+            is_misplaced = is_primary and view.me not in primaries
+            if is_misplaced or (gate.is_active and not gate.admits(put.partition)):
                 answer([put.number], [PlacementChanged(outcome="not_applied")])
                 continue
             try:
@@ -240,7 +239,8 @@ class PutGroup(Group):
         for slot, primary in enumerate(self._primaries):
             if slot == self._own_slot:
                 continue
-            if self._view.is_up(primary) or not self._ask_fallback(slot):
+            is_replaced = not self._view.is_up(primary) and self._ask_fallback(slot)
+            if not is_replaced:  # Without a fallback, even a primary that seems down is asked.
                 self._ask(slot, primary)
         self._ask_primaries_for_pw()
         if self._view.remote:
@@ -299,11 +299,15 @@ class PutGroup(Group):
         If the quorum can no longer be met, this still waits for this node's own commit, so that the
         error names every node that has the write.
         """
-        if self._is_sent and (
-            all(self._regions.values())
-            if self._tally.is_met
-            else self._placement_changed or (not self._is_committing and self._tally.is_hopeless)
-        ):
+        if not self._is_sent:
+            return
+        if self._tally.is_met:
+            is_settled = all(self._regions.values())  # No region is left that may still confirm.
+        elif self._placement_changed:
+            is_settled = True
+        else:
+            is_settled = not self._is_committing and self._tally.is_hopeless
+        if is_settled:
             self.decide()
 
     def outcomes(self) -> list[Message | DynamoError]:

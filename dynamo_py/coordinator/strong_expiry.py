@@ -82,28 +82,36 @@ async def decide_expiries(
         if record and key.startswith(STRONG_KEYS):
             newest[key] = max(newest.get(key, record), record, key=number_of)
     keys = [key for key, record in newest.items() if has_expired(record, now_ms)]
-    expiries, is_home = Expiries(now_ms, {}, set()), view.regions.deciding == view.region
+    expiries = Expiries(now_ms, alive={}, undecided=set())
+    is_home = view.regions.deciding == view.region
     began_s = monotonic()
     halfway_s = (began_s + deadline) / 2
     done = 0
     while done < len(keys):
+        # The next batch would double the time taken so far, so stop well before the time is up.
         if done and monotonic() - began_s >= (halfway_s - began_s) / 4:
             return expiries._replace(end=keys[done - 1])
-        gets = [Get(key, Quorum(), 0) for key in keys[done : 2 * done or FIRST_GETS]]
+        stop = 2 * done if done else FIRST_GETS
+        gets = [Get(key, Quorum(), 0) for key in keys[done:stop]]
         done += len(gets)
         outcomes = await get_all(gets, deadline=halfway_s)
         if not is_home and all(isinstance(found, DynamoError) for found in outcomes):
             break
         for get, found in zip(gets, outcomes, strict=True):
-            key, own = get.key, newest[get.key]
+            key = get.key
             if isinstance(found, DynamoError):
                 if is_home:
                     expiries.undecided.add(key)
-            elif found.record and (values := decode_outline(found.record).values(found.now_ms)):
-                if is_home and not is_cut:
-                    expiries.alive[key] = found.record
-                elif values[0].dot in (each.dot for each in decode_outline(own).siblings):
-                    expiries.alive[key] = own
+                continue
+            if not found.record:
+                continue
+            values = decode_outline(found.record).values(found.now_ms)
+            if not values:
+                continue
+            if is_home and not is_cut:
+                expiries.alive[key] = found.record
+            elif values[0].dot in (each.dot for each in decode_outline(newest[key]).siblings):
+                expiries.alive[key] = newest[key]  # The page's own value is still alive.
     return expiries
 
 

@@ -78,7 +78,8 @@ def raise_if_refused(outcomes: Iterable[object]) -> None:
     for outcome in outcomes:
         if not isinstance(outcome, Overloaded | StorageError):
             return
-        first = first or outcome
+        if first is None:
+            first = outcome
     if first is not None:
         raise first
 
@@ -117,7 +118,8 @@ class BulkWriter:
 
         async def overwrite_alone(number: int) -> None:
             # A try that a placement change interrupted may have left the record on some replica.
-            put = _put(message, values[number], message.attempt + (number in interrupted))
+            attempt = message.attempt + 1 if number in interrupted else message.attempt
+            put = _put(message, values[number], attempt)
             outcomes[number] = await self._overwrite_alone(put, deadline)
 
         if alone:
@@ -152,13 +154,14 @@ class BulkWriter:
             partition_of = self._coordinator.view.partition_of
             deletes = [replace(each, partition=partition_of(each.key)) for each in deletes]
         written = await self._put_all(deletes, deadline)
-        left = [n for n in range(len(keys)) if not isinstance(written[n], Stored)]
-        # Subtract the expired keys here if possible, because clients of release 0.3 do not.
-        deleted = len(keys) - len(left) - page.expired
+        failed = [n for n in range(len(keys)) if not isinstance(written[n], Stored)]
+        # Subtract the expired keys here if possible, because clients of release 0.3 do not. If the
+        # result is negative, the client has to subtract the rest.
+        deleted = len(keys) - len(failed) - page.expired
         return ScanPage(
-            [keys[n] for n in left],
+            [keys[n] for n in failed],
             page.next_start,
-            [page.contexts[n] for n in left],
+            [page.contexts[n] for n in failed],
             deleted=max(0, deleted),
             degraded=page.degraded,
             expired=max(0, -deleted),
@@ -238,7 +241,8 @@ class BulkWriter:
         failed = {n: each for n, each in found.items() if isinstance(each, DynamoError)}
         puts: list[PutRequest] = []
         for partition, put, numbers in portions:
-            if to_write := [n for n in numbers if n not in failed] if failed else numbers:
+            to_write = [n for n in numbers if n not in failed] if failed else numbers
+            if to_write:
                 values = [message.values[n] for n in to_write]
                 contexts = [_seen(found.get(n)) for n in to_write]
                 puts += self._requests(partition, put, values, contexts, to_write)
@@ -265,7 +269,8 @@ def _portions(view: ClusterView, message: OverwriteMany) -> Iterator[_Portion]:
     individually.
     """
     values = message.values
-    if len({value.key for value in values}) < len(values):
+    has_repeated_keys = len({value.key for value in values}) < len(values)
+    if has_repeated_keys:
         return
     partitions = view.ring.partitions
     groups: dict[tuple[int, bytes], list[int]] = defaultdict(list)
@@ -288,6 +293,7 @@ def _are_valid(values: Sequence[NewValue], view: ClusterView) -> bool:
     """Return whether all these values, which belong to one bucket, may be stored."""
     keys = sorted((value.key for value in values), key=len)
     try:
+        # Within one bucket, only the length can make a key invalid, so two keys are enough.
         split_routing_key(keys[0])
         split_routing_key(keys[-1])
         if is_sorted(keys[0]):

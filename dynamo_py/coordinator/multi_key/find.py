@@ -160,20 +160,22 @@ class _Answers:
 
     def _on_reply(self, node: bytes, truncates: bool, reply: Message | DynamoError) -> None:
         self.silent.discard(node)
-        if isinstance(reply, Entries) and not (
-            truncates and has_long_term((self._message.start, *reply.entries, reply.next_start))
-        ):
+        if isinstance(reply, Entries) and not (truncates and self._has_long_term(reply)):
             is_hinted = node in self._hinted
             self.sources.append(_Source(reply.entries, reply.next_start, is_hinted))
             if not is_hinted:
                 self._records[node] = reply.records
             self.shapes.update(reply.shapes)
             if reply.built < self._view.ring.partitions:
-                self.building[node] = reply.built, reply.progress
+                self.building[node] = (reply.built, reply.progress)
             add_vote(self._votes, self._counted(node, reply))
             self.without_quorum &= ~self._votes[self._required]
         if not self.silent or not self.without_quorum:
             self.decided.set()
+
+    def _has_long_term(self, reply: Entries) -> bool:
+        """Return whether the page involves a term that release 0.3 truncates, and so misorders."""
+        return has_long_term((self._message.start, *reply.entries, reply.next_start))
 
     def agreed_records(self, required: int) -> dict[bytes, bytes]:
         """Return the records that ``required`` or more nodes have sent, if none differs.
@@ -187,20 +189,24 @@ class _Answers:
         for records in self._records.values():
             for key, record in records.items():
                 sent.setdefault(key, []).append(record)
-        return {
-            key: copies[0]
-            for key, copies in sent.items()
-            if copies.count(copies[0]) == len(copies) >= required
-            and (key in own or not view.is_primary(view.partition_of(bucket + key), view.me))
-        }
+        agreed = {}
+        for key, copies in sent.items():
+            if len(copies) < required or copies.count(copies[0]) < len(copies):
+                continue
+            if key in own or not view.is_primary(view.partition_of(bucket + key), view.me):
+                agreed[key] = copies[0]
+        return agreed
 
     def _counted(self, node: bytes, answer: Entries) -> int:
         """Return the partitions for which the reply of ``node`` counts towards the quorum."""
         placement = self._view.placement
         counted = placement.bitmaps.get(node, 0)
         if answer.voting is not None:
-            known = ((each, digest == placement.digest(each)) for each, digest in answer.voting)
-            counted &= bitmap_of(each for each, is_same in known if is_same)
+            counted &= bitmap_of(
+                partition
+                for partition, digest in answer.voting
+                if digest == placement.digest(partition)
+            )
         if answer.built >= self._view.ring.partitions:
             return counted
         return counted & bitmap_of(range(answer.built))
@@ -228,16 +234,18 @@ class _BuildPauses:
     """Measures how long the nodes' builds have paused, which can be longer than one request."""
 
     def __init__(self) -> None:
-        self._seen: dict[bytes, tuple[int, float]] = {}
-        """The latest progress of each node, and the time at which it was first seen."""
+        self._progress: dict[bytes, int] = {}
+        self._advanced_s: dict[bytes, float] = {}
+        """The time at which each node's latest progress was first seen."""
 
     def shortest_s(self, building: Mapping[bytes, tuple[int, int]]) -> float:
         """Record `_Answers.building`, and return the seconds since one of its nodes advanced."""
         now_s = trio.current_time()
         for node, (_, progress) in building.items():
-            if node not in self._seen or self._seen[node][0] != progress:
-                self._seen[node] = progress, now_s
-        return now_s - max(self._seen[node][1] for node in building)
+            if self._progress.get(node) != progress:
+                self._progress[node] = progress
+                self._advanced_s[node] = now_s
+        return now_s - max(self._advanced_s[node] for node in building)
 
 
 class FindCoordinator:
@@ -269,7 +277,8 @@ class FindCoordinator:
         properties = view.buckets.properties_of_key(asked.bucket)
         _check(view, asked, properties)
         asked = msgspec.structs.replace(asked, limit=max(1, min(asked.limit, LIMIT_MAX)))
-        left_s, start = partial(self._coordinator.left_s, deadline), asked.start
+        start = asked.start
+        left_s = partial(self._coordinator.left_s, deadline)
         reserved_s = left_s() * 2 / 3  # The last batch of gets may take several round trips.
         match = _Match(asked, properties, left_s, reserved_s)
         page = await self._page(view, asked, match, deadline)
@@ -293,14 +302,15 @@ class FindCoordinator:
     async def _page(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
     ) -> FoundPage:
+        """Merge one page of every node's index entries, and return the records that match."""
         answers = await self._answers_after_build(view, asked, match, deadline)
         if answers is None or not await self._complete(view, asked, answers, match, deadline):
             return FoundPage([], [], [], asked.start, self._wall_ms(), is_building=True)
         sources, is_scanned = answers.sources, bool(answers.without_quorum)
         ends = [source.end for source in sources if source.end is not None]
-        end = (max if asked.reverse else min)(ends, default=None)
-        seen = KeyRange(is_reversed=asked.reverse).until(end)
-        entries = {entry for source in sources for entry in source.entries if entry in seen}
+        end = max(ends, default=None) if asked.reverse else min(ends, default=None)
+        covered = KeyRange(is_reversed=asked.reverse).until(end)  # All sources reach this far.
+        entries = {entry for source in sources for entry in source.entries if entry in covered}
         is_degraded = any(source.degraded for source in sources)
         needs = needs_of_get(match.quorum, view.ring.replicas_in_force)
         agreed = answers.agreed_records(max(needs.answers, needs.primaries))
@@ -347,19 +357,23 @@ class FindCoordinator:
 
         ``agreed`` has the records that do not have to be read.
         """
-        first: dict[bytes, bytes] = {}
+        first_entries: dict[bytes, bytes] = {}  # A key has one entry for each matching term.
         for entry in sorted(entries, reverse=asked.reverse):
-            first.setdefault(key_of_entry(entry), entry)
-        waiting, found = list(first), list[_Result]()
-        now_ms, is_degraded = self._wall_ms(), False
-        done, largest_bytes, batch = 0, 1, min(READ_FIRST, READ_TOGETHER)
-        while done < len(waiting):
+            first_entries.setdefault(key_of_entry(entry), entry)
+        candidates = list(first_entries)
+        found: list[_Result] = []
+        now_ms = self._wall_ms()
+        is_degraded = False
+        done = 0
+        largest_bytes = 1
+        batch_size = min(READ_FIRST, READ_TOGETHER)
+        while done < len(candidates):
             size_bytes = sum(len(each.record) for each in found)
             is_full = len(found) >= asked.limit or size_bytes >= PAGE_BYTES_MAX
             if is_full or (done and match.is_spent):
-                end = first[waiting[done - 1]]
+                end = first_entries[candidates[done - 1]]
                 break
-            keys = waiting[done : done + batch]
+            keys = candidates[done : done + batch_size]
             read = await self._read(asked, [key for key in keys if key not in agreed], deadline)
             is_degraded |= any(fetched.degraded for fetched in read.values())
             for key in keys:
@@ -373,7 +387,7 @@ class FindCoordinator:
             done += len(keys)
             current_work().rows += len(keys)
             wanted = min(READ_TOGETHER, max(READ_FIRST, asked.limit - len(found)))
-            batch = max(1, min(wanted, PAGE_BYTES_MAX // largest_bytes))
+            batch_size = max(1, min(wanted, PAGE_BYTES_MAX // largest_bytes))
         page = match.left.until(end)
         shown = sorted((each for each in found if each.position in page), reverse=asked.reverse)
         if (count := _fitting(shown)) < len(shown):
@@ -416,7 +430,8 @@ class FindCoordinator:
             if (wait_s := until_s - trio.current_time()) < POLL_S:
                 return answers if answers.building == before else None
             await trio.sleep(min(backoff.take_pause_s(), wait_s))
-            known, answers = answers.building, await self._answers(view, asked, match, deadline)
+            known = answers.building
+            answers = await self._answers(view, asked, match, deadline)
             # Each check has less time than the previous one, so a slow node may not have answered.
             answers.building.update({node: known[node] for node in known if node in answers.silent})
         return answers
@@ -530,15 +545,18 @@ class _Match:
         record may have changed meanwhile. The limit is one more than fits on a page, so that the
         caller notices when the page is full.
         """
-        seen = visible_values(decode_record(record), now_ms, self._has_one_winner)
-        self.checked_bytes += len(record) * self._has_filters
-        if not seen:
+        values = visible_values(decode_record(record), now_ms, self._has_one_winner)
+        if self._has_filters:
+            self.checked_bytes += len(record)
+        if not values:
             current_work().tombstones += 1
         if self._resolver == BY_FIELD:
-            seen = merged_by_field(seen)
-        is_filtered = self._has_filters and (len(seen) < 2 or self._resolver != BY_CLIENT)
+            values = merged_by_field(values)
+        client_resolves = len(values) > 1 and self._resolver == BY_CLIENT
+        is_filtered = self._has_filters and not client_resolves
         search = self._search.filtered_steps if is_filtered else self._search.steps
-        steps = search(split_routing_key(key)[1], seen, limit=LIMIT_MAX + 1)
+        _, key_in_bucket = split_routing_key(key)
+        steps = search(key_in_bucket, values, limit=LIMIT_MAX + 1)
         found = next(steps)
         for step in steps:  # Only a very long list takes more than one step.
             if not self.left_s():  # Otherwise the client's retries would pile up.

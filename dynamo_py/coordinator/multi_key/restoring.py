@@ -95,19 +95,21 @@ class Restorer:
         if len(message.saved) > VALUES_MAX:
             raise InvalidRequest(f"{len(message.saved)} keys at once: at most {VALUES_MAX}")
         outcomes: dict[int, int | DynamoError] = {}
-        saved, pace = list(enumerate(message.saved)), self._coordinator.pace if is_paced else None
+        remaining = list(enumerate(message.saved))
+        pace = self._coordinator.pace if is_paced else None
         halfway_s = trio.current_time() + (deadline - self._coordinator.monotonic()) / 2
-        while saved:
-            count = len(saved)
+        while remaining:
+            count = len(remaining)  # Without a permit, all remaining keys form one step.
             if pace is not None:
                 with trio.move_on_at(halfway_s):
                     await pace.deferrable_permit()
                     count = STEP_KEYS
-            left, saved = dict(saved[:count]), saved[count:]
+            step, remaining = dict(remaining[:count]), remaining[count:]
             for _ in range(ATTEMPTS_MAX):
-                outcomes |= await self._restore(left, message, deadline)
-                left = {n: left[n] for n in left if isinstance(outcomes[n], ConditionFailed)}
-                if not left:
+                outcomes |= await self._restore(step, message, deadline)
+                # Read the keys again that another client has written in the meantime.
+                step = {n: step[n] for n in step if isinstance(outcomes[n], ConditionFailed)}
+                if not step:
                     break
         raise_if_refused(outcomes.values())
         ordered = [outcomes[n] for n in range(len(message.saved))]
@@ -232,13 +234,14 @@ def _status_if_kept(
         return ABSENT if message.is_trial else None
     since = message.since
     if message.is_once and held.has_write(_write_id(saved.write_id, saved.timestamp, 0)):
-        return RESTORED
+        return RESTORED  # An earlier attempt of this request has written the key.
     if not values:
         return ABSENT if message.is_trial else None
     written = max(sibling.timestamp for sibling in values)
     original = max(sibling.original_timestamp for sibling in values)
-    held_times = original, last_expire(sibling.original_stamp for sibling in values)
-    saved_times = saved.timestamp, last_saved_expire(wanted)
+    # The two sides are ordered by the time of the write, and then by the time of the last `expire`.
+    held_times = (original, last_expire(sibling.original_stamp for sibling in values))
+    saved_times = (saved.timestamp, last_saved_expire(wanted))
     is_equal = list(map(saved_value, values)) == list(map(without_saved_stamp, wanted))
     if written > since and is_equal:
         # Rewrite equal values if they are dated earlier than in the backup. Otherwise, a backup
@@ -247,7 +250,7 @@ def _status_if_kept(
         return None if needs_its_time and not message.is_trial else SAME
     if held_times > saved_times and (message.is_trial or not since):
         return YOUNGER
-    if written > since > 0:
+    if since > 0 and written > since:
         return YOUNGER
     return OLDER if message.is_trial else None
 
@@ -258,7 +261,8 @@ def _write(
     """Build the write that replaces the record ``held`` with the ``wanted`` values."""
     # Later writes must be dated after the original time, even if the old cluster's clock was ahead.
     original = saved.timestamp if now < saved.timestamp < ORIGINAL_TIMESTAMP_END else 0
-    seen, seed = _replacing_context(held, max(message.since, original)), saved.write_id
+    seen = _replacing_context(held, max(message.since, original))
+    seed = saved.write_id
     if is_strong(saved.key) and not message.is_once:
         # A get does not show which write ids a deleted strong key remembers.
         seed = blake2b(seed + encode_context(seen), digest_size=16).digest()
@@ -294,12 +298,12 @@ def _merged(saved: SavedKey, values: Sequence[Sibling], now_ms: int) -> SavedKey
         return saved
     written = max(each.original_timestamp for each in values)
     held = [_with_stamp(saved_value(each), each.original_stamp) for each in values]
-    sides = [(saved.timestamp, wanted), (written, held)]
-    (_, older), (timestamp, newer) = sorted(sides, key=lambda side: side[0])
+    if written == saved.timestamp:
+        return saved
+    older, newer = (wanted, held) if saved.timestamp < written else (held, wanted)
+    timestamp = max(saved.timestamp, written)
     expire = last_saved_expire(older)
-    if written == saved.timestamp or not is_expire_after(
-        expire, timestamp, last_saved_expire(newer)
-    ):
+    if not is_expire_after(expire, timestamp, last_saved_expire(newer)):
         return saved
     last = max(older, key=lambda each: last_saved_expire([each]))
     stamp = ExpiryStamp(expire, is_change=True)

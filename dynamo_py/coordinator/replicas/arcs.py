@@ -74,11 +74,13 @@ class ArcReplies:
         view, route = self._view, self._view.route(self._first.partition)
         order = self._hedging.order(view, route, self._required, self._monotonic())
         with trio.move_on_after(max(0.0, deadline - self._monotonic())):
-            self._ask(order if self._first.cut else order[: self._required], deadline)
+            # A cut needs the snapshots of all primaries that answer, not only of a quorum.
+            wanted = len(order) if self._first.cut else self._required
+            self._ask(order[:wanted], deadline)
             with trio.move_on_after(self._hedging.hedge_s):
                 while self._waiting:
                     await self._changed.wait()
-            lacking = self._lacking(len(order) if self._first.cut else self._required)
+            lacking = self._lacking(wanted)
             if lacking:
                 bitmaps = view.placement.bitmaps
                 self._ask([node for node in bitmaps if bitmaps[node] & lacking], deadline)
@@ -87,7 +89,7 @@ class ArcReplies:
                     while self._is_open:
                         await self._changed.wait()
                 if len(self._votes.keys() & order) >= self._required:
-                    break
+                    break  # The first partition has enough replies for a degraded page.
         stop = lowest_of(self._lacking(self._required), self._stop)
         return [(at, list(self._pages[at])) for at in sorted(self._pages) if at < stop], stop
 
@@ -97,12 +99,14 @@ class ArcReplies:
         return bool(self._waiting and (self._first.cut or self._lacking(self._required)))
 
     def _lacking(self, votes: int) -> int:
+        """Return a bitmap of the arc's partitions that have fewer than ``votes`` votes."""
         arc = bitmap_of(range(self._first.partition, self._stop))
         return arc & ~in_at_least(votes, self._votes.values())
 
     def _ask(self, nodes: Iterable[bytes], deadline: float) -> None:
         """Ask the new ``nodes``. This node goes last, so the others read meanwhile."""
-        view, first, stop = self._view, self._first, self._stop
+        view = self._view
+        first, stop = self._first, self._stop
         arc = bitmap_of(range(first.partition, stop))
         new = [node for node in nodes if node not in self._asked and view.is_up(node)]
         self._asked.update(new)
@@ -132,8 +136,11 @@ class ArcReplies:
         self.has_transactions |= reply.has_transactions
         placed = placement.bitmap(node)
         if reply.placements is not None:
-            known = (each for each in reply.placements if each[0] < self._stop)
-            placed &= bitmap_of(at for at, digest in known if digest == placement.digest(at))
+            placed &= bitmap_of(
+                partition
+                for partition, digest in reply.placements
+                if partition < self._stop and digest == placement.digest(partition)
+            )
         for partition, page in reply.pages:
             if placed >> partition & 1:
                 self._pages[partition].append(page)

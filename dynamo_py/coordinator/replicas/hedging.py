@@ -115,8 +115,10 @@ class Hedging:
         if node not in view.up or node in self._slow(view, primaries, now):
             return False
         allowed = self._budget.take()
-        self._hedged += allowed
-        self._refused += not allowed
+        if allowed:
+            self._hedged += 1
+        else:
+            self._refused += 1
         return allowed
 
     def count_followed(self) -> None:

@@ -85,7 +85,11 @@ class InFlight:
         If there is no such work, it is called immediately. Raises `Overloaded` if too many barriers
         are already waiting.
         """
-        tickets = {t for t, its in self._open.items() if its is None or its in partitions}
+        tickets = {
+            ticket
+            for ticket, partition in self._open.items()
+            if partition is None or partition in partitions
+        }
         if not tickets:
             on_finished()
             return

@@ -143,9 +143,11 @@ class Peers:
 
     def _request(self, asked: _Asked, *, is_repeated: bool) -> None:
         address, message, wait_s, node, _, ticket, _ = asked
-        if self.gate.is_active and ticket and (lacking := self.gate.lacking(_keys_in(message))):
+        # Only a message with a ticket carries records, and so has to pass the gate.
+        is_gated = self.gate.is_active and ticket is not None
+        if is_gated and (unadmitted := self.gate.lacking(_keys_in(message))):
             if not (isinstance(message, ReplicaPuts) and message.puts[0].is_repair):
-                self._finish(asked, self.gate.refuse(lacking))
+                self._finish(asked, self.gate.refuse(unadmitted))
                 return
             message = OfferRecords(message.puts)
             asked = asked._replace(message=message)  # Even if this node is admitted meanwhile.
@@ -230,4 +232,6 @@ def _keys_in(message: Message) -> list[tuple[int, bytes]]:
         return [(put.partition, put.key) for put in message.puts]
     if isinstance(message, HandOff):
         return [(message.partition, message.key)]
-    return [row[:2] for row in message.rows] if isinstance(message, RegionPuts) else []
+    if isinstance(message, RegionPuts):
+        return [(partition, key) for partition, key, _ in message.rows]
+    return []

@@ -136,6 +136,7 @@ class PutTally:
         assert (slot, node) in self._asked, "only a node that was asked acknowledges"
         self._asked.discard((slot, node))
         if (slot, node) not in self._acked:
+            # Each boolean adds 0 or 1. Only a slot's first acknowledgement fills it.
             self.filled += all(slot != other for other, _ in self._acked)
             self.primaries += node == self._primaries[slot]
             self._acked[slot, node] = None
@@ -228,7 +229,7 @@ class GetTally:
 
     def answered(self, node: bytes, *, is_voting: bool) -> None:
         """Count a reply from ``node``. ``is_voting`` is true if its replica is in sync."""
-        self.failed(node)
+        self.failed(node)  # This only stops waiting for the node.
         if node not in self._answers and node in self._primaries:
             self.primaries += 1
             self.votes += is_voting
