@@ -60,11 +60,13 @@ class AcceptorRequests:
         return self._monotonic() - self._heard_s.get(tag_of(node), -math.inf)
 
     def _promise(self, asked: AskPromise, reply: OnReply) -> None:
+        """Promise a ballot, and reply with a page of this node's proposals (Paxos phase 1b)."""
         partition, proposals = asked.partition, self.proposals
         # Read the page before the commit. The page omits proposals that have become regular
         # records, and a crash would turn such a record back into a proposal unless the commit
         # includes it.
-        page, was_voting = proposals.page(partition, asked.start), self._is_voting(partition)
+        page = proposals.page(partition, asked.start)
+        was_voting = self._is_voting(partition)
         digest = 0 if asked.ballot else self._holders_digest()
         is_cleared = proposals.is_fenced and not proposals.undecided()
 
@@ -74,6 +76,7 @@ class AcceptorRequests:
             floor, home = proposals.floor.value, proposals.home
             reply(error or Promised(ballot, is_voting, *page, floor, home, digest, is_cleared))
 
+        # A request for a further page, or a survey (ballot 0), asks for no promise.
         if asked.start or not asked.ballot:
             proposals.flush(answer)
             return
@@ -94,8 +97,10 @@ class AcceptorRequests:
         self, partitions: int, ballot: int, voting: Callable[[], int], reply: OnReply
     ) -> None:
         """Answer `AskPromises` for a bitmap of partitions. ``voting`` returns those in sync."""
-        proposals, promise = self.proposals, Promise(ballot, NO_COORDINATOR)
-        was_voting, unpromised = voting(), set(members_of(partitions) if ballot else ())
+        proposals = self.proposals
+        promise = Promise(ballot, NO_COORDINATOR)
+        was_voting = voting()
+        unpromised = set(members_of(partitions)) if ballot else set()
 
         def on_commit(partition: int, error: StorageError | None) -> None:
             if error is None:
@@ -108,7 +113,8 @@ class AcceptorRequests:
                     unpromised.remove(partition)  # It has a higher promise.
 
         def answer(error: StorageError | None) -> None:
-            lacking = encode_bitmap(partitions & ~(was_voting & voting()) | bitmap_of(unpromised))
+            not_in_sync = partitions & ~(was_voting & voting())
+            lacking = encode_bitmap(not_in_sync | bitmap_of(unpromised))
             highest = proposals.highest_ballot(partitions)
             reply(error or ArcPromises(highest, lacking, proposals.home))
 
@@ -120,7 +126,10 @@ class AcceptorRequests:
         The entry is None if ``is_current`` rejects the partition's placement digest.
         """
         promised = self.proposals.promised
-        ballots = [promised(each[0]).ballot if is_current(*each) else None for each in asked.asked]
+        ballots = [
+            promised(partition).ballot if is_current(partition, digest) else None
+            for partition, digest in asked.asked
+        ]
         return Ballots(ballots, self.proposals.floor.value, self.proposals.home)
 
     def _choose(self, chosen: Chosen, reply: OnReply) -> None:
@@ -133,8 +142,11 @@ class AcceptorRequests:
         If they are accepted, ``on_commit`` is called when their commit has finished.
         """
         refusal = self.refusal_of(puts)
-        if refusal is not None or self.proposals.accept(puts, on_commit):
+        if refusal is not None:
             return refusal
+        if self.proposals.accept(puts, on_commit):
+            return None
+        # A key has a newer record here, whose ballot may be higher than this node's promise.
         for put in puts:
             self.proposals.adopt_ballot_of_record(put.partition, put.key)
         return OtherBallot(self.proposals.promised(puts[0].partition).ballot)

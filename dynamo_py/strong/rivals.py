@@ -74,7 +74,8 @@ class Rivals:
         reachable = [node for node in others if node not in unable and self._reaches(view, node)]
         if view.me not in primaries:
             return
-        needed, before_me = majority(len(primaries)), primaries[: primaries.index(view.me)]
+        needed = majority(len(primaries))
+        before_me = primaries[: primaries.index(view.me)]
         active = [node for node in reachable if self._acceptors.silent_for_s(node) < YIELD_S]
         earlier = [node for node in active if node in before_me]
         holder = self._acceptors.proposals.promised(partition).node
@@ -89,7 +90,8 @@ class Rivals:
             for node in earlier:
                 if node in answered:
                     raise OtherCoordinator(node, view.name_of(node))
-            may_take = not has_holder or len(answered) + 1 >= needed
+            has_majority = len(answered) + 1 >= needed  # This node counts too.
+            may_take = not has_holder or has_majority
             if may_take and set(earlier).isdisjoint(awaited):
                 return
             if not awaited:

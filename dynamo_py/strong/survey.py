@@ -49,12 +49,16 @@ def holders_digest(view: ClusterView) -> int:
 
 def _should_bound(view: ClusterView, holders: frozenset[bytes]) -> bool:
     """Return whether to ask ``holders`` instead of the whole region. Either choice is safe."""
-    local, home = view.local_nodes.keys(), view.regions.home_state
+    local = view.local_nodes.keys()
+    home = view.regions.home_state
     if len(holders) == len(view.nodes):
         return False
     if not view.remote or home.cleared != home.opened:
         return True
-    return not (local <= holders or (len(local) <= WHOLE_REGION_MAX and local <= view.up))
+    if local <= holders:  # A bounded survey would ask the whole region anyway.
+        return False
+    can_ask_whole_region = len(local) <= WHOLE_REGION_MAX and local <= view.up
+    return not can_ask_whole_region
 
 
 class Survey:
@@ -127,6 +131,7 @@ class Survey:
             then()
 
     def _passes(self, node: bytes, reply: Promised) -> bool:
+        """Return whether a node's reply shows no proposal that the coordinator lacks."""
         if self.is_bounded and reply.holders_digest != holders_digest(self._view):
             return False
         if node not in self._view.local_nodes:

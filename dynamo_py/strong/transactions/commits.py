@@ -144,15 +144,17 @@ class CommitCoordinator:
             raise WriteExpired("the write id lies in the future: send it again", now_ms=now_ms)
 
     async def _run(self, commit: Commit, plan: CommitPlan, deadline: float) -> None:
+        """Hold the other keys, decide on the anchor, and release. Raises unless it commits."""
         began_s, anchor = self._monotonic(), plan.decision.key
         holding_s = min(HOLD_SHARE * (deadline - began_s), HOLD_S_MAX)
         failures = await self._steps.run_all(plan.holds, began_s + holding_s)
         # If the outcome of a hold is unknown, the sweeper of that key drops the intent.
         held = [each for each in plan.holds if each.key not in failures]
-        if failures and not (held or commit.attempt):
-            raise _cause(commit, failures)
+        if failures and not held and not commit.attempt:
+            raise _cause(commit, failures)  # No key has to be released, and none has committed.
         last = abort_step(anchor, commit.write_id) if failures else plan.decision
-        last = repeated(last, commit.attempt, commit.age_ms / 1000 + self._monotonic() - began_s)
+        age_s = commit.age_ms / 1000 + self._monotonic() - began_s
+        last = repeated(last, commit.attempt, age_s)
         try:
             refusal = await self._steps.decide(last, deadline)
         except DynamoError as error:
@@ -183,7 +185,8 @@ class CommitCoordinator:
 def _check_majority(view: ClusterView, partition: int) -> None:
     """Raise unless enough of the anchor's primaries are up. Its holds could not be released."""
     primaries = view.route(partition).primaries
-    down, required = [node for node in primaries if not view.is_up(node)], majority(len(primaries))
+    down = [node for node in primaries if not view.is_up(node)]
+    required = majority(len(primaries))
     if len(primaries) - len(down) < required:
         names = tuple(sorted(map(view.name_of, down)))
         raise QuorumNotMet(

@@ -152,7 +152,8 @@ def foreseen_conflict(commit: Commit, anchor_record: bytes | None) -> ConditionF
     """
     if anchor_record is None:
         return None
-    seen, record = decode_context(commit.parts[0].context or b""), decode_outline(anchor_record)
+    seen = decode_context(commit.parts[0].context or b"")
+    record = decode_outline(anchor_record)
     is_newer = seen.seen and record.vector.number > seen.vector.number
     if is_newer and any(each.attempt not in seen.seen for each in record.siblings):
         return conflict(commit, 0, is_held=False)

@@ -119,7 +119,8 @@ class TransactionRegister(StrongRegister):
     def _release(self, step: CommitStep) -> None:
         if not self._is_held_for(step):
             return
-        pending, self._intent, self._pending = self._pending, None, None
+        pending = self._pending
+        self._intent = self._pending = None
         if step.kind == "apply" and pending is not None:
             value, expires_ms = pending.value, pending.expires_ms
             write = Write(None, value, step.write_id, False, expires_ms, fields=pending.fields)

@@ -33,8 +33,10 @@ class SweepStatistics:
         """Count a transaction of which the sweeper has released a key."""
         if write_id not in self._finished:
             self._finished.append(write_id)
-            self._rolled_forward += is_committed
-            self._rolled_back += not is_committed
+            if is_committed:
+                self._rolled_forward += 1
+            else:
+                self._rolled_back += 1
 
     @property
     def swept(self) -> int:

@@ -95,16 +95,18 @@ class TransactionSweeper:
                 if self._forgets:
                     forgets, self._forgets = self._forgets, []
                     nursery.start_soon(self._steps.run_all, forgets, self._monotonic() + FINISH_S)
-                for overdue in self._overdue()[: FINISHING_MAX - len(self._finishing)]:
-                    self._finishing.add(overdue)
-                    nursery.start_soon(self._finish, *overdue)
+                room = FINISHING_MAX - len(self._finishing)
+                for key, entry in self._overdue()[:room]:
+                    self._finishing.add((key, entry))
+                    nursery.start_soon(self._finish, key, entry)
 
     async def finish_interrupted(self, proposals: Proposals) -> None:
         """On a starting node without peers, release the keys that its last process has held.
 
         A short-lived process would otherwise scan half of a commit, and end before any sweep.
         """
-        view, addresses = self._coordinator.view, set(proposals.undecided())
+        view = self._coordinator.view
+        addresses = set(proposals.undecided())
         if len(view.nodes) > 1 or not view.members.has_transactions:
             return
         with trio.move_on_after(FINISH_S), suppress(DynamoError):  # The sweeps try again.
@@ -119,10 +121,14 @@ class TransactionSweeper:
 
     def _overdue(self) -> list[_KeyEntry]:
         """Update the ages of the entries, and return those to finish, longest waiting first."""
-        view, now_s, earlier = self._coordinator.view, self._monotonic(), self._due_s
+        view = self._coordinator.view
+        now_s = self._monotonic()
+        earlier = self._due_s
         own = view.placement.partitions_of(view.me) if self._coordinator.home.is_here else ()
+        # An entry that this sweep is the first to see may be one interval old already.
+        new_due_s = now_s + PATIENCE_S - SWEEP_S
         self._due_s = due_s = {
-            (key, entry): earlier.get((key, entry), now_s + PATIENCE_S - SWEEP_S)
+            (key, entry): earlier.get((key, entry), new_due_s)
             for key, (partition, entries) in self._unfinished.by_key.items()
             if partition in own
             for entry in entries
@@ -158,7 +164,8 @@ class TransactionSweeper:
             return False
 
     async def _finish_intent(self, key: bytes, intent: Intent) -> None:
-        deadline, anchor, write_id = self._monotonic() + FINISH_S, intent.anchor, intent.write_id
+        deadline = self._monotonic() + FINISH_S
+        anchor, write_id = intent.anchor, intent.write_id
         # Merely reading the anchor would let a delayed decision commit after the drop.
         refusal = await self._steps.decide(abort_step(anchor, write_id), deadline)
         release = release_step(
@@ -176,7 +183,8 @@ class TransactionSweeper:
             release_step(key, anchor, mark.write_id, writes=True, is_committed=True)
             for key in mark.others
         ]
-        if not await self._steps.run_all(releases, deadline):
+        failures = await self._steps.run_all(releases, deadline)
+        if not failures:
             await self._steps.run(forget_step(anchor, mark), deadline)
 
     async def _search(self) -> None:
