@@ -23,14 +23,19 @@ LISTED_MAX = 1024
 def with_possible_keys(
     copies: StoredCopies, asked: ListChanges, arc: ListedArc, own: int
 ) -> tuple[int, int]:
-    """Return the first of ``own`` that may have keys, and the partition at which they end."""
+    """Return a bitmap of the ``own`` partitions that may have keys, and the end of the search.
+
+    The search ends before the arc does if one reply cannot list that many partitions.
+    """
     if arc.is_unscanned:
-        found = own & copies.replica.occupancy.candidates(asked.prefix)
+        candidates = own & copies.replica.occupancy.candidates(asked.prefix)
+        count_max = min(LISTED_MAX, WORK_MAX // SCAN_WORK)
     else:
-        found = own & copies.change_log.entries.changed_since(arc.since)
-    count = min(LISTED_MAX, WORK_MAX // SCAN_WORK) if arc.is_unscanned else LISTED_MAX
-    stop = next(islice(members_of(found), count, None), arc.stop)
-    return found & bitmap_of(range(stop)), stop
+        candidates = own & copies.change_log.entries.changed_since(arc.since)
+        count_max = LISTED_MAX
+    excess = islice(members_of(candidates), count_max, None)
+    stop = next(excess, arc.stop)
+    return candidates & bitmap_of(range(stop)), stop
 
 
 def skip_in_future(copies: StoredCopies, asked: ListChanges, empty: list[int]) -> None:
@@ -41,8 +46,9 @@ def skip_in_future(copies: StoredCopies, asked: ListChanges, empty: list[int]) -
     bucket, separator, rest = asked.prefix.partition(SEPARATOR)
     if not asked.prefix:
         copies.replica.occupancy.remove_all(bitmap_of(empty))
-    for partition in empty if separator and not rest else ():
-        copies.replica.occupancy.remove(bucket, partition)
+    elif separator and not rest:  # The prefix is exactly one bucket.
+        for partition in empty:
+            copies.replica.occupancy.remove(bucket, partition)
 
 
 def irregular(copies: StoredCopies, proposals: Proposals, asked: ListChanges, since: int) -> int:
@@ -50,7 +56,7 @@ def irregular(copies: StoredCopies, proposals: Proposals, asked: ListChanges, si
     log, replica = copies.change_log, copies.replica
     is_lost = asked.promised and log.was_down_at(asked.promised)
     if log.entries.trimmed > since or is_lost or log.was_down_at(asked.until):
-        return -1
+        return -1  # The bitmap of all partitions.
     found = ~log.steady_since(min(since, asked.until))
     found |= bitmap_of((*replica.mirror.partitions, *replica.unreliable))
     if covers_strong_keys(asked.prefix):

@@ -26,13 +26,14 @@ def encode_attendance(attendance: Attendance) -> list[tuple[bytes, int]]:
     """Return the entries that precede the promises. A node that does not fit is omitted."""
     entries: list[tuple[bytes, int]] = []
     for node, partitions in sorted(attendance.items()):
-        edges = partitions ^ partitions << 1
+        edges = partitions ^ (partitions << 1)  # The bits that differ from the bit below them.
         own = []
         for number in range(edges.bit_length() // WORD_BITS + 1):
             if number and number % WORDS_MAX == 0:
                 own.append((node, NEXT_WORDS))
-            if (word := (edges >> number * WORD_BITS) % 2**WORD_BITS) or not edges:
-                own.append((node, (number % WORDS_MAX) << WORD_BITS | word))
+            word = (edges >> (number * WORD_BITS)) % 2**WORD_BITS
+            if word or not edges:  # A node without partitions still gets one entry.
+                own.append((node, ((number % WORDS_MAX) << WORD_BITS) | word))
         if len(entries) + len(own) <= ATTENDANCE_ENTRIES_MAX:
             entries += own
     return entries
@@ -46,11 +47,13 @@ def decode_attendance(promises: Sequence[tuple[bytes, int]]) -> Attendance:
     for at, (node, word) in enumerate(promises[:ATTENDANCE_ENTRIES_MAX]):
         if word == NEXT_WORDS:
             skipped[node] = skipped.get(node, 0) + WORDS_MAX
-        elif at < last[node]:
+        elif at < last[node]:  # A node's last entry is its promise.
             number = skipped.get(node, 0) + (word >> WORD_BITS)
-            first, partitions = number * WORD_BITS, attendance.get(node, 0)
+            partitions = attendance.get(node, 0)
             for bit in range(WORD_BITS):
-                if word >> bit & 1:
-                    partitions ^= (1 << first + bit) - 1  # Two edges leave the run between them.
+                if (word >> bit) & 1:
+                    edge = number * WORD_BITS + bit
+                    # Flip all bits below the edge. Two edges leave the run between them.
+                    partitions ^= (1 << edge) - 1
             attendance[node] = partitions
     return attendance

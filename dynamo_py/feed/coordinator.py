@@ -118,7 +118,12 @@ def _lacks_logs(logs: dict[bytes, LogState]) -> bool:
 def _may_have_been_down(listed: ChangedKeys, time: int) -> bool:
     """Return whether ``time`` is in one of a node's downtimes, or beyond a truncated list."""
     is_truncated = len(listed.downtimes) >= INHERITED_DOWNTIMES_MAX
-    return is_within(time, listed.downtimes) or (is_truncated and listed.downtimes[-1][1] < time)
+    if is_within(time, listed.downtimes):
+        return True
+    if not is_truncated:
+        return False
+    _, last_end = listed.downtimes[-1]
+    return last_end < time
 
 
 def _is_reserved(record: bytes | None) -> bool:
@@ -177,7 +182,8 @@ class FeedCoordinator:
             page = await self._read_cut(asked, deadline)
         else:
             page = await self._read(asked, deadline, end, wanted)
-        base, following = (each._replace(region=view.region) for each in (page.base, page.next))
+        base = page.base._replace(region=view.region)
+        following = page.next._replace(region=view.region)
         return replace(page, base=base, next=following)
 
     async def _read_cut(self, asked: ReadChanges, deadline: float) -> ChangePage:
@@ -205,7 +211,8 @@ class FeedCoordinator:
         while True:
             rounds = self._rounds(deadline)
             # A backup, and a feed that starts now, are of no use without all partitions.
-            if not asked.for_backup and (asked.position.since or not asked.skips_existing):
+            starts_now = asked.skips_existing and not asked.position.since
+            if not asked.for_backup and not starts_now:
                 self._allow_deferring(rounds, asked.prefix, asked.position)
             reader = _PageReader(asked, rounds, self._coordinator, deadline)
             try:
@@ -257,7 +264,7 @@ class _PageReader:
             self._judge(await self._list(ignores_inherited=True))
         self._check_cursor()
         end = common_end(each.end for each in self._lists.values())
-        keys = [address for address in self._keys(end) if address[1].startswith(wanted)]
+        keys = [(partition, key) for partition, key in self._keys(end) if key.startswith(wanted)]
         if self._asked.cut:
             self._check_cut()
         else:
@@ -276,9 +283,11 @@ class _PageReader:
         return self._page(offsets, records, following, now_ms)
 
     async def _open(self, end: SweepEnd | None) -> FeedPosition:
+        """Return the position of the sweep in progress, or start a new sweep."""
         asked, position = self._asked, self._asked.position
         if position.until:
-            if not 0 < position.since <= position.until >= position.offset.ceiling:
+            has_valid_period = 0 < position.since <= position.until
+            if not has_valid_period or position.offset.ceiling > position.until:
                 raise InvalidRequest("position: pass a position from an earlier page")
             return position
         if end is not None and end.view is self._view and end.until > position.since:
@@ -289,9 +298,8 @@ class _PageReader:
             until = await _latest_time(self._rounds, self._partitions)
         if until <= position.since:
             # A majority has promised the time of a real cursor, so its clocks are not far behind.
-            if not self._has_majorities() or (
-                self._rounds.silent and position.since - until < CLOCK_LEAD_MAX
-            ):
+            is_slightly_ahead = position.since - until < CLOCK_LEAD_MAX
+            if not self._has_majorities() or (self._rounds.silent and is_slightly_ahead):
                 raise self._no_majority()
             raise cursor_expired("it is ahead of the cluster, whose data may be an old copy")
         if position.since:
@@ -308,6 +316,7 @@ class _PageReader:
         return bitmap_of(self._partitions) & ~in_at_least(required, bitmaps)
 
     async def _list(self, *, ignores_inherited: bool) -> dict[bytes, ChangedKeys]:
+        """Ask every primary for its changed keys, and return the replies by node."""
         request = partial(self._request, ignores_inherited=ignores_inherited)
         nodes = primaries_of(self._view, self._partitions)
         self._rounds.silent |= nodes - self._view.up
@@ -315,7 +324,9 @@ class _PageReader:
             node: request(node, self._arc_for(node)) for node in nodes - self._rounds.silent
         }
         lists = await self._rounds.ask(requests, ChangedKeys)
-        if again := {node: request(node, None) for node in lists if lists[node].is_other_ring}:
+        # A node with another ring cannot expand an arc, so name its partitions one by one.
+        again = {node: request(node, None) for node in lists if lists[node].is_other_ring}
+        if again:
             lists = {node: listed for node, listed in lists.items() if node not in again}
             lists |= await self._rounds.ask(again, ChangedKeys)
         return lists
@@ -335,8 +346,13 @@ class _PageReader:
     ) -> ListChanges:
         sweep, placement = self._sweep, self._view.placement
         own = members_of(placement.bitmaps[node] & bitmap_of(self._partitions))
-        # Even with an arc, the node needs its first partitions to load their records in advance.
-        named = list(islice(own, LISTED_PARTITIONS_MAX * arc.is_unscanned) if arc else own)
+        if arc is None:
+            named = list(own)
+        elif arc.is_unscanned:
+            # Even with an arc, the node needs its first partitions to preload their records.
+            named = list(islice(own, LISTED_PARTITIONS_MAX))
+        else:
+            named = []
         return ListChanges(
             self._asked.prefix,
             [(at, placement.digest(at), sweep.since(at, node)) for at in named],
@@ -354,8 +370,12 @@ class _PageReader:
         )
 
     def _judge(self, lists: dict[bytes, ChangedKeys]) -> None:
+        """Derive the state of each log from ``lists``, and defer or expire partitions."""
         asked, sweep = self._asked, self._sweep
-        self._lists, self._states, self._deferred, self._expired = lists, {}, set(), set()
+        self._lists = lists
+        self._states = {}
+        self._deferred = set()
+        self._expired = set()
         for node, listed in self._lists.items():
             # The reader may have skipped all nodes that know of the restore.
             if asked.position.since and listed.restored > sweep.oldest and not asked.for_backup:
@@ -372,15 +392,22 @@ class _PageReader:
         unusual = self._without_majority(self._view.placement.bitmaps[node] for node in lists)
         unusual |= bitmap_of(at for at, _ in self._states if at in self._partitions)
         for partition in members_of(unusual):
-            logs = self._logs(partition)
+            self._judge_partition(partition)
+
+    def _judge_partition(self, partition: int) -> None:
+        """Defer or expire the partition, unless its logs are good enough to read it."""
+        logs = self._logs(partition)
+        verdict = self._verdict(partition, logs)
+        if self._may_grow(partition, logs, counts_silent=verdict is Verdict.EXPIRED):
+            # The late logs may become complete, so they count like the logs of silent nodes.
+            logs |= {node: LogState.UNKNOWN for node in logs if logs[node] is LogState.LATE}
             verdict = self._verdict(partition, logs)
-            if self._may_grow(partition, logs, counts_silent=verdict is Verdict.EXPIRED):
-                logs |= {node: LogState.UNKNOWN for node in logs if logs[node] is LogState.LATE}
-                verdict = self._verdict(partition, logs)
-            if verdict is Verdict.READ and self._would_lack_witness(logs):
-                verdict = Verdict.DEFER
-            if verdict is not Verdict.READ:
-                (self._deferred if verdict is Verdict.DEFER else self._expired).add(partition)
+        if verdict is Verdict.READ and self._would_lack_witness(logs):
+            verdict = Verdict.DEFER
+        if verdict is Verdict.DEFER:
+            self._deferred.add(partition)
+        elif verdict is Verdict.EXPIRED:
+            self._expired.add(partition)
 
     def _rolled_back(self, node: bytes) -> list[int]:
         """Return the partitions that a node has served during a downtime after its kept promise."""
@@ -441,6 +468,7 @@ class _PageReader:
         return {node for node, seen in members if seen.is_known_to_lack(LEVEL_WITH_FORMER_LOGS)}
 
     async def _locate(self) -> None:
+        """Ask all members how far back their logs reach, to find the logs of former primaries."""
         members = self._view.local_nodes.keys() - self._older_members
         replies = await self._rounds.fork().ask(dict.fromkeys(members, GetLogStarts()), LogStarts)
         self._former_starts = {
@@ -456,12 +484,16 @@ class _PageReader:
         late = (node for node, log in logs.items() if log is LogState.LATE)
         since = max((self._needed_from(partition, node) for node in late), default=0)
         # Some member is always down, and must not keep every expired cursor waiting.
-        awaited = self._view.holders(partition) | self._view.up if counts_silent else ()
-        return any(
-            node in awaited if starts is None else starts.get(partition, math.inf) <= since
-            for node, starts in self._former_starts.items()
-            if node not in logs
-        )
+        awaited = (self._view.holders(partition) | self._view.up) if counts_silent else ()
+        for node, starts in self._former_starts.items():
+            if node in logs:  # It is a current primary.
+                continue
+            if starts is None:  # It has not answered.
+                if node in awaited:
+                    return True
+            elif starts.get(partition, math.inf) <= since:
+                return True
+        return False
 
     def _needed_from(self, partition: int, node: bytes) -> int:
         """Return the latest time at which another log may start to be of use to a late log."""
@@ -476,10 +508,12 @@ class _PageReader:
         log was not running at the cursor's time. A rollback affects a majority, and leaves no log
         that was running. So a witness refutes it, and a primary that has not answered still may.
         """
-        sweep, may_be_outage = self._sweep, False
+        sweep = self._sweep
         if not (sweep.position.backlog.nodes or sweep.last_read):
             return False
-        for partition in {at for (at, _), log in self._states.items() if log is LogState.TRIMMED}:
+        may_be_outage = False
+        trimmed = {at for (at, _), log in self._states.items() if log is LogState.TRIMMED}
+        for partition in trimmed:
             logs = self._logs(partition)
             suspects = [node for node, log in logs.items() if log is LogState.TRIMMED]
             witnesses = {log for node, log in logs.items() if self._is_witness(partition, node)}
@@ -504,6 +538,7 @@ class _PageReader:
         return partition not in sweep.unwitnessed and not self._was_absent(partition, node)
 
     def _was_absent(self, partition: int, node: bytes) -> bool:
+        """Return whether a node's listing shows that its log missed the partition's last read."""
         sweep, listed = self._sweep, self._lists.get(node)
         if listed is None:
             return False
@@ -517,6 +552,7 @@ class _PageReader:
         return partition in sweep.last_read and partition in listed.absent
 
     def _check_cursor(self) -> None:
+        """Raise an error if a new feed cannot start, or if the reader's cursor has expired."""
         asked = self._asked
         # A feed that skips the existing keys needs a majority's promise to log all later writes.
         is_unpromised = self._expired or (self._deferred and asked.skips_existing)
@@ -545,6 +581,7 @@ class _PageReader:
         }
 
     def _keys(self, end: ListingEnd | None) -> list[KeyAddress]:
+        """Return the listed keys of the readable partitions, from the position up to ``end``."""
         start, unread = self._sweep.position.offset, self._deferred | self._expired
         listed = {key for each in self._lists.values() for key in chain(each.keys, each.undecided)}
         return sorted(
@@ -556,6 +593,7 @@ class _PageReader:
         )
 
     async def _decide(self, keys: list[KeyAddress]) -> None:
+        """Resolve the pending proposals of ``keys``. Defer a partition if that fails."""
         proposed = {address for each in self._lists.values() for address in each.undecided}
         if undecided := sorted(proposed.intersection(keys)):
             gets = [Get(key, Quorum(), 0) for _, key in undecided]
@@ -583,7 +621,8 @@ class _PageReader:
             monotonic=self._coordinator.monotonic,
         )
         if expiries.end is not None:
-            del rows[[key for key, _ in rows].index(expiries.end) + 1 :]
+            last_decided = [key for key, _ in rows].index(expiries.end)
+            del rows[last_decided + 1 :]
         self._deferred.update(map(self._view.partition_of, expiries.undecided))
         return [record and expiries.shown(key, record) for key, record in rows]
 
@@ -604,14 +643,13 @@ class _PageReader:
         self._keep_promises()
         if sweep.has_backlog:
             self._record_attendance(visited, {offset.partition for offset in offsets})
-        shown = [
-            (offset, record)
-            for offset, record in zip(offsets, records, strict=True)
-            if offset.partition not in self._deferred
-            and (
-                offset.partition not in sweep.unscanned or self._exists(offset.key, record, now_ms)
-            )
-        ]
+        shown = []
+        for offset, record in zip(offsets, records, strict=True):
+            if offset.partition in self._deferred:
+                continue
+            # A listing of the existing keys omits deleted keys, unlike a listing of changes.
+            if offset.partition not in sweep.unscanned or self._exists(offset.key, record, now_ms):
+                shown.append((offset, record))
         if covers_strong_keys(self._asked.prefix) and not self._asked.for_backup:
             shown = [(offset, record) for offset, record in shown if not _is_reserved(record)]
         # A problem starts the reader's timeout, which may expire before the next sweep can retry.
@@ -628,6 +666,7 @@ class _PageReader:
         )
 
     def _record_backlog(self, visited: range) -> None:
+        """Leave the silent nodes and the deferred partitions to the next sweep."""
         sweep, silent = self._sweep, self._rounds.silent
         for node in silent:
             sweep.skip_node(node)
@@ -647,7 +686,8 @@ class _PageReader:
 
         The mark applies to the whole partition, so it would also disqualify the real witnesses.
         """
-        time, primaries = self._sweep.last_read_of(partition), self._view.route(partition).primaries
+        time = self._sweep.last_read_of(partition)
+        primaries = self._view.route(partition).primaries
         if not time or self._older_members:
             return set()  # An older release relies on the mark alone.
         # A downtime stays with the log, and shows that it has missed the read.
@@ -662,7 +702,8 @@ class _PageReader:
             if 0 < promised_by(node, self._asked.position) < time
             and not self._sweep.was_present(partition, node)
         }
-        if len(missed) < len(primaries) - majority(len(primaries)):
+        spare_count = len(primaries) - majority(len(primaries))
+        if len(missed) < spare_count:
             return down
         return down | (set(primaries) - missed)  # The read needed all other primaries.
 
@@ -676,13 +717,15 @@ class _PageReader:
             self._sweep.keep_promise(node, promised_by(node, position))
 
     def _record_attendance(self, visited: range, fetched: set[int]) -> None:
+        """Record which nodes took part in each read. ``fetched`` has the partitions with keys."""
         unusual = {visited.start, *fetched, *self._expired, *(at for at, _ in self._states)}
         read = (at for at in unusual - self._deferred if at in visited)
         reads = {at: self._usable_logs(at, fetched) for at in read}
         replicas, bitmaps = self._view.ring.replicas_in_force, self._view.placement.bitmaps
+        needs_all_primaries = majority(replicas) == replicas
         plain = PlainReads(
-            bitmap_of(visited) & ~bitmap_of(unusual | self._deferred),
-            None if majority(replicas) == replicas else {n: bitmaps[n] for n in self._lists},
+            partitions=bitmap_of(visited) & ~bitmap_of(unusual | self._deferred),
+            usable=None if needs_all_primaries else {node: bitmaps[node] for node in self._lists},
         )
         swept = range(partitions_with(self._view, self._asked.prefix).start, visited.stop)
         # An older release does not list its downtimes, which `_was_absent` needs.

@@ -75,6 +75,7 @@ class Listing:
         )
 
     def _add_changed(self, offset: SweepOffset, since: int) -> None:
+        """List a partition's keys from its log, in sorted order after ``offset``."""
         partition, prefix, until = offset.partition, self._asked.prefix, self._asked.until
         page = self._entries.read(partition, since, offset.ceiling or until, SORTED_ENTRIES)
         self._work += weight_of(page.entries)
@@ -85,13 +86,18 @@ class Listing:
         keys = sorted(
             {key for _, key in page.entries if key.startswith(prefix) and key > offset.key}
         )
-        room, ceiling = self._limit - len(self.keys), page.until if page.until < until else 0
+        room = self._limit - len(self.keys)
         self.keys += [(partition, key) for key in keys[:room]]
-        if ceiling or len(keys) > room:
-            self.end = ListingEnd(partition, ceiling, keys[room - 1] if len(keys) > room else None)
+        ceiling = page.until if page.until < until else 0  # 0 if the whole period was read.
+        if len(keys) > room:
+            self.end = ListingEnd(partition, ceiling, keys[room - 1])
+        elif ceiling:
+            self.end = ListingEnd(partition, ceiling, None)
 
     def _add_existing(self, offset: SweepOffset) -> None:
-        partition, start, within = offset.partition, offset.key, with_prefix(self._asked.prefix)
+        """List a partition's keys after ``offset`` by scanning its replica or its snapshot."""
+        partition, start = offset.partition, offset.key
+        within = with_prefix(self._asked.prefix)
         snapshot = self._snapshots.get(partition)
         scan = snapshot.scan if snapshot else partial(self._replica.scan, partition)
         while not self._is_full:

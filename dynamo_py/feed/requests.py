@@ -158,16 +158,20 @@ class LogRequests:
             partitions=[(partition, 0, arc.since) for partition in partitions],
             unscanned=partitions if arc.is_unscanned else [],
         )
-        return expanded, ListingEnd(stop, 0, b"") if stop < arc.stop else None
+        reach = ListingEnd(stop, 0, b"") if stop < arc.stop else None
+        return expanded, reach
 
     def _changed_keys(self, asked: ListChanges, reach: ListingEnd | None) -> ChangedKeys:
-        log, voting = self._log, self._in_sync_replicas.voting()
+        """List the changed keys up to ``reach``, and report the logs that are not complete."""
+        log = self._log
+        voting = self._in_sync_replicas.voting()
         snapshots = self._snapshots_to_list(asked) if asked.cut else {}
         listing = Listing(log.entries, self._replica, asked, snapshots)
         unfit, late, trimmed = [], [], []
         gaps: list[tuple[int, int, int]] = []
         last_read = dict(asked.last_read)
-        lost = asked.promised if log.was_down_at(asked.promised) else 0
+        # If this node has answered the reader during a downtime, its data has been rolled back.
+        lost_promise = asked.promised if log.was_down_at(asked.promised) else 0
         was_down = log.was_down_at(asked.until)
         for partition, _, since in asked.partitions:
             coverage = log.coverage.get(partition)
@@ -180,7 +184,7 @@ class LogRequests:
                 unfit.append(partition)
             elif (
                 log.entries.trimmed > since
-                or (lost and lost > max(coverage.start, coverage.taken_over))
+                or (lost_promise and lost_promise > max(coverage.start, coverage.taken_over))
                 or _had_no_owner(coverage, asked, partition, since, last_read.get(partition))
             ):
                 trimmed.append(partition)
@@ -253,21 +257,22 @@ class LogRequests:
     def _undecided(
         self, asked: ListChanges, snapshots: dict[int, PartitionSnapshot]
     ) -> list[KeyAddress]:
+        """Return the strong keys that have a proposal, or that a transaction holds in a cut."""
         if SEPARATOR in asked.prefix and not asked.prefix.startswith(STRONG_KEYS):
             return []
         within, unscanned = with_prefix(asked.prefix), set(asked.unscanned)
-        return [
-            (partition, key)
-            for partition, _, since in asked.partitions
-            if since < asked.until or partition in unscanned
-            for key in (
+        undecided: list[KeyAddress] = []
+        for partition, _, since in asked.partitions:
+            if since >= asked.until and partition not in unscanned:
+                continue
+            if partition in snapshots:
+                snapshot = snapshots[partition]
                 # An intent may be older than the sweep, and must still be noticed.
-                (*snapshots[partition].proposals, *(snapshots[partition].held or ()))
-                if partition in snapshots
-                else dict(self._proposals.among(within, partition))
-            )
-            if key in within
-        ]
+                keys = [*snapshot.proposals, *(snapshot.held or ())]
+            else:
+                keys = [key for key, _ in self._proposals.among(within, partition)]
+            undecided += [(partition, key) for key in keys if key in within]
+        return undecided
 
     def _read_states(self, asked: ReadStates, reply: OnReply) -> None:
         if other := self._other_placement(asked.placements):
@@ -275,7 +280,8 @@ class LogRequests:
             return
         records: list[bytes | None] = []
         found: FoundRecords = {}
-        damaged, left_bytes = [], min(asked.size_bytes, PAGE_BYTES_MAX)
+        damaged = []
+        left_bytes = min(asked.size_bytes, PAGE_BYTES_MAX)
         for at, address in enumerate(asked.keys):
             if at % READ_KEYS == 0:
                 found = self._store.get_records(asked.keys[at : at + READ_KEYS])
@@ -298,7 +304,8 @@ class LogRequests:
     def _states_at_cut(self, asked: ReadStates, current: list[bytes | None]) -> StoredStates:
         """Return the records that the first keys had at the cut, given their current records."""
         records: list[bytes | None] = []
-        proposed, left_bytes = [], min(asked.size_bytes, PAGE_BYTES_MAX)
+        proposed = []
+        left_bytes = min(asked.size_bytes, PAGE_BYTES_MAX)
         counted = self._counted(asked.cut, dict(asked.placements))
         for at, ((partition, key), record) in enumerate(zip(asked.keys, current, strict=False)):
             snapshot = self._snapshot(asked.cut, partition, key)
@@ -323,7 +330,8 @@ class LogRequests:
             return
         start = log.start_of(coverage)
         page = log.entries.read(asked.partition, max(asked.after, start), now, SORTED_ENTRIES)
-        start, downtimes = max(start, page.lost), log.downtimes_of(coverage)
+        start = max(start, page.lost)
+        downtimes = log.downtimes_of(coverage)
         has_more = page.until < now
         restores = [] if has_more else list(log.restores.items())
         gaps = coverage.gaps
@@ -340,10 +348,11 @@ class LogRequests:
         """Compare each partition's digest with this node's. Both are at the start of each tuple."""
         placement = self._view().placement
         for each in placements:
-            if each[0] >= placement.partitions:
-                raise InvalidRequest(f"there is no partition {each[0]}")
-            if each[1] != placement.digest(each[0]):
-                return OtherPlacement(placement.deciding_entries(each[0]))
+            partition, digest = each[0], each[1]
+            if partition >= placement.partitions:
+                raise InvalidRequest(f"there is no partition {partition}")
+            if digest != placement.digest(partition):
+                return OtherPlacement(placement.deciding_entries(partition))
         return None
 
     def _check(self) -> None:

@@ -84,7 +84,8 @@ class Rounds:
         # In a smaller cluster, any two nodes share a large part of the partitions.
         if len(bitmaps) > 2 * view.ring.replicas_in_force:
             self._deferrable = in_at_least(1, (bitmaps[node] for node in bitmaps.keys() - view.up))
-            self._late, self.hurried = late, 0 if is_retry else self._deferrable
+            self._late = late
+            self.hurried = 0 if is_retry else self._deferrable
 
     def _patience_s(self, node: bytes, kind: type[Message], with_majority: int) -> float:
         """Return the time from the start of a round until ``node`` counts as a straggler."""
@@ -108,7 +109,10 @@ class Rounds:
         self.silent |= requests.keys() - view.up
         pending = requests.keys() - self.silent
         replies: dict[bytes, Message | DynamoError] = {}
-        changed, bitmaps = Signal(), view.placement.bitmaps
+        changed = Signal()
+        bitmaps = view.placement.bitmaps
+        # votes[n] is a bitmap of the partitions with at least n replies, so the last item has the
+        # partitions with a majority. -1 is the bitmap of all partitions.
         votes = [-1] + [0] * majority(view.ring.replicas_in_force)
         for node in bitmaps.keys() - pending - self.silent:  # This round does not need them.
             add_vote(votes, bitmaps[node])

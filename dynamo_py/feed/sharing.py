@@ -122,10 +122,13 @@ def sharing_key(position: FeedPosition, silent: frozenset[bytes]) -> FeedPositio
     carries these times along unchanged. Without this rule, such readers would never share a read.
     """
     backlog = position.backlog
-    if not backlog.nodes or backlog != Backlog(backlog.nodes, promises=backlog.promises):
+    has_only_nodes = backlog == Backlog(backlog.nodes, promises=backlog.promises)
+    if not backlog.nodes or not has_only_nodes:
         return position
     nodes, promises = dict(backlog.nodes), dict(backlog.promises)
-    if len(promises) < len(backlog.promises) or not promises.keys() <= nodes.keys() <= silent:
+    has_attendance = len(promises) < len(backlog.promises)  # Its entries repeat a node.
+    are_all_silent = promises.keys() <= nodes.keys() <= silent
+    if has_attendance or not are_all_silent:
         return position
     return position._replace(backlog=Backlog(tuple((node, 0) for node in nodes)))
 
@@ -253,8 +256,12 @@ class SharedSweeps:
         self._queues[bucket].add(reader)
 
     async def _sweep(self, queue: _Queue) -> None:
-        readers, queue.readers, node = queue.readers, [], self._node
-        timer, is_overdue, previous = Timer(()), False, queue.until
+        """Serve the queue's readers, and schedule the end of the pause before the next sweep."""
+        node = self._node
+        readers, queue.readers = queue.readers, []
+        previous = queue.until
+        timer = Timer(())  # It ends the pause if the reads are slow.
+        is_overdue = False
 
         def stop_waiting() -> None:
             nonlocal is_overdue
@@ -264,7 +271,8 @@ class SharedSweeps:
         async def read_all() -> None:
             nonlocal timer
             end = await node.feed.end_of_sweep(_common_prefix(readers), self._deadline(readers))
-            queue.until, timer = end.until, node.timers.set(PAUSE_S_MAX, stop_waiting)
+            queue.until = end.until
+            timer = node.timers.set(PAUSE_S_MAX, stop_waiting)
             by_position: defaultdict[FeedPosition, list[_Reader]] = defaultdict(list)
             for reader in readers:
                 by_position[sharing_key(reader.position, end.silent)].append(reader)
@@ -323,7 +331,9 @@ class SharedSweeps:
         unserved = []
         for group in alike.values():
             page = pages.get(group[0])
-            if page and (page := with_backlog(page, group[0].position.backlog)):
+            if page is not None:
+                page = with_backlog(page, group[0].position.backlog)
+            if page is not None:
                 self._deliver(group, page)
             else:
                 unserved.append(group)
@@ -338,7 +348,8 @@ class SharedSweeps:
         The readers cannot turn the pages themselves, because a position within the sweep names a
         key that they may have no right to see.
         """
-        prefix, size_bytes = _common_prefix(part.readers[0] for part in parts), 0
+        prefix = _common_prefix(part.readers[0] for part in parts)
+        size_bytes = 0
         first: ChangePage | None = None
         for _ in range(SPLIT_PAGES_MAX):
             readers = [reader for part in parts for reader in part.readers]
@@ -346,12 +357,15 @@ class SharedSweeps:
             # An error, or a partition that has to wait, may concern only some of the prefixes.
             if isinstance(page, DynamoError) or page.problem or page.next.backlog.partitions:
                 break
-            first, position = first or page, page.next
+            if first is None:
+                first = page
+            position = page.next
             if page.base != first.base:  # The cursors of one page all have the same backlog.
                 break
             keys = sorted((offset.key, at) for at, offset in enumerate(page.offsets))
             parts = [part for part in parts if part.take(page, keys)]
-            if not (position.until and parts):
+            is_sweep_finished = not position.until
+            if is_sweep_finished or not parts:
                 # The first page's time shows no value as expired that a page has found alive.
                 whole = replace(first, next=position)
                 return {
@@ -366,7 +380,8 @@ class SharedSweeps:
     async def _read(
         self, asked: ReadChanges, end: SweepEnd | None, readers: list[_Reader]
     ) -> ChangePage | DynamoError:
-        wanted, deadline = tuple({each.asked.prefix for each in readers}), self._deadline(readers)
+        wanted = tuple({reader.asked.prefix for reader in readers})
+        deadline = self._deadline(readers)
         try:
             return await self._node.feed.read(asked, deadline=deadline, end=end, wanted=wanted)
         except DynamoError as error:
@@ -377,6 +392,7 @@ class SharedSweeps:
         return min(max(latest, now_s + READ_S_MIN), now_s + READ_S_MAX)
 
     def _deliver(self, readers: list[_Reader], page: ChangePage | DynamoError) -> None:
+        """Answer the readers. After a whole sweep without changes, they may wait again instead."""
         if (
             isinstance(page, DynamoError)
             or page.offsets

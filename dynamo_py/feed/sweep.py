@@ -75,14 +75,16 @@ def verdict_of(states: Sequence[LogState], *, is_strict: bool, has_witness: bool
     That one log must be a *witness*: the reader must not have advanced without it. Otherwise, the
     reader may have seen states that only the other replicas had, and that they have lost.
     """
-    count, quorum = Counter(states), majority(len(states))
+    count = Counter(states)
     complete, unknown = count[LogState.COMPLETE], count[LogState.UNKNOWN]
     overlapping = overlapping_count(len(states))
-    if complete >= overlapping and len(states) - unknown >= quorum:
+    has_majority = len(states) - unknown >= majority(len(states))
+    if has_majority and complete >= overlapping:
         return Verdict.READ
-    if is_strict and len(states) - unknown >= quorum:
+    if has_majority and is_strict:
         return Verdict.EXPIRED  # Copying the partition is better than waiting for another log.
-    required = overlapping if is_strict or count[LogState.TRIMMED] or not has_witness else 1
+    is_one_log_enough = has_witness and not is_strict and not count[LogState.TRIMMED]
+    required = 1 if is_one_log_enough else overlapping
     if complete + unknown < required:
         return Verdict.EXPIRED
     return Verdict.DEFER if unknown else Verdict.READ
@@ -109,6 +111,8 @@ def is_before(end: ListingEnd | None, partition: int, key: bytes) -> bool:
 
 def promised_by(node: bytes, position: FeedPosition) -> int:
     """Return a time at which ``node`` has answered a reader, or 0. A rollback loses that time."""
+    # Look at the current sweep first, and then at the previous sweep. In each, a node has answered
+    # unless the backlog lists it as skipped.
     if kept := dict(position.next_backlog.promises).get(node):
         return kept
     if position.until and node not in dict(position.next_backlog.nodes):
@@ -150,8 +154,10 @@ class _OpenBacklog:
         # If the times of the last reads are merged, they name sweeps that a node may have missed.
         is_exact = len(set(self.last_read.values())) <= BACKLOG_TIMES_MAX
         attendance = encode_attendance(self.attendance) if is_exact else []
-        nodes, kept = tuple(sorted(self.nodes.items())), {node: 0 for node, _ in attendance}
-        promises = (*attendance, *sorted((kept | self.promises).items()))
+        nodes = tuple(sorted(self.nodes.items()))
+        # A node's last entry is read as its promise, so a node without one gets a placeholder.
+        placeholders = {node: 0 for node, _ in attendance}
+        promises = (*attendance, *sorted((placeholders | self.promises).items()))
         unscanned, unwitnessed = _bitmap(self.unscanned), _bitmap(self.unwitnessed)
         return Backlog(nodes, partitions, unscanned, promises, unwitnessed, last_read)
 
@@ -189,7 +195,8 @@ class Sweep:
             return False
         if self.was_skipped(node) or node in backlog.attendance:
             return False
-        return decode_bitmap(self.position.backlog.unscanned) & wanted in (0, wanted)
+        unscanned = decode_bitmap(self.position.backlog.unscanned) & wanted
+        return unscanned in (0, wanted)  # None of the partitions, or all of them.
 
     def skip_node(self, node: bytes) -> None:
         """Leave the log of a node that has not answered to the next sweep."""
@@ -221,6 +228,8 @@ class Sweep:
         attendance = {}
         for node in nodes:
             attended = self._attended(partitions, node, reads, plain)
+            # The cursor omits the attendance of a node that has missed a whole sweep in which no
+            # partition waited, and of a healthy node.
             if node in following.nodes:
                 is_implied = not (attended or following.partitions)
             else:
@@ -241,18 +250,21 @@ class Sweep:
         plain: PlainReads,
     ) -> int:
         """Return the ``partitions`` for which `_attends` holds. Most need no call of it."""
-        following, attended = self._next, plain.partitions
+        following = self._next
+        attended = plain.partitions
         if plain.usable is not None and node in following.nodes:
             attended &= plain.usable.get(node, 0)
         passed = range(partitions.start, min(partitions.stop, self.position.offset.partition))
         earlier = bitmap_of(passed) & ~bitmap_of(following.last_read)
-        attended |= earlier & following.attendance.get(node, 0 if node in self._missing else -1)
+        implied = 0 if node in self._missing else -1  # No partition, or all partitions.
+        attended |= earlier & following.attendance.get(node, implied)
         others = members_of(bitmap_of(partitions) & ~(earlier | plain.partitions))
         return attended | bitmap_of(at for at in others if self._attends(at, node, reads))
 
     def _attends(
         self, partition: int, node: bytes, reads: Mapping[int, Container[bytes] | None]
     ) -> bool:
+        """Return whether the node has taken part in the partition's last read, up to this page."""
         if partition < self.position.offset.partition:
             return self._attended_earlier_pages(partition, node)
         if self._missed_start(partition, node):
@@ -277,10 +289,11 @@ class Sweep:
         if node in backlog.attendance:
             return self.was_present(partition, node)
         # Release 0.4 records no attendance, but its times show that a partition waited for a node.
-        return not self.was_skipped(node) or (
-            self.since(partition, node) == backlog.partitions.get(partition)
-            and not 0 < backlog.promises.get(node, 0) < time
-        )
+        if not self.was_skipped(node):
+            return True
+        has_waited_for_node = self.since(partition, node) == backlog.partitions.get(partition)
+        last_answered_earlier = 0 < backlog.promises.get(node, 0) < time
+        return has_waited_for_node and not last_answered_earlier
 
     def _missed_start(self, partition: int, node: bytes) -> bool:
         """Return whether an earlier page has read a part of the partition without the node."""
@@ -434,4 +447,5 @@ def _bitmap(partitions: Iterable[int]) -> bytes:
 
 def _members(bitmap: bytes) -> Iterable[int]:
     bits = decode_bitmap(bitmap)
-    return range(bits.bit_length()) if bits & (bits + 1) == 0 else members_of(bits)
+    has_no_holes = (bits & (bits + 1)) == 0
+    return range(bits.bit_length()) if has_no_holes else members_of(bits)

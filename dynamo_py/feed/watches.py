@@ -61,7 +61,10 @@ class LogWatches:
         self._count += 1
 
     def _may_have_changed(self, asked: WatchLog) -> bool:
-        entries, now, work_left = self._log.entries, self._log.clock.now(), WORK_MAX
+        """Return whether the log has a key with the prefix, or is too long to rule that out."""
+        entries = self._log.entries
+        now = self._log.clock.now()
+        work_left = WORK_MAX
         watched = bitmap_of(partitions_with(self._view(), asked.prefix))
         for partition in members_of(watched & entries.changed_since(asked.since)):
             if entries.has_entries(partition, asked.since):
@@ -128,7 +131,8 @@ class WaitingReaders:
             if isinstance(answer, Done):  # If a node fails, the other replicas report the change.
                 self._end(reply)
 
-        watch, wait_s = WatchLog(asked.prefix, asked.since, wait_ms), wait_ms / 1000 + REPLY_S
+        watch = WatchLog(asked.prefix, asked.since, wait_ms)
+        wait_s = wait_ms / 1000 + REPLY_S
         nodes = primaries_of(view, partitions_with(view, asked.prefix)) & view.up
         for node in sorted(nodes, key=lambda node: (node != view.me, node)):
             if reply in self._waiting:
