@@ -77,7 +77,8 @@ class CutCoordinator:
         is_outside_home = has_strong_keys and not is_guarded
         ready = await self._ask(view, view.local_nodes, ProbeSnapshot(user, is_guarded))
         _check_majorities(view, ready)
-        log_time, time_ms = max(each.log_time for each in ready.values()), self._wall_ms()
+        log_time = max(status.log_time for status in ready.values())
+        time_ms = self._wall_ms()
         nonce = (GUARDED if is_guarded else b"") + self._random.randbytes(NONCE_BYTES)
         cut = CutId(nonce[:NONCE_BYTES], time_ms, log_time).encoded()
         unused = set(ready)
@@ -89,7 +90,8 @@ class CutCoordinator:
                 # A client of release 0.4 then takes a backup that does not call itself a cut.
                 raise WrongState(OUTSIDE_HOME, outcome="not_applied")
             # A late node must not be confirmed, because its snapshot may follow the pause.
-            _check_majorities(view, await self._ask(view, taken, ConfirmSnapshot(cut)))
+            confirmed = await self._ask(view, taken, ConfirmSnapshot(cut))
+            _check_majorities(view, confirmed)
             unused -= taken.keys()
         finally:
             discard = KeepSnapshot(cut, user, keeps=False)
@@ -108,6 +110,7 @@ class CutCoordinator:
     async def _ask(
         self, view: ClusterView, nodes: Iterable[bytes], message: Message
     ) -> dict[bytes, SnapshotStatus]:
+        # A round takes `ROUND_SHARE` of the remaining time, so this makes its timeout `ROUND_S`.
         rounds = Rounds(self._peers, view, lambda: ROUND_S / ROUND_SHARE)
         requests = dict.fromkeys(nodes, message)
         rounds.silent |= view.local_nodes.keys() - requests.keys()
@@ -121,11 +124,11 @@ def _check_majorities(
     for reply in replies.values():
         if reply.refusal:
             raise Overloaded(f"{reply.refusal}; try again later", outcome="not_applied")
-    counted = {
-        node: (bitmap_of(reply.partitions) | decode_bitmap(reply.bitmap))
-        & view.placement.bitmaps.get(node, 0)
-        for node, reply in replies.items()
-    }
+    counted = {}
+    for node, reply in replies.items():
+        # A node sends a list while any member runs an older release, and otherwise a bitmap.
+        reported = bitmap_of(reply.partitions) | decode_bitmap(reply.bitmap)
+        counted[node] = reported & view.placement.bitmaps.get(node, 0)
     enough = in_at_least(majority(view.ring.replicas_in_force), counted.values())
     if lacking := bitmap_of(range(view.ring.partitions)) & ~enough:
         partition = lowest_of(lacking, 0)
