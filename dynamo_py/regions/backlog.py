@@ -34,8 +34,8 @@ class RegionBacklog:
 
     def miss(self, partition: int, first_s: float, last_s: float) -> None:
         """Record that the region may be missing records that were stored in this period."""
-        known = self._missed.get(partition, (first_s, last_s))
-        self._missed[partition] = min(known[0], first_s), max(known[1], last_s)
+        known_first_s, known_last_s = self._missed.get(partition, (first_s, last_s))
+        self._missed[partition] = min(known_first_s, first_s), max(known_last_s, last_s)
 
     def confirm(self, partition: int, until_s: float) -> None:
         """Record that the region has all records that were stored before ``until_s``."""

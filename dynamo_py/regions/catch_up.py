@@ -15,7 +15,7 @@ Both compare Merkle tree roots first, and send `PullPartition` only for the part
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -107,8 +107,8 @@ class CatchUp:
                 continue
             self._backlog.keep(view.placement.partitions_of(view.me))
             self._has_pull_failed = False
-            is_stuck = not await self._repair(view) and self._has_pull_failed
-            if is_stuck:
+            has_advanced = await self._repair(view)
+            if self._has_pull_failed and not has_advanced:
                 self._backoff.double()
             else:
                 self._backoff.reset()
@@ -134,17 +134,14 @@ class CatchUp:
         """Offer the partitions in the backlog. Return whether any has reached a majority."""
         if not self._backlog.partitions:
             return False
-        started_s, placement = trio.current_time(), view.remote[self._region]
+        started_s = trio.current_time()
+        placement = view.remote[self._region]
         required = majority(placement.ring.replicas_in_force)
         holders: dict[int, list[bytes]] = {at: [] for at in sorted(self._backlog.partitions)}
         roll_call = RollCall(self._peers, self._view)
         for turn in range(placement.ring.replicas_in_force):
-            peers = {
-                partition: node
-                for partition, nodes in holders.items()
-                if len(nodes) < required
-                for node in self._primaries_up(view, partition)[turn : turn + 1]
-            }
+            unfinished = [at for at, nodes in holders.items() if len(nodes) < required]
+            peers = self._choose_peers(view, unfinished, turn)
             stored, busy = await self._offer(view, peers)
             for partition in stored:
                 holders[partition].append(peers[partition])
@@ -152,26 +149,24 @@ class CatchUp:
                 del holders[partition]
         holders = {at: nodes for at, nodes in holders.items() if len(nodes) >= required}
         await roll_call.take({node for nodes in holders.values() for node in nodes})
-        now = self._view().remote.get(self._region, placement)
+        current = self._view().remote.get(self._region, placement)
         for partition, nodes in holders.items():
             is_held = len(roll_call.holders(nodes, partition)) >= required
-            if is_held and now.digest(partition) == placement.digest(partition):
+            if is_held and current.digest(partition) == placement.digest(partition):
                 self._backlog.confirm(partition, started_s)
         return bool(holders)
 
     async def _offer_missed_writes(self, view: ClusterView) -> None:
+        """List the logged changes of the backlog's large partitions for the other region."""
         started_s = trio.current_time()
-        peers = {
-            partition: node
-            for partition in sorted(self._backlog.partitions)
-            if self._missed_writes.is_worthwhile(partition)
-            for node in self._primaries_up(view, partition)[:1]
-        }
+        worthwhile = filter(self._missed_writes.is_worthwhile, sorted(self._backlog.partitions))
+        peers = self._choose_peers(view, worthwhile)
 
         async def offer(partition: int) -> None:
-            for node in self._primaries_up(self._view(), partition)[:1]:  # See `_is_outdated`.
+            # Choose again, because another primary may have come up. See `_is_outdated`.
+            if primaries := self._primaries_up(self._view(), partition):
                 with suppress(DynamoError):
-                    await self._list(partition, node, started_s)
+                    await self._list(partition, primaries[0], started_s)
 
         if not peers:
             return
@@ -194,16 +189,23 @@ class CatchUp:
 
     async def _run_check(self, view: ClusterView) -> None:
         started_s = trio.current_time()
-        peers = {
-            partition: node
-            for partition in sorted(view.placement.partitions_of(view.me))
-            if _is_turn(view, partition, self._checks)
-            for node in self._primaries_up(view, partition)[:1]
-        }
+        own = sorted(view.placement.partitions_of(view.me))
+        peers = self._choose_peers(view, (at for at in own if _is_turn(view, at, self._checks)))
         self._checks += 1
         stored, _ = await self._offer(view, peers)
         for partition in sorted(peers.keys() - stored):
             self._backlog.miss(partition, started_s, started_s)
+
+    def _choose_peers(
+        self, view: ClusterView, partitions: Iterable[int], turn: int = 0
+    ) -> dict[int, bytes]:
+        """Map each partition to its live remote primary with the index ``turn``, if it has one."""
+        peers = {}
+        for partition in partitions:
+            primaries = self._primaries_up(view, partition)
+            if turn < len(primaries):
+                peers[partition] = primaries[turn]
+        return peers
 
     def _primaries_up(self, view: ClusterView, partition: int) -> list[bytes]:
         """Return the remote primaries in an order that is the same for all senders."""
@@ -236,6 +238,7 @@ class CatchUp:
                 await self._request_pull(peers[partition], partition, [])
                 stored.append(partition)
             except DynamoError:
+                # A late error is probably the timeout, after which the pull continues.
                 if trio.current_time() - started_s > PULL_S / 2:
                     busy.append(partition)
                 else:

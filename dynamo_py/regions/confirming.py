@@ -46,7 +46,7 @@ class Confirmations:
     async def confirm(self, asked: ConfirmEverywhere, *, deadline: float) -> Done:
         """Return once all regions have the records, if the quorum needs that."""
         view = self._coordinator.view
-        if view.remote and (asked.w == EVERYWHERE if asked.w else _is_everywhere(view, asked)):
+        if view.remote and _is_everywhere(view, asked):
             partition = view.partition_of(asked.prefix)
             if asked.is_key and not self._coordinator.is_admitted(partition):
                 await self._forward(view, partition, asked.prefix, deadline)
@@ -73,8 +73,11 @@ class Confirmations:
         self, view: ClusterView, partition: int, key: bytes, deadline: float
     ) -> None:
         """Leave the key to a primary, because this node may not send its record."""
-        asked, primaries = ConfirmEverywhere(key, True, EVERYWHERE), view.route(partition).primaries
-        for node in () if view.me in primaries else filter(view.is_up, primaries):
+        primaries = view.route(partition).primaries
+        if view.me in primaries:
+            raise _unconfirmed(view, view.region)
+        asked = ConfirmEverywhere(key, True, EVERYWHERE)
+        for node in filter(view.is_up, primaries):
             with suppress(NodeUnavailable):
                 await ask(self._peers, view, node, asked, wait_s=self._coordinator.left_s(deadline))
                 return
@@ -102,23 +105,26 @@ class Confirmations:
     async def _compare(self, until_s: float, deadline: float) -> None:
         """Wait until the regions that serve clients have all records from before ``until_s``."""
         view = self._coordinator.view
-        left = [region for region in view.regions.filled if region != view.region]
+        behind = [region for region in view.regions.filled if region != view.region]
         with trio.move_on_after(REGIONS_SHARE * self._coordinator.left_s(deadline)):
-            while left and all(map(view.is_reachable, left)):
-                left = [
+            while behind and all(map(view.is_reachable, behind)):
+                behind = [
                     to
-                    for to in left
+                    for to in behind
                     if await why_undelivered(self._peers, view, view.region, to, until_s=until_s)
                 ]
-                await trio.sleep(POLL_S if left else 0)
+                await trio.sleep(POLL_S if behind else 0)
                 view = self._coordinator.view
-                left = [region for region in left if region in view.remote]
-        if left:
-            raise _unconfirmed(view, min(left, key=view.is_reachable))
+                behind = [region for region in behind if region in view.remote]
+        if behind:
+            # The error names an unreachable region if there is one.
+            raise _unconfirmed(view, min(behind, key=view.is_reachable))
 
 
 def _is_everywhere(view: ClusterView, asked: ConfirmEverywhere) -> bool:
-    """Return whether any of the keys can be in a bucket with ``w="everywhere"``."""
+    """Return whether the request has ``w="everywhere"``, or any of its buckets may by default."""
+    if asked.w:
+        return asked.w == EVERYWHERE
     if SEPARATOR in asked.prefix:
         return view.buckets.properties_of_key(asked.prefix).w == EVERYWHERE
     return any(

@@ -51,18 +51,21 @@ async def why_undelivered(
             delivered[node] = set(reply.partitions) if is_current else ()
 
     await for_each([node for node in nodes if node in view.up], ask_node, at_once=len(nodes))
-    left = 0
-    for partition, each in enumerate(placement.preference_lists):
-        needed = [node for node in each.primaries if needs_all or node in view.up]
+    undelivered = 0
+    for partition, preference_list in enumerate(placement.preference_lists):
+        primaries = preference_list.primaries
+        needed = [node for node in primaries if needs_all or node in view.up]
         is_delivered = all(partition in delivered.get(node, ()) for node in needed)
-        left += not is_delivered or len(needed) < majority(len(each.primaries))
-    on_left(left)
-    if not left:
+        if not is_delivered or len(needed) < majority(len(primaries)):
+            undelivered += 1
+    on_left(undelivered)
+    if not undelivered:
         return ""
     if damaged:
         return min(damaged)
     silent = ", ".join(sorted(seen.name for node, seen in nodes.items() if node not in delivered))
+    note = f" (no answer from {silent})" if silent else ""
     return (
-        f"{left} of {placement.partitions} partitions of {view.regions[source].name} are not"
-        f" confirmed in {view.regions[target].name} yet{silent and f' (no answer from {silent})'}"
+        f"{undelivered} of {placement.partitions} partitions of {view.regions[source].name} are not"
+        f" confirmed in {view.regions[target].name} yet{note}"
     )

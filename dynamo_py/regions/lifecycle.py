@@ -87,12 +87,19 @@ class RegionLifecycle:
                 await changed.wait()
 
     async def _advance(self, view: ClusterView, entry: RegionEntry) -> None:
-        is_filling, state = entry.state == FILLING, self._membership.state
+        """Open or remove a region if it is ready, and otherwise record the reason in `blocked`."""
+        is_filling = entry.state == FILLING
+        state = self._membership.state
         if entry not in self._ready_s:
             self._roll_calls[entry] = RollCall(self._peers, lambda: self._membership.view)
             await self._roll_calls[entry].open_links()
-        why = await (self._why_unfilled if is_filling else self._why_needed)(view, entry)
-        if why := why or self._why_outdated(entry) or await self._why_restarted(view, entry):
+        if is_filling:
+            why = await self._why_unfilled(view, entry)
+        else:
+            why = await self._why_needed(view, entry)
+        if not why:
+            why = self._why_outdated(entry) or await self._why_restarted(view, entry)
+        if why:
             self.blocked[entry.id] = why
         elif state.members is view.members:
             finished = entry._replace(state=ACTIVE if is_filling else REMOVED)
@@ -123,23 +130,28 @@ class RegionLifecycle:
         return "the partitions are being compared once more"
 
     async def _why_unfilled(self, view: ClusterView, entry: RegionEntry) -> str:
+        """Return the reason that a new region cannot open yet, or ""."""
         if entry not in self._ready_s:
             if why := await _first_reason(view, sorted(view.up), self._why_uninformed):
                 return why
             self._ready_s[entry] = trio.current_time()
-        until_s, left = self._ready_s[entry], list[int]()
+        until_s = self._ready_s[entry]
+        undelivered: list[int] = []  # The number of partitions that each source has yet to deliver.
         reasons = [
             await why_undelivered(
-                self._peers, view, source, entry.id, until_s=until_s, on_left=left.append
+                self._peers, view, source, entry.id, until_s=until_s, on_left=undelivered.append
             )
             for source in _open_regions(view)
         ]
-        self._unfilled[entry] = sum(left)
+        self._unfilled[entry] = sum(undelivered)
         return "; ".join(filter(None, reasons))
 
     async def _why_needed(self, view: ClusterView, entry: RegionEntry) -> str:
+        """Return the reason that a leaving region cannot be removed yet, or ""."""
         steps = [self._why_uninformed, self._why_busy, self._why_misplaced]
-        for step in steps[-1:] if entry in self._ready_s else steps:
+        if entry in self._ready_s:  # All steps have passed before, and only the last is repeated.
+            steps = [self._why_misplaced]
+        for step in steps:
             if why := await _first_reason(view, list(view.nodes_in(entry.id)), step):
                 self._ready_s.pop(entry, None)
                 return why

@@ -58,7 +58,9 @@ class MissedWrites:
 
         It stops after as many entries as the replica has records, because a scan is then cheaper.
         """
-        since, until = self._timestamp(period_s[0] - EARLIER_S), self._timestamp(period_s[1])
+        first_s, last_s = period_s
+        since = self._timestamp(first_s - EARLIER_S)
+        until = self._timestamp(last_s)
         # This node may have just copied older records from the other region. If that region has
         # changed them since, it would fetch them back only to discard them.
         written_after = since

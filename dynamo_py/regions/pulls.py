@@ -69,7 +69,8 @@ class Pulls:
         """Queue a pull, and reply when it has finished."""
         check_source(self._view(), asked.source)
         if earlier := self._queued.get((asked.partition, asked.source)):
-            earlier[1](NodeUnavailable("a newer request has replaced this request"))
+            _, earlier_reply = earlier
+            earlier_reply(NodeUnavailable("a newer request has replaced this request"))
         self._queued[asked.partition, asked.source] = asked, reply
         self._work.set()
 
@@ -136,7 +137,7 @@ class Pulls:
 
         def on_result(error: StorageError | None) -> None:
             results.append(error)
-            if len(results) > 1:
+            if len(results) > 1:  # Both this node's commit and the other primaries have finished.
                 self._on_stored(started_s)
                 on_commit(results[0] or results[1])
 

@@ -123,8 +123,10 @@ class RegionService:
 
     def _inherit_backlogs(self, before: ClusterView, view: ClusterView) -> None:
         """Compare the partitions whose writes a failed node or a removed region had yet to send."""
-        partitions, now_s = view.placement.partitions_of(view.me), trio.current_time()
-        if before.remote.keys() <= view.remote.keys():
+        partitions = view.placement.partitions_of(view.me)
+        now_s = trio.current_time()
+        has_all_regions = before.remote.keys() <= view.remote.keys()
+        if has_all_regions:  # Otherwise, a removed region's writes may be in any partition.
             failed = before.local_up - view.up
             partitions &= {at for node in failed for at in before.placement.partitions_of(node)}
         for remote in self._remotes.values():
@@ -185,13 +187,13 @@ class RegionService:
             try:
                 with trio.move_on_after(wait_s):
                     await self._remote_check.passed.wait()
-                    is_stored = await MajorityWrite(region, puts, self._peers, self._view).run(
-                        wait_s
-                    )
+                    majority_write = MajorityWrite(region, puts, self._peers, self._view)
+                    is_stored = await majority_write.run(wait_s)
             finally:
                 in_flight.end(ticket)
-            for put in () if is_stored else puts:
-                backlog.miss(put.partition, started_s, started_s)
+            if not is_stored:
+                for put in puts:
+                    backlog.miss(put.partition, started_s, started_s)
             on_done(region, is_stored)
 
         for region, remote in self._remotes.items():
@@ -222,11 +224,11 @@ class RegionService:
 
     def lags_s(self) -> dict[str, float]:
         """Return the age of the oldest write that each other region may be missing."""
-        return {
-            region: max(0.0, trio.current_time() - since_s)
-            for region, (backlog, stream, *_) in self._remotes.items()
-            for since_s in [min(backlog.behind_since_s, stream.behind_since_s)]
-        }
+        lags_s = {}
+        for region, remote in self._remotes.items():
+            since_s = min(remote.backlog.behind_since_s, remote.stream.behind_since_s)
+            lags_s[region] = max(0.0, trio.current_time() - since_s)
+        return lags_s
 
     def report(self) -> RegionReport:
         """Return this node's contribution to the list of regions."""

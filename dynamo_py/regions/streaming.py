@@ -109,7 +109,9 @@ class RegionStream:
             await self._work.wait()
 
     def _take_batches(self) -> dict[bytes, _Batch]:
-        view, left_bytes = self._view(), min(self._window.free_bytes, STEP_BYTES_MAX)
+        """Remove the oldest waiting keys, and return their records by gateway."""
+        view = self._view()
+        left_bytes = min(self._window.free_bytes, STEP_BYTES_MAX)
         batches: defaultdict[bytes, _Batch] = defaultdict(_Batch)
         for _ in range(min(len(self._waiting), STEP_KEYS_MAX)):
             (partition, key), since_s = self._waiting.popitem(last=False)
@@ -122,8 +124,10 @@ class RegionStream:
             batch = batches[gateways[0]]
             batch.rows.append((partition, key, record))
             batch.oldest_s = min(batch.oldest_s, since_s)
-            batch.size_bytes += len(key) + len(record)
-            if (left_bytes := left_bytes - len(key) - len(record)) <= 0:
+            row_bytes = len(key) + len(record)
+            batch.size_bytes += row_bytes
+            left_bytes -= row_bytes
+            if left_bytes <= 0:
                 break
         return batches
 
@@ -146,7 +150,10 @@ class RegionStream:
         _, sent_s = self._in_flight.pop(batch)
         is_acked = isinstance(reply, RegionAcks)
         self._window.release(batch.size_bytes, sent_s, trio.current_time(), is_acked=is_acked)
-        missed = reply.missed if isinstance(reply, RegionAcks) else [row[0] for row in batch.rows]
+        if isinstance(reply, RegionAcks):
+            missed = reply.missed
+        else:
+            missed = [partition for partition, _, _ in batch.rows]
         for partition in missed:
             self._backlog.miss(partition, batch.oldest_s, sent_s)
         if self._waiting:

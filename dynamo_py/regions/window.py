@@ -38,7 +38,8 @@ class SendWindow:
 
     def release(self, size_bytes: int, sent_s: float, now_s: float, *, is_acked: bool) -> None:
         """Count the reply to a message, or its failure."""
-        took_s, was_needed = now_s - sent_s, 2 * self._used_bytes >= self.size_bytes
+        took_s = now_s - sent_s
+        was_half_full = 2 * self._used_bytes >= self.size_bytes
         self._used_bytes -= size_bytes
         is_stale = now_s - self._fastest_at_s > FASTEST_KEPT_S
         # Only the smallest window shows the route's latency without this node's own queue.
@@ -46,10 +47,11 @@ class SendWindow:
         if is_acked and (took_s <= self._fastest_s or may_rise):
             self._fastest_s, self._fastest_at_s = took_s, now_s
         if is_acked and took_s <= self._fastest_s + QUEUE_S:
-            if was_needed:
+            if was_half_full:  # A window that is hardly used need not grow.
                 self.size_bytes = min(WINDOW_BYTES_MAX, self.size_bytes + size_bytes)
         elif sent_s > self._halved_s:  # One queue delays many messages, but counts only once.
-            self.size_bytes, self._halved_s = max(WINDOW_BYTES_MIN, self.size_bytes // 2), now_s
+            self.size_bytes = max(WINDOW_BYTES_MIN, self.size_bytes // 2)
+            self._halved_s = now_s
 
     def _check(self) -> None:
         assert WINDOW_BYTES_MIN <= self.size_bytes <= WINDOW_BYTES_MAX

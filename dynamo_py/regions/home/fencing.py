@@ -71,11 +71,13 @@ class ReplicaFencing:
         """Store the claim, and return a page of the state that its region may be missing."""
         since_s = math.inf if asked.age_ms is None else trio.current_time() - asked.age_ms / 1000
         await self._store(asked.home)
-        view, target = self._membership.view, asked.home.term.region
+        view = self._membership.view
+        target = asked.home.term.region
         is_target = not asked.home.claims and asked.home.wanted.region == view.region
         if is_target and (refusal := self._proposals.refusal):
             raise NodeUnavailable(refusal.message)  # This node could not adopt any record.
-        if view.regions.home_state.claims[-1:] != (asked.home.term,):
+        is_latest_claim = view.regions.home_state.claims[-1:] == (asked.home.term,)
+        if not is_latest_claim:
             return FencedReplica(view.regions.home_state)
         if view.regions.filled != asked.regions:
             raise NodeUnavailable("knows different regions")
@@ -97,7 +99,9 @@ class ReplicaFencing:
 
     async def _delivered_until_s(self, target: str, partition: int, since_s: float) -> float:
         """Return a time before which all records are delivered, and after which all are known."""
-        view, now_s, known = self._membership.view, trio.current_time(), self._delivered
+        view = self._membership.view
+        now_s = trio.current_time()
+        known = self._delivered
         if known.region != target or known.expires_s < now_s:
             until_s = max(since_s, self._recent.complete_since_s)
             asked = GetDelivered(target, int((now_s - until_s) * 1000))
@@ -108,10 +112,13 @@ class ReplicaFencing:
         return known.until_s
 
     def _page(self, asked: FenceReplica, since_s: float) -> FencedReplica:
+        """Return the next page of the proposals, and of the records changed since ``since_s``."""
         partition, proposals = asked.partition, self._proposals
         pending = dict(proposals.among(KeyRange(), partition))
         changed = self._recent.since(partition, since_s)
-        records, proposed, size_bytes, next_start = [], [], 0, None
+        records, proposed = [], []
+        size_bytes = 0
+        next_start = None
         for key in sorted(key for key in changed.union(pending) if key > asked.start):
             if key in changed and (record := self._replica.read(partition, key)[0]):
                 records.append((key, record))
@@ -127,9 +134,11 @@ class ReplicaFencing:
 
     async def adopt(self, asked: AdoptReplica) -> Done:
         """Store a page from a fenced replica. Proposals stay proposals, for Paxos to settle."""
-        page, partition, commits = asked.page, asked.partition, Commits()
+        page, partition = asked.page, asked.partition
+        commits = Commits()
         await self._store(page.home)
-        if self._proposals.home.claims[-1:] != (page.home.term,):
+        is_latest_claim = self._proposals.home.claims[-1:] == (page.home.term,)
+        if not is_latest_claim:
             raise NodeUnavailable("knows that this takeover has ended")
         self._check_vote(asked)
         puts = [ReplicaPut(partition, key, 0, record) for key, record in page.records]

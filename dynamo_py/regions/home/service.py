@@ -134,19 +134,23 @@ class HomeService:
         """Return once no takeover is due, and run its steps whenever it is this node's turn.
 
         The first node may be up but unable to finish, for example because its disk is full. The
-        other nodes therefore join one by one. A claim restarts their delays.
+        other nodes therefore join one by one (`_is_turn`). Their delays start again when a node
+        adds a new term to the cluster state, which is the step *claim* of `takeover`.
         """
         self._takeover = None
-        term, since_s = self._membership.view.regions.home_state.term, trio.current_time()
+        term = self._membership.view.regions.home_state.term
+        since_s = trio.current_time()
         while self._has_to_take_over(view := self._membership.view):
             if term != view.regions.home_state.term:
-                term, since_s = view.regions.home_state.term, trio.current_time()
-            rank = sum(node < view.me for node in view.local_up)
-            is_turn = (trio.current_time() - since_s) / STANDBY_S >= 2**rank - 1
-            if is_turn or (self._takeover and self._takeover.claimed == term):
-                self._takeover = self._takeover or HomeTakeover(self._membership, self._peers)
-                if not (why := await self._takeover.advance()):
-                    continue
+                term = view.regions.home_state.term
+                since_s = trio.current_time()
+            has_claimed_term = self._takeover is not None and self._takeover.claimed == term
+            if _is_turn(view, trio.current_time() - since_s) or has_claimed_term:
+                if self._takeover is None:
+                    self._takeover = HomeTakeover(self._membership, self._peers)
+                why = await self._takeover.advance()
+                if not why:
+                    continue  # The step has succeeded, so take the next one without a pause.
                 self.blocked = {view.region: why}
             else:
                 self._takeover, self.blocked = None, {}
@@ -166,18 +170,20 @@ class HomeService:
                 continue
             if term != home.opened:
                 term, cleared = home.opened, set()
-            left = {node for region in view.remote for node in view.nodes_in(region)} - cleared
-            if not left:
+            remote_nodes = {node for region in view.remote for node in view.nodes_in(region)}
+            unconfirmed = remote_nodes - cleared
+            if not unconfirmed:
                 news = view.regions.with_home(HomeState(cleared=term))
                 await self._membership.state.decide(regions=news)
-            for node in sorted(left & view.up):
+            for node in sorted(unconfirmed & view.up):
                 if await has_no_proposals(self._peers, view, node):
                     cleared.add(node)
 
     def _has_to_take_over(self, view: ClusterView) -> bool:
         regions = view.regions
         return (
-            regions.next_home == view.region != regions.deciding
+            regions.next_home == view.region
+            and regions.deciding != view.region
             and all(region in regions for region in regions.possible_homes)
             and not self._in_sync_replicas.is_suspended
         )
@@ -206,6 +212,16 @@ class HomeService:
         for each in (self._fencing, self._takeover):
             if each is not None:
                 each._check()
+
+
+def _is_turn(view: ClusterView, waited_s: float) -> bool:
+    """Return whether this node joins a takeover that has been unfinished for ``waited_s`` seconds.
+
+    The region's live nodes join in the order of their ids, after 0, 1, 3, 7, ... times `STANDBY_S`.
+    """
+    earlier_nodes = sum(node < view.me for node in view.local_up)
+    standby_periods: int = 2**earlier_nodes - 1
+    return waited_s / STANDBY_S >= standby_periods
 
 
 def _has_opened_elsewhere(before: HomeState, view: ClusterView) -> bool:

@@ -116,22 +116,38 @@ class HomeTakeover:
     async def advance(self) -> str:
         """Take the next step. Return the reason that it has to be repeated, or ""."""
         view = self._membership.view
-        home, why = view.regions.home_state, why_no_majorities(view)
+        home = view.regions.home_state
+        why = why_no_majorities(view)
         if why:
             if view.regions.deciding is not None:
                 self._compared_s = trio.current_time()
             return why
         if home.term.region == view.region:
             return await self._take_over(view)
-        if (old := view.regions.deciding) is not None:
-            until_s = self._compared_s
-            why = await why_undelivered(self._peers, view, old, view.region, until_s=until_s)
-            why = why or await self._why_unwritable(view) or self._why_stale()
-        if not why and self._membership.view.regions is view.regions:
-            is_wanted = home.wanted > home.term and home.wanted.region == view.region
-            term = home.wanted if is_wanted else home.next_term(view.region)
-            if not (why := await self._decide(HomeState(claims=(term,)))):
-                self.claimed = term
+        old_home = view.regions.deciding
+        if old_home is not None and (why := await self._why_unprepared(view, old_home)):
+            return why
+        if self._membership.view.regions is not view.regions:
+            return ""  # The regions have changed meanwhile, so the next call starts again.
+        return await self._claim(view)
+
+    async def _why_unprepared(self, view: ClusterView, old_home: str) -> str:
+        """Return the reason that ``old_home`` has to keep deciding for now, or ""."""
+        until_s = self._compared_s
+        if why := await why_undelivered(self._peers, view, old_home, view.region, until_s=until_s):
+            return why
+        if why := await self._why_unwritable(view):
+            return why
+        return self._why_stale()
+
+    async def _claim(self, view: ClusterView) -> str:
+        """Add this region's term to the cluster state. Return why that has failed, or ""."""
+        home = view.regions.home_state
+        is_wanted = home.wanted > home.term and home.wanted.region == view.region
+        term = home.wanted if is_wanted else home.next_term(view.region)
+        why = await self._decide(HomeState(claims=(term,)))
+        if not why:
+            self.claimed = term
         return why
 
     def _why_stale(self) -> str:
@@ -175,7 +191,10 @@ class HomeTakeover:
         return ""
 
     async def _take_over(self, view: ClusterView) -> str:
-        plan, reasons = _plan_of(view.regions), []
+        """Fence, adopt, confirm and open. Return the reason that this has to be repeated, or ""."""
+        plan = _plan_of(view.regions)
+        was_home_lost = bool(plan.ballot_min)
+        reasons = []
         if plan != self._plan:
             self._plan, self._adopted = plan, {}
         if not self._adopted:
@@ -185,26 +204,30 @@ class HomeTakeover:
             if self._is_outdated():
                 return
             adopters: set[_Majority] = set()
-            carry_over, is_lost = partial(self._carry_over, view, *item, adopters), plan.ballot_min
+            region, partition = item
+            carry_over = partial(self._carry_over, view, region, partition, adopters)
             try:
                 # The last records of a lost home may have reached only the slowest replica.
-                fenced = await _on_majority(view, *item, carry_over, waits_for_all=bool(is_lost))
+                fenced = await _on_majority(
+                    view, region, partition, carry_over, waits_for_all=was_home_lost
+                )
             except NodeUnavailable as error:
                 reasons.append(error.message)
             else:
                 self._adopted[item] = {fenced, *adopters}
 
         items = [(region, at) for region in plan.fenced for at in range(view.ring.partitions)]
-        left = [item for item in items if item not in self._adopted]
-        await for_each(left, fence, at_once=PARTITIONS_IN_FLIGHT_MAX)
-        if not (reasons or self._is_outdated()) and (why := await self._why_unconfirmed(view)):
+        unfinished = [item for item in items if item not in self._adopted]
+        await for_each(unfinished, fence, at_once=PARTITIONS_IN_FLIGHT_MAX)
+        is_all_adopted = not reasons and not self._is_outdated()
+        if is_all_adopted and (why := await self._why_unconfirmed(view)):
             reasons.append(why)
         if self._is_outdated():
             return "the regions have changed"
         if reasons:
             return min(reasons)
         term = view.regions.home_state.term
-        loss = HomeLoss(term) if plan.ballot_min else HomeLoss()
+        loss = HomeLoss(term) if was_home_lost else HomeLoss()
         if why := await self._decide(HomeState(term, ballot=plan.ballot_min, loss=loss)):
             return why
         log.info("home moved", region=view.regions[view.region].name)
@@ -212,7 +235,8 @@ class HomeTakeover:
 
     async def _why_unconfirmed(self, view: ClusterView) -> str:
         """Repeat the partitions whose majorities may have lost a fence or a page since replying."""
-        roll_call, missing = self._roll_call, set[bytes]()
+        roll_call = self._roll_call
+        missing: set[bytes] = set()
         majorities = [(item, each) for item, its in self._adopted.items() for each in its]
         await roll_call.take({node for _, each in majorities for node in each.nodes})
         self._roll_call = self._new_roll_call()
@@ -221,12 +245,15 @@ class HomeTakeover:
                 self._adopted.pop((region, partition), None)
                 missing |= nodes.difference(holders)
         names = ", ".join(sorted(map(view.name_of, missing)))
-        return names and f"{names} may have lost data during the move, which is copied again"
+        if not names:
+            return ""
+        return f"{names} may have lost data during the move, which is copied again"
 
     def _is_outdated(self) -> bool:
         return _plan_of(self._membership.view.regions) != self._plan
 
     def _age_ms(self, view: ClusterView, region: str) -> int | None:
+        """Return how far back a fenced replica lists changed records, or None for no records."""
         if region == view.region:
             # The last records of a lost home may have reached only a minority of this region.
             return ANY_AGE_MS if self._plan.ballot_min else None
@@ -298,7 +325,9 @@ async def _on_majority(
     The remaining actions are then cancelled, unless ``waits_for_all`` is set.
     """
     primaries = view.placement_in(region).preference_list(partition).primaries
-    needed, done, reasons = majority(len(primaries)), set[bytes](), []
+    needed = majority(len(primaries))
+    done: set[bytes] = set()
+    reasons = []
 
     async def run(node: bytes) -> None:
         try:
