@@ -36,9 +36,8 @@ class RunClaim:
         ``run_id`` must be random bytes. Raises `BackupError` if another run has stored a higher
         claim or has finished the backup in the meantime.
         """
-        number = 1 + max(
-            (int(found[1]) for found in map(CLAIM.fullmatch, names) if found), default=0
-        )
+        earlier = [int(match[1]) for match in map(CLAIM.fullmatch, names) if match]
+        number = max(earlier, default=0) + 1
         self._place = place
         self.run = f"{number:06}{run_id[:4].hex()}"
         self.name = f"run-{self.run}.claim"

@@ -122,11 +122,9 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         buckets = wanted.buckets or self.buckets
         prefix = max(self.prefix, wanted.prefix, key=len)
-        if (
-            set(buckets) <= set(self.buckets or buckets)
-            and prefix.startswith(self.prefix)
-            and prefix.startswith(wanted.prefix)
-        ):
+        has_buckets = not self.buckets or set(buckets) <= set(self.buckets)
+        prefixes_overlap = prefix.startswith(self.prefix) and prefix.startswith(wanted.prefix)
+        if has_buckets and prefixes_overlap:
             return Scope(buckets, prefix)
         of = f" of {', '.join(self.buckets)}" if self.buckets else ""
         begin = f" that begin with {self.prefix}" if self.prefix else ""

@@ -163,7 +163,9 @@ def _reason_to_copy_all(chain: Chain, settings: SavedSettings) -> str:
     was_hiding, is_hiding = before.last_write_wins(), settings.last_write_wins()
     named = {each.bucket for each in (*before.buckets, *settings.buckets)}
     for bucket in sorted(with_keys | named):
-        if was_hiding(bucket) != is_hiding(bucket) and (was_hiding(bucket) or bucket in with_keys):
+        has_changed = was_hiding(bucket) != is_hiding(bucket)
+        may_have_keys = bucket in with_keys or was_hiding(bucket)  # Hidden keys were not saved.
+        if has_changed and may_have_keys:
             return f"the resolver of {bucket} has changed"
     return ""
 
@@ -181,6 +183,7 @@ async def _wait_for_replicas(run: BackupRun, pages: RecordPages) -> bool:
 
 
 def _finish(run: BackupRun, chain: Chain, files: UnfinishedBackup, manifest: Manifest) -> None:
+    """Give the full backup the format of a chain, and store the increment's manifest."""
     _, place, base = chain.links[0]
     with suppress(BackupError):  # There is normally nothing to clean up.
         recover_finished(place, run.description(FORMAT))
@@ -225,21 +228,28 @@ class _ChangeReader:
                     to_copy = await self._sweep(bucket, prefix, save)
             if to_copy:
                 self.copied[bucket] = sorted(to_copy)
-            done |= {each * len(prefixes) + index: None for each in partitions - to_copy}
+            for partition in partitions - to_copy:
+                range_number = partition * len(prefixes) + index
+                done[range_number] = None  # The scan skips a range that is marked as complete.
 
         async def save_rest(page: SavedPage) -> None:
             # The logs of a partition can expire after some of its keys have been saved.
-            rest = [row for row in page.rows if row[0] not in self._saved]
+            rest = [(key, record) for key, record in page.rows if key not in self._saved]
             await save(page._replace(rows=rest))
 
         await self._copier.scan(self._copier.new_pages(), done, save_rest)
 
     async def _sweep(self, bucket: str, prefix: bytes, save: SavePage) -> set[int]:
-        """Save the keys in the logs, and return the partitions whose logs are not sufficient."""
+        """Save the keys in the logs, and return the partitions whose logs are not sufficient.
+
+        A sweep defers the partitions that have no majority. Further sweeps try them again for up to
+        `DEFERRED_S_MAX`, and then they are returned too.
+        """
         requests, wait_s = self._run.requests, self._run.wait_s
-        position, cut = feed_position(self._previous[bucket]), self._copier.cut.id
-        expired: set[int] = set()
-        pending = set(range(requests.partitions))
+        position = feed_position(self._previous[bucket])
+        cut = self._copier.cut.id
+        expired: set[int] = set()  # The partitions whose logs do not reach back far enough.
+        pending = set(range(requests.partitions))  # The partitions that no sweep has finished.
         deadline_s = None
         while True:
             page = await read_page(requests, prefix, position, cut, wait_s=wait_s)
@@ -248,17 +258,23 @@ class _ChangeReader:
             if rows := list(self._new_rows(page, pending)):
                 await save(SavedPage(rows, {}))
             position = page.next
-            if position.until:
+            has_more_pages = bool(position.until)
+            if has_more_pages:
                 continue
+
+            # The sweep has ended. Only the deferred partitions need another sweep, except the
+            # expired ones, which are copied anyway.
             pending &= deferred_partitions(position) - expired
             earlier = self.backlogs.get(bucket, Backlog())
             self.backlogs[bucket] = Backlog((*earlier.nodes, *position.backlog.nodes))
-            deadline_s = deadline_s or requests.monotonic() + min(wait_s, DEFERRED_S_MAX)
+            if deadline_s is None:  # The wait starts at the end of the first sweep.
+                deadline_s = requests.monotonic() + min(wait_s, DEFERRED_S_MAX)
             if not pending or requests.monotonic() >= deadline_s:
                 return expired | pending
             await requests.pause(PAUSE_S)
 
     def _new_rows(self, page: ChangePage, partitions: set[int]) -> Iterable[tuple[bytes, bytes]]:
+        """Yield the unsaved keys of ``partitions`` with their records, empty if deleted."""
         for (partition, _, _, key), encoded in zip(page.offsets, page.records, strict=True):
             if partition in partitions and self._run.scope.has(key) and self._saved.add(key):
                 record = EMPTY if encoded is None else decode_record(encoded)

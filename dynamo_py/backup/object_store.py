@@ -45,7 +45,8 @@ class ObjectStore(BackupPlace):
         self._path = path.rstrip("/")
         self._url = url
         self._shown = shown
-        self._scheme = ["", *re.findall(r"(?:^|::)(\w+)://", url)][-1]
+        schemes = _schemes_in(url)
+        self._scheme = schemes[-1] if schemes else ""
         put_file = getattr(files, "_put_file", files.put_file)
         self._is_conditional = "mode" in inspect.signature(put_file).parameters
         self._can_rename = True
@@ -69,7 +70,7 @@ class ObjectStore(BackupPlace):
                 raise BackupError(f"{shown}: {without_secrets(str(error), url)}") from None
         if not path.strip("/"):
             raise BackupError(f"{shown} names no place: write it as s3://BUCKET/NAME")
-        if "memory" in re.findall(r"(?:^|::)(\w+)://", url):
+        if "memory" in _schemes_in(url):
             raise BackupError(f"{shown} would not outlast this command: name a folder or a store")
         return cls(files, path, url, shown.partition("?")[0].rstrip("/"))
 
@@ -255,6 +256,11 @@ def _as_os_errors(shown: str, url: str) -> Iterator[None]:
         raise kind(
             errno.EACCES if is_refused else None, without_secrets(str(reason), url), shown
         ) from None
+
+
+def _schemes_in(url: str) -> list[str]:
+    """Return the scheme of each URL in ``url``, in which fsspec chains URLs with "::"."""
+    return re.findall(r"(?:^|::)(\w+)://", url)
 
 
 def _s3_code(error: BaseException) -> str | None:

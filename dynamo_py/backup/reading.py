@@ -75,8 +75,9 @@ def read_manifest(place: BackupPlace) -> Manifest:
                 "this backup is unfinished: give the command that began it again"
             ) from None
         inside = [name for name in sorted(place.folders()) if name[:4].isdecimal()]
-        hint = f"; name one of its folders, such as {inside[-1]}" if inside else ""
-        hint += ", or use `restore --at TIME`" if inside else ""
+        hint = ""
+        if inside:
+            hint = f"; name one of its folders, such as {inside[-1]}, or use `restore --at TIME`"
         raise BackupError(f"there is no backup here: it has no manifest.json{hint}") from None
     except UNREADABLE as error:
         raise BackupError(f"manifest.json is damaged: {error}") from None
@@ -143,7 +144,8 @@ def rows_of(
     deleted = 0
     with _checked(place, file) as opened:
         stream = zstandard.ZstdDecompressor().stream_reader(opened, read_across_frames=True)
-        lines, number = io.BufferedReader(stream, CHUNK_BYTES), 1
+        lines = io.BufferedReader(stream, CHUNK_BYTES)
+        number = 1
         try:
             while line := lines.readline(LINE_BYTES_MAX):
                 row = row_from(line)
@@ -151,8 +153,10 @@ def rows_of(
                     _check_row(row, scope)
                 if row.values:
                     counts[row.bucket] += 1
-                elif (deleted := deleted + 1) > file.deleted:
-                    raise BackupError("the key has no values")
+                else:
+                    deleted += 1
+                    if deleted > file.deleted:
+                        raise BackupError("the key has no values")
                 yield row
                 number += 1
         except (DynamoError, zstandard.ZstdError) as error:

@@ -34,18 +34,20 @@ async def other_regions(requests: Requests) -> list[OtherRegion] | None:
 def _from_list(regions: list[Region]) -> list[OtherRegion]:
     """Convert the list of release 0.4, which has only one lag for all sources."""
     own = next(each for each in regions if each.is_local)
-    return [
-        OtherRegion(
-            each.name,
-            min(each.replicas, each.target_replicas),
+    others = []
+    for region in regions:
+        if region.is_local or region.state == "waiting":
+            continue
+        has_writes = region.state != "filling"
+        other = OtherRegion(
+            region.name,
+            min(region.replicas, region.target_replicas),
             int(own.lag_seconds * 1000) if has_writes else 0,
-            is_reachable=not has_writes or len(each.down) < len(each.nodes),
-            has_reported=not has_writes or not (own.waiting_for or each.down),
+            is_reachable=not has_writes or len(region.down) < len(region.nodes),
+            has_reported=not has_writes or not (own.waiting_for or region.down),
         )
-        for each in regions
-        if not each.is_local and each.state != "waiting"
-        for has_writes in [each.state != "filling"]
-    ]
+        others.append(other)
+    return others
 
 
 async def wait_for_regions(requests: Requests, *, wait_s: float) -> RegionLag | None:
@@ -67,7 +69,9 @@ async def wait_for_regions(requests: Requests, *, wait_s: float) -> RegionLag | 
         for each in regions:
             if not each.has_reported:
                 reporting_since_s.pop(each.name, None)  # Its nodes may be restarting.
-            elif each.lag_ms / 1000 <= asked_s - reporting_since_s.setdefault(each.name, asked_s):
+                continue
+            reporting_s = asked_s - reporting_since_s.setdefault(each.name, asked_s)
+            if each.lag_ms / 1000 <= reporting_s:  # All undelivered writes are newer than the wait.
                 delivered.add(each.name)
         behind = [each for each in regions if each.name not in delivered]
         if not any(each.is_reachable for each in behind) or requests.monotonic() >= deadline_s:

@@ -66,8 +66,11 @@ class _Finished:
 
         Each state of ``old`` needs a state in this backup that is at least as good.
         """
-        closest = (min((own - its for own in self.gaps), key=len) for its in old.gaps)
-        return {gap for each in closest for gap in each}
+        lacking: set[str] = set()
+        for old_gaps in old.gaps:
+            # Compare with the state of this backup that has the fewest additional gaps.
+            lacking |= min((own_gaps - old_gaps for own_gaps in self.gaps), key=len)
+        return lacking
 
     def precedes(self, old: _Finished, latest: ChainLink) -> bool:
         """Return whether this chain starts or ends before ``old``, despite its serial number.
@@ -147,7 +150,8 @@ class Series:
         self._parent = parent
         self._identity = (cluster_id, scope.identity)
         self._warn = warn
-        serials = {each[0]: int(each[1]) for each in map(NAME.fullmatch, parent.folders()) if each}
+        matches = filter(None, map(NAME.fullmatch, parent.folders()))
+        serials = {match.string: int(match[1]) for match in matches}  # By folder name.
         self._found: dict[str, dict[str, int]] = {}
         """The names and sizes of each folder's files when this run started, newest folder first."""
         for name in sorted(serials, key=lambda name: (serials[name], name), reverse=True):

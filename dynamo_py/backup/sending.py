@@ -40,7 +40,8 @@ async def until_done(
     outcomes: dict[bytes, R | DynamoError] = {}
     deadline_s = requests.monotonic() + wait_s
     while pending:
-        outcomes |= (latest := await send(pending))
+        latest = await send(pending)
+        outcomes |= latest
         errors = {key: each for key, each in latest.items() if isinstance(each, DynamoError)}
         to_retry = {key: pending[key] for key, error in errors.items() if error.retryable}
         if len(to_retry) < len(pending):
@@ -49,7 +50,8 @@ async def until_done(
         for error in errors.values():
             if isinstance(error, PermissionDenied) or (error.retryable and has_timed_out):
                 raise error
-        if pending := to_retry:
+        pending = to_retry
+        if pending:
             await requests.pause(PAUSE_S)
     return outcomes
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import IO, NamedTuple
@@ -131,8 +131,14 @@ class BackupRun(NamedTuple):
     def description(self, version: int) -> Unfinished:
         """Describe a backup with this format number that starts now."""
         requests = self.requests
-        cluster = (requests.cluster, requests.cluster_id, requests.partitions)
-        return Unfinished(version, *cluster, self.scope, self.now())
+        return Unfinished(
+            format=version,
+            cluster=requests.cluster,
+            cluster_id=requests.cluster_id,
+            partitions=requests.partitions,
+            scope=self.scope,
+            began=self.now(),
+        )
 
 
 async def take_full(
@@ -163,11 +169,14 @@ async def take_full(
             adopted.append(receipt)
         # Created first, so that an unsuccessful wait for a cut counts towards its timeout.
         current = RecordPages(requests, wait_s=run.wait_s)
-        async with (
-            nullcontext(DAMAGED if is_damaged else RESUMED)
-            if adopted or is_damaged
-            else held_cut(requests, run.scope.prefixes, wait_s=wait_s)
-        ) as cut:
+        holding: AbstractAsyncContextManager[Cut]
+        if is_damaged:
+            holding = nullcontext(DAMAGED)
+        elif adopted:
+            holding = nullcontext(RESUMED)
+        else:
+            holding = held_cut(requests, run.scope.prefixes, wait_s=wait_s)
+        async with holding as cut:
             await trio.to_thread.run_sync(files.store_settings, await read_settings())
             copier = RecordCopier(run, files, cut)
             for receipt in adopted:
@@ -177,8 +186,10 @@ async def take_full(
         first = files.description if adopted else wanted
         version = CHAIN_FORMAT if starts_chain else FORMAT
         manifest = await copier.manifest(version, files.description.began, first.positions)
-        # If release 0.4 wrote the first files, it has not recorded their lag.
-        manifest.lag = first.lag or (wanted.lag and RegionLag(wanted.lag.region, None))
+        manifest.lag = first.lag
+        if first.lag is None and wanted.lag is not None:
+            # Release 0.4 wrote the first files, and has not recorded their lag.
+            manifest.lag = RegionLag(wanted.lag.region, behind=None)
         await trio.to_thread.run_sync(files.finish, manifest)
         return manifest
 
@@ -299,6 +310,7 @@ class RecordCopier:
     async def _write_all(
         self, pages: trio.MemoryReceiveChannel[SavedPage], backup: UnfinishedBackup
     ) -> None:
+        """Write the pages to records files, and start a new file when one is large or old."""
         current: _RecordFile | None = None
         file_s = FILE_S
         try:
@@ -309,7 +321,8 @@ class RecordCopier:
                 is_old = self._requests.monotonic() >= current.started_s + file_s
                 if current.size_bytes >= FILE_BYTES or (is_old and current.size_bytes):
                     await self._complete(current, backup)
-                    current, file_s = None, min(2 * file_s, FILE_S_MAX)
+                    current = None
+                    file_s = min(2 * file_s, FILE_S_MAX)
             if current is not None and (current.size_bytes or not backup.files):
                 await self._complete(current, backup)
         finally:
@@ -325,7 +338,8 @@ class RecordCopier:
             return receipt
 
         self.count(await trio.to_thread.run_sync(store))
-        done = sum(last is None for last in self._read.values()) // len(self._run.scope.prefixes)
+        complete_ranges = sum(last_key is None for last_key in self._read.values())
+        done = complete_ranges // len(self._run.scope.prefixes)  # One range per prefix.
         self._run.on_progress(BackupProgress(self._requests.partitions, done, self._keys))
 
 

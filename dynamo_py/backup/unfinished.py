@@ -147,7 +147,8 @@ class UnfinishedBackup:
 
     def add(self, temp_file: IO[bytes], receipt: Receipt) -> None:
         """Store a records file under `next_name`, and then store its receipt."""
-        if len(self.files) % (1 + len(self.files) // FILES_PER_LISTING) == 0:
+        files_per_check = 1 + len(self.files) // FILES_PER_LISTING
+        if len(self.files) % files_per_check == 0:
             self._claim.check()
         receipt.previous = self._previous
         name = receipt.file.name
@@ -227,15 +228,16 @@ def _read_receipts(
     """
     successors = defaultdict(list)
     unlinked = {0: root}  # The receipts of release 0.3 are linked only by their numbers.
-    for found in filter(None, map(RECEIPT.fullmatch, sorted(names))):
+    for match in filter(None, map(RECEIPT.fullmatch, sorted(names))):
+        name, number, run_suffix = match[0], int(match[1]), match[2] or ""
         try:
-            receipt = read_document(place, found[0], Receipt)
+            receipt = read_document(place, name, Receipt)
         except (BackupError, FileNotFoundError, msgspec.MsgspecError):
             continue
         if not receipt.previous:
-            receipt.previous = unlinked.get(int(found[1]) - 1, "")
-            unlinked[int(found[1])] = _checksum(receipt)
-        successors[receipt.previous].append((found[2] or "", receipt))
+            receipt.previous = unlinked.get(number - 1, "")
+            unlinked[number] = _checksum(receipt)
+        successors[receipt.previous].append((run_suffix, receipt))
     return {
         previous: [receipt for _, receipt in sorted(found, key=lambda each: each[0], reverse=True)]
         for previous, found in successors.items()

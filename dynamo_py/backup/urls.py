@@ -32,20 +32,15 @@ def without_secrets(text: str, url: str) -> str:
             values = [pair.split("=", 1)[-1] for pair in query[1].split("&")]
             values += re.findall(r"[^\W_]+", unquote(" ".join(values)))
             secrets |= {query[1], *(each for each in values if len(each) >= DISTINCT_CHARS_MIN)}
-    forms = {
-        form
-        for secret in secrets
-        for form in (
-            secret,
-            unquote(secret),
-            quote(secret, "", errors="replace"),
-            repr(secret)[1:-1],
-        )
-        if form
-    }
+    forms = set()
+    for secret in secrets:
+        escaped = quote(secret, "", errors="replace")
+        forms |= {secret, unquote(secret), escaped, repr(secret)[1:-1]}
+    forms.discard("")
     for form in sorted(forms, key=len, reverse=True):
         if len(form) >= DISTINCT_CHARS_MIN:
             text = text.replace(form, HIDDEN)
         else:
+            # `[^\W_]` is a letter or a digit, so this matches only a whole word.
             text = re.sub(rf"(?<![^\W_]){re.escape(form)}(?![^\W_])", HIDDEN, text)
     return text

@@ -112,15 +112,14 @@ def read_chain(place: BackupPlace, *, tolerates_denial: bool = False) -> Chain:
         if links[0].manifest.is_chained:
             raise
         names = []  # A plain backup can be read without the permission to list its folder.
-    started, finished = (
-        max((int(found[1]) for found in map(pattern.fullmatch, names) if found), default=0)
-        for pattern in (INCREMENT, DONE)
-    )
+    started = _highest_number(INCREMENT, names)
+    finished = _highest_number(DONE, names)
     for number in range(1, max(started, finished) + 1):
         folder = place.child(folder_of(number))
         path = f"{folder_of(number)}/{MANIFEST}"
         try:
-            if finished < number == started and is_unfinished(folder.names()):
+            is_last_without_marker = number == started and number > finished
+            if is_last_without_marker and is_unfinished(folder.names()):
                 return Chain(links, has_unfinished=True)
             links.append(_next_link(links[-1], folder))
         except PermissionError as error:
@@ -131,6 +130,11 @@ def read_chain(place: BackupPlace, *, tolerates_denial: bool = False) -> Chain:
             what = f"unusable ({error.message})" if MANIFEST in folder.names() else "missing"
             return Chain(links, FileFault(path, what, {}))
     return Chain(links)
+
+
+def _highest_number(pattern: re.Pattern[str], names: Collection[str]) -> int:
+    """Return the highest increment number in the names that match ``pattern``, or 0."""
+    return max((int(match[1]) for match in map(pattern.fullmatch, names) if match), default=0)
 
 
 def is_unfinished(names: Collection[str]) -> bool:

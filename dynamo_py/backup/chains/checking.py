@@ -33,7 +33,8 @@ def check_chain(chain: Chain, on_progress: Callable[[int, int], object]) -> Chec
     """Read every row of every link. ``on_progress`` receives the files done and their total."""
     faults = [chain.fault] if chain.fault else []
     keys: Counter[str] = Counter()
-    files = sorted(chain.files(), key=lambda each: -each[0].number)
+    # `MergedChain` needs the newest link first.
+    files = [(link, file) for link in reversed(chain.links) for file in link.files]
     with closing(MergedChain(chain)) as merged:
         for done, (link, file) in enumerate(files, 1):
             try:
@@ -58,12 +59,11 @@ def first_fault(chain: Chain) -> FileFault | None:
     for link in chain.links:
         sizes = link.place.sizes()
         for file in link.files:
+            if file.name not in sizes:
+                return FileFault(link.path_of(file.name), "missing", file.keys)
             # The size of a symbolic link is not the size of its file.
-            if file.name not in sizes or not (
-                sizes[file.name] == file.bytes or is_intact(link.place, file)
-            ):
-                what = "damaged" if file.name in sizes else "missing"
-                return FileFault(link.path_of(file.name), what, file.keys)
+            if sizes[file.name] != file.bytes and not is_intact(link.place, file):
+                return FileFault(link.path_of(file.name), "damaged", file.keys)
     is_local = isinstance(chain.last.place, Folder)
     with ThreadPoolExecutor(HASHING_THREADS if is_local else 1) as threads:
         faults = threads.map(_checksum_fault, chain.files() if is_local else _sample(chain))

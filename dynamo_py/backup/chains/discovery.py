@@ -77,10 +77,17 @@ def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundB
     if evidence := _evidence(names):
         warn(f"{place} counts as a backup with a lost manifest, because it contains {evidence}")
         found.append((0, _without_manifest(place, "")))
-    found.sort(key=lambda each: (-each[0], bool(NAME.fullmatch(each[1].name)), each[1].serial or 0))
+    found.sort(key=_preference)
     backups = [backup for _, backup in found]
     copies = Counter(link.digest for backup in backups for link in backup.chain.links)
     return sorted(backups, key=lambda backup: not _is_partial_copy(backup, copies))
+
+
+def _preference(found: tuple[int, FoundBackup]) -> tuple[int, bool, int]:
+    """Return a sort key that puts the likely original last: least nested, and not renamed."""
+    depth, backup = found
+    has_original_name = bool(NAME.fullmatch(backup.name))
+    return -depth, has_original_name, backup.serial or 0
 
 
 def _is_partial_copy(backup: FoundBackup, copies: Counter[str]) -> bool:
@@ -158,6 +165,7 @@ def _lost_chain() -> Chain:
 
 
 def _detached(place: BackupPlace, chain: Chain) -> list[ChainLink]:
+    """Return the increments in ``place`` that follow ``chain`` and have a readable manifest."""
     links = []
     for found in filter(None, map(INCREMENT.fullmatch, place.names())):
         number, folder = int(found[1]), place.child(found[0])

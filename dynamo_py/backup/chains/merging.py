@@ -81,11 +81,12 @@ class MergedChain:
         The files of all later links must have been read before. See `rows_of` for the errors.
         """
         rows = rows_of(link.place, file, self._scope, is_checked=is_checked)
-        if link.number == self._oldest == self.chain.last.number:
+        if link.number == self._oldest == self.chain.last.number:  # This link is the whole state.
             return (row for row in rows if row.values)
         return (row for row in rows if self._is_newest(row, link.number) and row.values)
 
     def _is_newest(self, row: BackupRow, number: int) -> bool:
+        """Return whether no link after ``number`` replaces the row, and record the row's key."""
         if number < self._oldest:
             return False
         key = row.routing_key

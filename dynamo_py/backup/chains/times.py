@@ -49,10 +49,12 @@ def state_at(
     usable = [each for each in earlier if each.link.manifest.cut or each.time == at]
     if not usable:
         raise BackupError(f"there is no cut at or before {at.isoformat()}; {_available(states)}")
-    time, backup, link = chosen = usable[-1]
+    chosen = usable[-1]
+    time, backup, link = chosen
     # A backup whose manifest is lost may be the one that the operator means.
     remains = [link for each in backups if not each.chain.links for link in each.detached]
-    if len({each.manifest.identity for each in (*(s.link for s in usable), *remains)}) > 1:
+    candidates = [state.link for state in usable] + remains
+    if len({candidate.manifest.identity for candidate in candidates}) > 1:
         raise BackupError(
             "these backups are of different clusters, buckets or prefixes: name one of them, such"
             f" as {backup.place}"
@@ -74,6 +76,7 @@ def state_at(
 
 
 def _may_hide_revocations(damaged: FoundBackup, chosen: _State) -> bool:
+    """Return whether an unusable state of ``damaged`` may have revoked access in ``chosen``."""
     if damaged.links:  # Earlier chains count too, because chains can overlap.
         return damaged.links[0].manifest.cluster_id == chosen.link.manifest.cluster_id
     return _may_be_newer(damaged, chosen.backup)
@@ -101,7 +104,9 @@ def _may_be_newer(backup: FoundBackup, chosen: FoundBackup) -> bool:
     if backup.chain.links:
         own, other = backup.links[0], chosen.links[0]
         return is_dated_before(other, own) or (wins_tie and not is_dated_before(own, other))
-    time, start = backup.named_time, chosen.named_time or _start_of(chosen.links[0])
+    # The full backup's manifest is lost. Only the folder's name and the increments show its age.
+    time = backup.named_time
+    start = chosen.named_time or _start_of(chosen.links[0])
     are_older = [is_dated_before(link, chosen.links[0]) for link in backup.detached]
     if are_older and not any(are_older):
         return True  # Only the folder's name says that it is older, and the name may be wrong.
@@ -182,12 +187,14 @@ def _parsed(text: str, link: ChainLink) -> datetime:
 
 
 def _available(states: Sequence[_State]) -> str:
+    """List the times of ``states`` for an error message, omitting the middle of a long list."""
     manifests = [each.link.manifest for each in states]
-    times = [
-        (each.cut or f"{each.time} (not a cut)")
-        + (f" (region {each.lag.region} was not up to date)" if each.lag and each.lag.gaps else "")
-        for each in manifests
-    ]
+    times = []
+    for manifest in manifests:
+        text = manifest.cut or f"{manifest.time} (not a cut)"
+        if manifest.lag and manifest.lag.gaps:
+            text += f" (region {manifest.lag.region} was not up to date)"
+        times.append(text)
     if (more := len(times) - LISTED_TIMES_MAX) > 0:
         half = LISTED_TIMES_MAX // 2
         times[half:-half] = [f"{more} more that `backup --check` lists"]

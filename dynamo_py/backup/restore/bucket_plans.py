@@ -165,10 +165,12 @@ class Planner:
     def _plan(
         self, source: str, bucket: str, wanted: Properties, inherited: Properties, *, replaces: bool
     ) -> BucketPlan:
+        """Plan the change of ``bucket``, whose name in the backup is ``source``, to ``wanted``."""
         before = self._current.get(bucket, {})
         plan = BucketPlan(bucket, before, dict(before), self._unreadable_lines(source, bucket), [])
         unreadable = self._unreadable.get(source, {})
-        names = [name for name in plan._replace(after=wanted).changed if name not in unreadable]
+        differing = plan._replace(after=wanted).changed
+        names = [name for name in differing if name not in unreadable]
         if self._is_set(bucket) and not replaces:
             if names and wanted:
                 plan.notes.append(
@@ -289,7 +291,9 @@ def listed(properties: Properties, names: Collection[str]) -> str:
 
 def _assignment(name: str, value: Any) -> str:
     if name == "ttl_ms":
-        name, value = "ttl", value and f"{value / 1000:.3f}".rstrip("0").removesuffix(".")
+        name = "ttl"
+        if value:  # Show seconds, without trailing zeros.
+            value = f"{value / 1000:.3f}".rstrip("0").removesuffix(".")
     elif name in QUORUMS and value:
         value = getattr(properties_from(BucketProperties(**{name: value})), name)
     return f"{name}={shown(str(value or 'none'))}"

@@ -35,12 +35,16 @@ async def expire_cursors(
 
     if target == Scope() and await expire(b""):
         return []
-    return [
-        bucket
-        for bucket in target.buckets or bounds
-        if not await expire(Scope((bucket,), target.prefix).prefixes[0])
-        and not (bucket in bounds and await expire(_common_prefix(*bounds[bucket])))
-    ]
+    denied = []
+    for bucket in target.buckets or bounds:
+        [prefix] = Scope((bucket,), target.prefix).prefixes
+        is_expired = await expire(prefix)
+        if not is_expired and bucket in bounds:
+            lowest, highest = bounds[bucket]
+            is_expired = await expire(_common_prefix(lowest, highest))
+        if not is_expired:
+            denied.append(bucket)
+    return denied
 
 
 def _common_prefix(low: bytes, high: bytes) -> bytes:

@@ -171,7 +171,8 @@ class ExpectedKeys:
     ) -> Iterator[ExpectedKey]:
         """Yield the keys of `between` for each of the ``partitions`` that has any keys."""
         self._db.execute(_SORT)
-        query, first = "SELECT min(partition) FROM expected WHERE partition >= ?", partitions.start
+        query = "SELECT min(partition) FROM expected WHERE partition >= ?"
+        first = partitions.start
         while first < partitions.stop:
             [partition] = self._db.execute(query, (first,)).fetchone()
             if partition is None or partition >= partitions.stop:
@@ -194,6 +195,7 @@ class ExpectedKeys:
             yield each
 
     def _select(self, condition: str, arguments: tuple[object, ...]) -> Iterator[ExpectedKey]:
+        """Yield the winning row of each key that meets an SQL ``condition``, in scan order."""
         self._db.execute(_SORT)
         order = "partition, key, timestamp, number"
         query = f"SELECT {_COLUMNS} FROM expected WHERE {condition} ORDER BY {order}"

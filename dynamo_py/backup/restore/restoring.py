@@ -163,8 +163,10 @@ class Restoration:
         """Return, by status, the number of keys that are not in the state that this restore should
         produce."""
         wrong = [KeyStatus.MISSING, KeyStatus.OLDER]
-        wrong += [KeyStatus.NEWER] if self.replaces else []
-        wrong += [KeyStatus.EXTRA] if self.is_exact else []
+        if self.replaces:
+            wrong.append(KeyStatus.NEWER)
+        if self.is_exact:
+            wrong.append(KeyStatus.EXTRA)
         return {status: count for status in wrong if (count := comparison.counts[status])}
 
     # --- reading the backup -----------------------------------------------------------------------
@@ -183,7 +185,8 @@ class Restoration:
         count = 0
         for link, file in self._backup.files:
             first = intact_count = count
-            keys = (self._expected_key(*each) for each in enumerate(self._keys(link, file), first))
+            numbered = enumerate(self._keys(link, file), first)
+            keys = (self._expected_key(number, saved) for number, saved in numbered)
             with self._recording_faults(link, file, skips_unreadable):
                 while step := list(islice(keys, ROWS_PER_STEP)):
                     self._expected.add(step)
@@ -192,8 +195,11 @@ class Restoration:
                     await trio.lowlevel.checkpoint()
                 self._files.append((link, file, range(first, count)))
                 intact_count = count
-            self._expected.remove_from(count := intact_count)
-        self._statuses, self._bounds = bytearray(count), self._expected.bounds()
+            # If the file has turned out to be damaged, take its rows out of the table again.
+            count = intact_count
+            self._expected.remove_from(count)
+        self._statuses = bytearray(count)
+        self._bounds = self._expected.bounds()
         return count
 
     @contextmanager
@@ -251,7 +257,7 @@ class Restoration:
 
         def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
             is_ahead = bool(record.siblings) and record.timestamp() > began
-            self._statuses[key.number] = status + _AHEAD * is_ahead
+            self._statuses[key.number] = status + _AHEAD if is_ahead else status
 
         until = math.inf if self.is_exact else -1
         self._survey = await self._compare("compared", remember, saves_extra_until=until)
@@ -265,7 +271,10 @@ class Restoration:
             return await until_answered(self._requests, call, wait_s=self._wait_s)
 
         # If no scan is permitted, the survey uses gets, which wait for held keys too.
-        for prefixes in self._scans() if self.is_exact else self._scans()[-1:]:
+        scans = self._scans()
+        if not self.is_exact:  # Only the backup's buckets change, and the last scan covers them.
+            scans = scans[-1:]
+        for prefixes in scans:
             with suppress(PermissionDenied):
                 await await_commits(self._requests, prefixes, ask)
                 return
@@ -351,17 +360,20 @@ class Restoration:
             )
 
         denied = None
-        for prefixes in self._scans() if scans else ():
+        candidates = self._scans() if scans else []
+        for prefixes in candidates:
             try:
                 result = new()
                 await result.scan(prefixes, self._target.has, saves_extra_until=saves_extra_until)
             except PermissionDenied as error:
-                denied, self.has_seen_all_buckets = error, bool(self._target.buckets)
+                denied = error
+                self.has_seen_all_buckets = bool(self._target.buckets)
             else:
                 return result
         if denied is not None and self.is_exact:
             raise denied  # Only a scan can find the keys that the backup does not have.
-        await (result := new()).look_up()
+        result = new()
+        await result.look_up()
         return result
 
     def _scans(self) -> list[Sequence[bytes]]:
@@ -388,7 +400,9 @@ class Restoration:
         self.unexpired_buckets = await expire(wait_s=self._wait_s)
         # The survey omits the keys that an earlier run has written in this region only.
         scans = self._scans()
-        for prefix in scans[0] if self.is_exact and self.has_seen_all_buckets else scans[-1]:
+        widest, narrowest = scans[0], scans[-1]
+        prefixes = widest if self.is_exact and self.has_seen_all_buckets else narrowest
+        for prefix in prefixes:
             confirm = partial(confirm_prefix, self._requests, prefix)
             await until_answered(self._requests, confirm, wait_s=self._wait_s)
 

@@ -146,7 +146,8 @@ class _PropertyRestore:
         for plan in plans(planner, selection.replaces):
             report.failures.extend(each for each in plan.failures if each not in report.failures)
             report.notes.extend(each for each in plan.notes if each not in report.notes)
-            if names := plan.changed if is_dry_run else await self._apply(plan):
+            names = plan.changed if is_dry_run else await self._apply(plan)
+            if names:
                 report.changes.append(
                     f"{title(plan.bucket)}: set {listed(plan.after, names)}"
                     f" (before: {listed(plan.before, names)})"
@@ -167,7 +168,8 @@ class _PropertyRestore:
                 entries[name] = written
         current = {name: each.properties for name, each in entries.items()}
         # Properties belong to the whole cluster, so a quorum must fit the smallest region.
-        replicas, smallest = min(ring.replicas, len(set(ring.owners))), "this cluster"
+        replicas = min(ring.replicas, len(set(ring.owners)))
+        smallest = "this cluster"
         if ring.has_other_regions:
             others = await other_regions(self._requests) or []
             counts = {ring.region: replicas} | {each.name: each.replicas for each in others}
@@ -188,7 +190,8 @@ class _PropertyRestore:
             return set()
         known = await _properties(self._requests)
         used = {*sizes.by_bucket, *(name for name in known if known[name] != NO_PROPERTIES)}
-        return missing - {type_of(name) for name in used - {*self._selection.buckets.values()}}
+        other_buckets = used - set(self._selection.buckets.values())
+        return missing - {type_of(name) for name in other_buckets}
 
     async def _apply(self, plan: BucketPlan) -> list[str]:
         """Apply the plan for one bucket, and return the names of the properties that were
@@ -210,6 +213,7 @@ class _PropertyRestore:
         return plan.changed
 
     async def _apply_singly(self, plan: BucketPlan) -> list[str]:
+        """Set each property with its own request, and return the names of the accepted ones."""
         applied: list[str] = []
         properties = plan.before
         for name in plan.changed:

@@ -56,6 +56,7 @@ class ValueChooser:
         record = Record(siblings=tuple(starmap(_sibling_of, enumerate(row.values))))
         if not visible_values(record, self._now_ms, self._is_last_write_wins(row.bucket)):
             return row.values[-1:]
+        # Each sibling's timestamp is its index in the row. See `_sibling_of`.
         return [
             replace(row.values[each.timestamp], value=Base64(each.value or b""))
             for each in live_values(record, self._now_ms)
@@ -82,7 +83,8 @@ def with_merged_states(values: Sequence[SavedValue]) -> list[SavedValue]:
         return list(values)
     times_ms = [each.expires_ms for each in values]
     fields = max(reversed(values), key=lambda each: stamp_in(each.fields)).fields
-    return [SavedValue(encode_state(state), min(times_ms) and max(times_ms), fields)]
+    expires_ms = 0 if min(times_ms) == 0 else max(times_ms)  # 0 means that a value never expires.
+    return [SavedValue(encode_state(state), expires_ms, fields)]
 
 
 def _fields_of(value: Value) -> dict[str, bytes]:
