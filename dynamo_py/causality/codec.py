@@ -70,17 +70,19 @@ _contexts = msgspec.msgpack.Decoder(Context)
 
 def encode_record(record: Record) -> bytes:
     """Encode a record. Equal records always produce the same bytes."""
-    number, large = FORMAT, None
+    format_number = FORMAT
+    large_sibling = None
     for sibling in record.siblings:
         if type(sibling) is SiblingWithFields:
-            number = WITH_FIELDS
+            format_number = WITH_FIELDS
         if sibling.value is not None and len(sibling.value) >= LARGE_VALUE_BYTES:
-            large = sibling
-    if large is None:
-        return number + _encode(record)
-    segments = encode_in_segments(_encode, partial(_with_value, record, large), large.value or b"")
+            large_sibling = sibling
+    if large_sibling is None:
+        return format_number + _encode(record)
+    with_value = partial(_with_value, record, large_sibling)
+    segments = encode_in_segments(_encode, with_value, large_sibling.value or b"")
     # Join the format number in the same step, so that the large value is copied only once.
-    return Segments(number + segments.before, segments.value, segments.after).joined()
+    return Segments(format_number + segments.before, segments.value, segments.after).joined()
 
 
 def _with_value(record: Record, sibling: Sibling, value: Any) -> Record:

@@ -264,26 +264,29 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         # Break ties as readers do: among values with the same time, the highest actor wins.
         for _, part in sorted(self.parts.items()):
             for name, (time, amount) in part.amounts.items():
-                before = amounts.get(name, (0, 0))
-                amounts[name] = (max(time, before[0]), amount + before[1])
+                other_time, other_amount = amounts.get(name, (0, 0))
+                amounts[name] = (max(time, other_time), amount + other_amount)
             for name, times in part.members.items():
                 held = members.setdefault(name, {})
                 held.update({m: max(time, held.get(m, 0)) for m, time in times.items()})
             for name, value in part.values.items():
-                if value[0] >= values.get(name, value)[0]:
+                if name not in values or _time(value) >= _time(values[name]):
                     values[name] = value
             for name, (time, is_set) in part.flags.items():
-                other = flags.get(name, (0, False))
-                flags[name] = (max(time, other[0]), is_set or other[1])
+                other_time, is_other_set = flags.get(name, (0, False))
+                flags[name] = (max(time, other_time), is_set or is_other_set)
         if any(abs(amount) > AMOUNT_MAX for _, amount in amounts.values()):
             return self
         seen = max(part.seen for part in self.parts.values())
-        return TypeState({-(actor >> 1) - 1: ActorEntries(seen, amounts, members, values, flags)})
+        combined_actor = -(actor >> 1) - 1
+        return TypeState({combined_actor: ActorEntries(seen, amounts, members, values, flags)})
 
     def _check_types(self, names: set[str]) -> None:
+        """Raise `WrongState` if one of these fields, or a map around it, has several types."""
         if names <= {""}:
             parts = self.parts.values()
-            if len({each for part in parts for each, fields in part.by_type if fields}) < 2:
+            used_types = {kind for part in parts for kind, fields in part.by_type if fields}
+            if len(used_types) < 2:
                 return  # A standalone counter or set.
         types = self.types
         for name in names:
@@ -324,8 +327,8 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         def limited(actor: int, part: ActorEntries) -> ActorEntries:
             members = {}
             for name, times in part.members.items():
-                left = merged.members(name)
-                members[name] = {member: time for member, time in times.items() if member in left}
+                kept = merged.members(name)
+                members[name] = {member: time for member, time in times.items() if member in kept}
             amounts = merged.parts[actor].amounts
             return ActorEntries(
                 part.seen,
@@ -377,7 +380,8 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
             for actor, part in self.parts.items()
             if name in part.values
         )
-        return max(assigned)[2]
+        _, _, latest_value = max(assigned)
+        return latest_value
 
     def is_set(self, name: str) -> bool:
         """Return whether a flag is set. If it was set and unset concurrently, it counts as set."""
@@ -398,12 +402,14 @@ def _merge_entries(
     if mine == theirs:
         return dict(mine)
     my_seen, their_seen = seen
+    # If a state has seen the change of an entry that it lacks, it has removed that entry.
     joined = {
-        at: entry for at, entry in mine.items() if at in theirs or time_of(entry) > their_seen
+        key: entry for key, entry in mine.items() if key in theirs or time_of(entry) > their_seen
     }
-    for at, entry in theirs.items():
-        if time_of(entry) > (time_of(mine[at]) if at in mine else my_seen):
-            joined[at] = entry
+    for key, entry in theirs.items():
+        known_until = time_of(mine[key]) if key in mine else my_seen
+        if time_of(entry) > known_until:
+            joined[key] = entry
     return joined
 
 

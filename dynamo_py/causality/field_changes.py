@@ -54,7 +54,9 @@ class FieldChange(NamedTuple):
     def context_after(self, context: bytes) -> bytes:
         """Add the written version to the ``context`` that the write has returned."""
         seen = decode_context(context).seen
-        attempts = [each for each in seen if each[TIMESTAMP_BYTES:] == seen[-1][TIMESTAMP_BYTES:]]
+        # The newest attempt belongs to this write, whose changes date from its first attempt.
+        write_id = seen[-1][TIMESTAMP_BYTES:] if seen else b""
+        attempts = [each for each in seen if each[TIMESTAMP_BYTES:] == write_id]
         times = self.result.times.written_at(min(map(timestamp_of, attempts), default=0))
         return with_baseline(context, Baseline(times, self.result.digests))
 
@@ -87,17 +89,20 @@ def digests_of(
     Set ``as_floats`` for a writer that reads fractions as floats, so that rounding is not a change.
     """
     try:
-        document = (_parse_rounded if as_floats else _parse_exactly)(data.decode())
+        parse = _parse_rounded if as_floats else _parse_exactly
+        document = parse(data.decode())
         if not isinstance(document, dict):
             return None
-        return {
-            field_id(name): short_hash(
-                (canonical_json(each) if type(each) in (dict, list) else ascii(each)).encode()
-            )
-            for name, each in (normalize(document) if normalize else document).items()
-        }
+        if normalize:
+            document = normalize(document)
+        return {field_id(name): _digest_of(content) for name, content in document.items()}
     except (ValueError, RecursionError):
         return None
+
+
+def _digest_of(content: object) -> bytes:
+    text = canonical_json(content) if type(content) in (dict, list) else ascii(content)
+    return short_hash(text.encode())
 
 
 def baseline_of(
@@ -121,10 +126,12 @@ def baseline_covered_by(
     Raises `ConditionFailed` unless ``record`` is exactly that version and has not expired, and
     `InvalidRequest` if its value has no ``digests``. Any guess could undo another writer's edit.
     """
-    seen, values = decode_context(context).vector, record.values(now_ms)
+    seen = decode_context(context).vector
+    values = record.values(now_ms)
     # The writer may or may not have seen a value that has expired.
     is_expired = not values and any(each.value is not None for each in record.siblings)
-    if is_expired or not (seen.descends(record.vector) and record.vector.descends(seen)):
+    is_same_version = seen.descends(record.vector) and record.vector.descends(seen)
+    if is_expired or not is_same_version:
         raise ConditionFailed(
             "the key has a different version, and this context does not show which fields"
             " you have edited: read the key again, and repeat the edit"

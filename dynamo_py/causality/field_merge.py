@@ -26,7 +26,13 @@ from dynamo_py.causality.field_times import (
     times_of,
     valid_times_in,
 )
-from dynamo_py.causality.siblings import TIMES_FIELD, Sibling, SiblingWithFields, with_fields
+from dynamo_py.causality.siblings import (
+    NEVER_EXPIRES,
+    TIMES_FIELD,
+    Sibling,
+    SiblingWithFields,
+    with_fields,
+)
 from dynamo_py.errors import UNREADABLE
 
 Members = dict[str, bytes]
@@ -56,11 +62,13 @@ def _nonstandard_members(text: str) -> Members:
     """Split an object that contains NaN or Infinity, as Python's json module writes them."""
     if not isinstance(json.loads(text), dict):
         raise ValueError("not an object")
-    parts, end = [], text.index("{") + 1
+    parts = []  # The texts of the names and of the values, alternating.
+    end = text.index("{") + 1
     while (token := _TOKEN.search(text, end)) and token[0] != "}":
         _, end = _decode_at(text, token.start())
         parts.append(text[token.start() : end])
-    return dict(zip(map(json.loads, parts[::2]), map(str.encode, parts[1::2]), strict=True))
+    names, values = parts[::2], parts[1::2]
+    return {json.loads(name): value.encode() for name, value in zip(names, values, strict=True)}
 
 
 def object_of(members: Members, mark: bytes = b"") -> bytes:
@@ -97,27 +105,33 @@ def merged_by_field(
         else:
             untimed.append(version)
     # Restored siblings share one timestamp, so only their order shows which has changed all fields.
-    members, times = _joined(sorted(untimed, key=lambda each: each[1].latest)[-1:] + timed)
+    last_untimed = sorted(untimed, key=lambda each: each[1].latest)[-1:]
+    members, times = _joined(last_untimed + timed)
     marks = (mark_of(each.value or b"") for each in reversed(values))
     value = object_of(members, next(filter(None, marks), b""))
     fields = {name: content for each in values for name, content in each.value_fields.items()}
     fields[TIMES_FIELD] = encode_times(times, value, set(map(field_id, members)))
     expiries_ms = [each.expires_ms for each in values]
-    merged = replace(values[-1], value=value, expires_ms=min(expiries_ms) and max(expiries_ms))
+    expires_ms = NEVER_EXPIRES if NEVER_EXPIRES in expiries_ms else max(expiries_ms)
+    merged = replace(values[-1], value=value, expires_ms=expires_ms)
     return (with_fields(merged, fields),)
 
 
 def _joined(versions: Sequence[tuple[Members, FieldTimes]]) -> tuple[Members, FieldTimes]:
+    """Merge the fields of several versions. A field whose latest change removed it is omitted."""
     all_times = [times for _, times in versions]
     ids = {each for times in all_times for each in times.by_id}
     by_id = {each: max([times.of(each) for times in all_times]) for each in ids}
     merged: Members = {}
     for members, times in versions:
         for name, text in members.items():
-            each, rival = field_id(name), merged.setdefault(name, b"")
-            if times.of(each) == by_id[each] and (len(text), text) > (len(rival), rival):
+            field = field_id(name)
+            rival = merged.setdefault(name, b"")
+            is_latest_change = times.of(field) == by_id[field]
+            if is_latest_change and (len(text), text) > (len(rival), rival):
                 merged[name] = text
-    absent, latest = max(t.absent for t in all_times), max(t.latest for t in all_times)
+    absent = max(times.absent for times in all_times)
+    latest = max(times.latest for times in all_times)
     return {name: text for name, text in merged.items() if text}, FieldTimes(by_id, absent, latest)
 
 

@@ -108,7 +108,8 @@ def encode_times(times: FieldTimes, value: bytes, present: Collection[bytes]) ->
     usual = max(sorted(counts), key=counts.__getitem__, default=times.absent)
     groups = defaultdict(list)
     for each, time in times.by_id.items():
-        if time != (usual if each in present else times.absent):
+        implied_time = usual if each in present else times.absent
+        if time != implied_time:
             groups[time].append(each)
     listed = [(time, b"".join(sorted(groups[time]))) for time in sorted(groups)]
     listing = _Listing(usual, times.absent, times.latest, listed)

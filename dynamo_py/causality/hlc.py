@@ -21,7 +21,7 @@ AHEAD_MS_MAX = 10_000
 """Maximum time by which a hybrid clock may be ahead of its wall clock. Received timestamps that are
 further ahead are ignored, because otherwise one wrong clock would drag every clock in the cluster
 forward."""
-_AHEAD_MAX = AHEAD_MS_MAX + 1 << COUNTER_BITS
+_AHEAD_MAX = (AHEAD_MS_MAX + 1) << COUNTER_BITS
 
 
 class HybridClock:

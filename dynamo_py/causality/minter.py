@@ -62,7 +62,8 @@ class Minter:
     def mint_first(self, keys: Sequence[bytes]) -> list[Dot]:
         """Return a new dot for each of several distinct keys that have no local record yet."""
         assert len(keys) <= self._remembered_min, "all are remembered"
-        first, self._lives = self._lives + 1, self._lives + len(keys)
+        first = self._lives + 1
+        self._lives += len(keys)
         dots = [Dot(self._boot, life, 1) for life in range(first, self._lives + 1)]
         if len(self._recent) + len(keys) > self._remembered_min:
             self._earlier, self._recent = self._recent, {}

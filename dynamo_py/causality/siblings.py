@@ -293,7 +293,9 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         The replaced sibling must not come from a retry. ``memory`` must be ``superseded`` with that
         sibling's attempt added.
         """
-        vector, retired, before = self.vector.with_dot(write.dot), self.retired, self.superseded
+        vector = self.vector.with_dot(write.dot)
+        retired, before = self.retired, self.superseded
+        # A full memory evicts an attempt, which is normally its oldest.
         oldest = before[0] if len(before) == ATTEMPTS_MAX else b""
         if oldest == memory[0] or len(retired) >= LANES_MAX:
             return _build_record(vector, (write,), set(before), list(self.siblings), old=retired)
@@ -345,6 +347,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         theirs_kept, theirs_gone = other._split_by(self)
         vector = self.vector.merge(other.vector)
         retired = (*self.retired, *other.retired)
+        # The usual case: the other record has overwritten the only value, and no lane is evicted.
         if (
             not (retired or kept or theirs_gone)
             and self._is_simple_overwrite(gone, other.superseded)
@@ -356,6 +359,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         gone += theirs_gone
         attempts = {*self.superseded, *other.superseded}
         if kept and (gone or attempts or retired):
+            # Superseding one attempt of a write supersedes its other attempts too.
             gone_ids = {*write_ids_of((*attempts, *retired)), *retired, *(s.write_id for s in gone)}
             gone += [s for s in kept if s.write_id in gone_ids]
             kept = [s for s in kept if s.write_id not in gone_ids]
@@ -422,7 +426,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             only = self.siblings[0]
             attempt = attempt_of(only.timestamp, only.write_id)
             seen = with_attempt(self.superseded, attempt)
-            if seen[-1] is attempt:
+            if seen[-1] is attempt:  # It is the newest, so no timestamp has to be decoded.
                 return Context(self.vector, only.timestamp, seen)
         else:
             seen = youngest({*self.superseded, *(s.attempt for s in self.siblings)})
@@ -452,11 +456,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         The age of a retried write is the age of its first attempt. To learn what readers see, call
         `dynamo_py.causality.visibility.visible_values` instead.
         """
-        firsts = {s.write_id: s for s in sorted(self.siblings, key=_by_age, reverse=True)}
-        if not firsts:
+        newest_first = sorted(self.siblings, key=_by_age, reverse=True)
+        first_attempts = {s.write_id: s for s in newest_first}  # Older attempts replace newer ones.
+        if not first_attempts:
             return None
-        youngest = max(firsts.values(), key=_by_age).write_id
-        return next((s for s in self.values(now_ms) if s.write_id == youngest), None)
+        newest_id = max(first_attempts.values(), key=_by_age).write_id
+        return next((s for s in self.values(now_ms) if s.write_id == newest_id), None)
 
     def writes(self) -> int:
         """Return the number of distinct writes among the siblings, including tombstones."""
@@ -523,13 +528,17 @@ def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:
     names = {name for s in by_age if type(s) is SiblingWithFields for name, _ in s.fields}
     if TIMES_FIELD not in names or TYPE_FIELD in names:
         return by_age
-    groups: list[list[Sibling]] = [[]]
-    for sibling in (each for each in by_age if each.value is not None):
-        if not any(each.is_value_at(milliseconds(sibling.timestamp)) for each in groups[-1]):
-            groups.append([])
-        groups[-1].append(sibling)
+    groups: list[list[Sibling]] = []
+    for sibling in by_age:
+        if sibling.value is None:
+            continue
+        written_ms = milliseconds(sibling.timestamp)
+        if groups and any(each.is_value_at(written_ms) for each in groups[-1]):
+            groups[-1].append(sibling)
+        else:
+            groups.append([sibling])
     shared = []
-    for group in groups[1:]:
+    for group in groups:
         ends_ms = [each.expires_ms for each in group]
         last_ms = NEVER_EXPIRES if NEVER_EXPIRES in ends_ms else max(ends_ms)
         shared += [msgspec.structs.replace(each, expires_ms=last_ms) for each in group]
@@ -543,7 +552,8 @@ def _with_latest_expiry(
 
     ``kept`` holds all siblings that remain after the merge.
     """
-    data_type, written_ms = sibling.value_fields.get(TYPE_FIELD), milliseconds(sibling.timestamp)
+    data_type = sibling.value_fields.get(TYPE_FIELD)
+    written_ms = milliseconds(sibling.timestamp)
 
     def applies(change: Sibling) -> bool:
         if change.write_id == sibling.write_id:

@@ -73,13 +73,14 @@ class VersionVector(
     def number(self) -> int:
         """The version number of a key in a strong bucket (its `ORDERED` counter), or 0 if unset."""
         entries = self.entries
-        return entries[0][2] if entries and entries[0][0] == ORDERED else 0
+        # `ORDERED` sorts first.
+        return entries[0].counter if entries and entries[0].boot == ORDERED else 0
 
     def covers(self, dot: Dot) -> bool:
         """Return whether ``dot`` is in the set. O(entries)."""
         for boot, life, counter in self.entries:
-            if boot == dot[0] and life == dot[1]:
-                return dot[2] <= counter or dot in self.cloud
+            if boot == dot.boot and life == dot.life:
+                return dot.counter <= counter or dot in self.cloud
         return dot in self.cloud
 
     def ends_with(self, dot: Dot) -> bool:
@@ -121,8 +122,9 @@ class VersionVector(
             boot, life, counter = dot
             entries = self.entries
             for entry in entries:
-                if entry[1] == life and entry[0] == boot:
-                    if counter == entry[2] + 1 or (boot == ORDERED and counter > entry[2]):
+                if entry.life == life and entry.boot == boot:
+                    reached = entry.counter
+                    if counter == reached + 1 or (boot == ORDERED and counter > reached):
                         advanced = list(entries)
                         advanced[entries.index(entry)] = dot
                         return VersionVector(tuple(advanced))

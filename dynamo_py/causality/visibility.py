@@ -83,13 +83,15 @@ def _without_expired_versions(
         # make no difference to a caller that only asks whether the key exists.
         return values
     expired_ms = max(states[each.dot].expired_ms for each in values if each.dot in states)
-    alive = [
-        each
-        for each in values
-        if each.dot not in states
-        or states[each.dot].expired_ms == expired_ms
-        or not 0 < each.expires_ms <= expired_ms
-    ]
+
+    def is_known_to_have_expired(sibling: Sibling) -> bool:
+        """Rule 3. It does not apply to a version that itself has the latest ``expired_ms``."""
+        state = states.get(sibling.dot)
+        if state is None or state.expired_ms == expired_ms:
+            return False
+        return 0 < sibling.expires_ms <= expired_ms
+
+    alive = [each for each in values if not is_known_to_have_expired(each)]
     if states.keys() <= {each.dot for each in alive}:
         return values
     merged = reduce(TypeState.merge, states.values())
