@@ -161,8 +161,9 @@ class Checkpoints:
             self._resume = trio.Event()
             if self._engine.log_bytes >= self._target_bytes:
                 self._resume.set()
-            last, sequence = sequence, self._engine.sequence
-            factor = IDLE_PAUSE_FACTOR if sequence == last else PAUSE_FACTOR
+            previous_sequence, sequence = sequence, self._engine.sequence
+            is_idle = sequence == previous_sequence
+            factor = IDLE_PAUSE_FACTOR if is_idle else PAUSE_FACTOR
             with trio.move_on_after(took_s * factor):
                 await self._resume.wait()
         self.count += 1

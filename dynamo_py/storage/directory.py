@@ -278,10 +278,12 @@ class DataDirectory:
         Returns the new path of the main file. Raises `StorageError` if a rename fails. After that
         or a crash, `resume_setting_aside` renames the remaining files.
         """
-        names, store, time_s = self._names(), self.database_path.name, now_ms // 1000
-        # Never overwrite a kept store.
-        while fnmatch.filter(names, (aside := _aside_name(store, time_s)) + "*"):
-            time_s += 1
+        names = self._names()
+        store = self.database_path.name
+        time_s = now_ms // 1000
+        while fnmatch.filter(names, _aside_name(store, time_s) + "*"):
+            time_s += 1  # Never overwrite a kept store.
+        aside = _aside_name(store, time_s)
         replace_file(self.path / (aside + _UNCHECKED), b"", files=self._files)
         self._rename_existing({store: aside + _MOVING})
         self._finish_move(aside)
@@ -482,8 +484,8 @@ def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity 
                 f"{file} has format {version}, and this release reads formats up to"
                 f" {max(_ENGINES)}: start the node with the release that last used it"
             )
-        has_tables = STORE_NAMES[_ENGINES[version]] in (stores := _stores_in(directory, files))
-        if stores and not has_tables:
+        stores = _stores_in(directory, files)
+        if stores and STORE_NAMES[_ENGINES[version]] not in stores:
             raise _damaged_identity(directory, f"its format does not fit {stores[0]}")
         return msgspec.json.decode(content, type=NodeIdentity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -216,7 +216,8 @@ def open_storage(
             engine = open_store()
         except DamagedStore as error:
             may_replace = opens_malformed and not directory.kept_store()
-            if not (may_replace or set(config.seeds) - {config.peer_listen}):
+            other_seeds = set(config.seeds) - {config.peer_listen}
+            if not (may_replace or other_seeds):
                 raise _with_advice(f"{error.message}. Nothing was changed", config) from error
             _set_store_aside(directory, error, environment.clock.wall_ms())
             engine = open_store()

@@ -25,8 +25,8 @@ class Newer(NamedTuple):
 NOTHING_NEWER: Final = Newer({})
 
 
-def overlaid(page: RowPage, newer: Newer, left: KeyRange) -> RowPage:
-    """Return ``page``, which is the first page of the range ``left``, with ``newer`` applied.
+def overlaid(page: RowPage, newer: Newer, within: KeyRange) -> RowPage:
+    """Return ``page``, which is the first page of the range ``within``, with ``newer`` applied.
 
     The result ends where ``page`` or ``newer`` ends, whichever comes first. It may have more rows
     than ``page``.
@@ -34,19 +34,21 @@ def overlaid(page: RowPage, newer: Newer, left: KeyRange) -> RowPage:
     if not newer.rows:
         return page
     ends = [end for end in (page.next_start, newer.end) if end is not None]
-    end = (max if left.is_reversed else min)(ends, default=None)
-    seen, changed = left.until(end), newer.rows
-    rows = [row for row in page.rows if row[0] not in changed and row[0] in seen]
-    rows += [(key, value) for key, value in changed.items() if value is not None and key in seen]
-    rows.sort(reverse=left.is_reversed)
-    damaged = tuple(key for key in _damaged_until(end, page, left) if key not in changed)
+    earliest = max if within.is_reversed else min
+    end = earliest(ends, default=None)
+    kept = within.until(end)
+    changed = newer.rows
+    rows = [row for row in page.rows if row[0] not in changed and row[0] in kept]
+    rows += [(key, value) for key, value in changed.items() if value is not None and key in kept]
+    rows.sort(reverse=within.is_reversed)
+    damaged = tuple(key for key in _damaged_until(end, page, within) if key not in changed)
     return RowPage(tuple(rows), damaged, end)
 
 
-def cut(page: RowPage, limit: int, left: KeyRange = ALL_KEYS) -> RowPage:
+def cut(page: RowPage, limit: int, within: KeyRange = ALL_KEYS) -> RowPage:
     """Truncate ``page`` to at most ``limit`` rows and about `SCAN_BYTES_MAX` bytes.
 
-    ``page`` is the first page of the range ``left``, and its damaged keys in that range count as
+    ``page`` is the first page of the range ``within``, and its damaged keys in that range count as
     rows. ``next_start`` is adjusted so that the next page continues after the last kept key.
     """
     is_short = len(page.rows) <= limit and not page.damaged_keys
@@ -55,18 +57,24 @@ def cut(page: RowPage, limit: int, left: KeyRange = ALL_KEYS) -> RowPage:
     sizes = [(key, len(value)) for key, value in page.rows]
     if page.damaged_keys:
         # Resuming from a key outside the page would skip rows, or repeat this page forever.
-        whole = left.until(page.next_start)
+        whole = within.until(page.next_start)
         sizes += [(key, 0) for key in page.damaged_keys if key in whole]
-        sizes.sort(reverse=left.is_reversed)
-    totals = accumulate(map(itemgetter(1), sizes))
-    number = next((n for n, total in enumerate(totals, 1) if total >= SCAN_BYTES_MAX), len(sizes))
-    number = min(number, limit)
-    if number == len(sizes):
+        sizes.sort(reverse=within.is_reversed)
+    count = min(_count_until_full(sizes), limit)
+    if count == len(sizes):
         return page
-    last = sizes[number - 1][0]
-    seen = left.until(last)
-    rows = tuple(row for row in page.rows if row[0] in seen)
-    return RowPage(rows, _damaged_until(last, page, left), last)
+    last, _ = sizes[count - 1]
+    kept = within.until(last)
+    rows = tuple(row for row in page.rows if row[0] in kept)
+    return RowPage(rows, _damaged_until(last, page, within), last)
+
+
+def _count_until_full(sizes: list[tuple[bytes, int]]) -> int:
+    """Return the number of rows with which a page reaches `SCAN_BYTES_MAX`, or of all rows."""
+    for count, total_bytes in enumerate(accumulate(map(itemgetter(1), sizes)), 1):
+        if total_bytes >= SCAN_BYTES_MAX:
+            return count
+    return len(sizes)
 
 
 def _damaged_until(end: bytes | None, page: RowPage, within: KeyRange) -> tuple[bytes, ...]:
@@ -76,8 +84,8 @@ def _damaged_until(end: bytes | None, page: RowPage, within: KeyRange) -> tuple[
     """
     if not page.damaged_keys:
         return ()
-    seen, whole = within.until(end), within.until(page.next_start)
-    return tuple(key for key in page.damaged_keys if key in seen or key not in whole)
+    kept, whole = within.until(end), within.until(page.next_start)
+    return tuple(key for key in page.damaged_keys if key in kept or key not in whole)
 
 
 def has_rows(scan: Callable[[bytes, int], RowPage]) -> bool:

@@ -159,18 +159,21 @@ class Prefetcher:
         later calls for any of these records run after this call. ``call`` must not raise.
         """
         claims = self.claims
-        earlier = dict.fromkeys([*after, *(claims[each] for each in records if each in claims)])
-        cold = self.cold_among([each for each in dict.fromkeys(records) if each not in claims])
+        claimants = [claims[each] for each in records if each in claims]
+        earlier = dict.fromkeys([*after, *claimants])
+        unclaimed = [each for each in dict.fromkeys(records) if each not in claims]
+        cold = self.cold_among(unclaimed)
         waiter = LoadWaiter(call, records if keeps_order else cold)
         for other in earlier:
             if other in self._waiters:
                 other.followers.append(waiter)
                 waiter.awaited += 1
-        size = min(FETCHED_KEYS_MAX, max(THREAD_KEYS, len(cold) // READS_MAX))
-        for first in range(0, len(cold), size):
-            self._start(waiter, cold[first : first + size], None)
-        for page in pages if self._pages_left else ():
-            self._start(waiter, (), page)
+        keys_per_thread = min(FETCHED_KEYS_MAX, max(THREAD_KEYS, len(cold) // READS_MAX))
+        for first in range(0, len(cold), keys_per_thread):
+            self._start(waiter, cold[first : first + keys_per_thread], None)
+        if self._pages_left:
+            for page in pages:
+                self._start(waiter, (), page)
         if not waiter.awaited:
             return None
         self._waiters[waiter] = None
@@ -250,10 +253,11 @@ class Prefetcher:
         fill(read.found)
         self.count += len(read.records) or 1
         if read.page is None:
-            left = max(0, self._records_left - len(read.records))
-            self._records_left = WARM_RECORDS if read.was_cold else left
+            records_left = max(0, self._records_left - len(read.records))
+            self._records_left = WARM_RECORDS if read.was_cold else records_left
         else:
             self._pages_left = WARM_PAGES if read.was_cold else max(0, self._pages_left - 1)
+        # A released waiter counts as one finished wait for each of its followers.
         notified = deque([waiter])
         while notified:
             waiter = notified.popleft()

@@ -69,7 +69,8 @@ class RowCache:
         for address in addresses:
             if address in self.reserved:
                 self.reserved.remove(address)
-                (partition, key), value = address, found.get(address)
+                partition, key = address
+                value = found.get(address)
                 if value is not None and key not in self._partitions.get(partition, ()):
                     self.put(partition, key, value)
 
@@ -112,7 +113,8 @@ class RowCache:
             if not self._evicting:
                 self._evicting = list(self._partitions.values())
             rows = self._evicting.pop()
-            key, value = (rows if len(rows) > len(growing) else growing).popitem(last=False)
+            larger = rows if len(rows) > len(growing) else growing
+            key, value = larger.popitem(last=False)
             self.size_bytes -= len(key) + len(value) + ROW_OVERHEAD_BYTES
 
     def _check(self) -> None:

@@ -97,7 +97,7 @@ class VisibleRows(ABC):
         """Return the records that would have to be looked up in the tables."""
         found = self._cache.records_among(addresses) | self._pending.records_among(addresses)
         missing = [each for each in addresses if each not in found]
-        return missing and self.engine.unlogged_among(missing)
+        return self.engine.unlogged_among(missing) if missing else []
 
     def reserve(self, addresses: Sequence[KeyAddress]) -> Callable[[FoundRecords], None]:
         """Return a function that caches these records, except for those that change before."""
@@ -137,11 +137,10 @@ class VisibleRows(ABC):
             if space is Space.RECORDS:
                 self._rewrite_cached(partition, page.damaged_keys)
         if self._pending:
-            left = within.after(start)
+            remaining = within.after(start)
             page = self._pending.without_erased(space, partition, page)
-            page = cut(
-                overlaid(page, self._pending.among(space, partition, left), left), limit, left
-            )
+            page = overlaid(page, self._pending.among(space, partition, remaining), remaining)
+            page = cut(page, limit, remaining)
         return page
 
     def _report_damage(self, space: Space, partition: int) -> None:

@@ -32,6 +32,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from struct import Struct
 from typing import Any, NamedTuple
@@ -188,7 +189,8 @@ class _Segment:
         at = last = 0
         while True:
             follows_damage = record is None
-            record = record or _next_record(content, at, max(last, after))
+            if follows_damage:
+                record = _next_record(content, at, max(last, after))
             if record is None:
                 return
             last, payload, at = record
@@ -308,11 +310,7 @@ class CommitLog:
         caller must move all batches into the tables and call `drop_full` before it appends.
         """
         with self._translating():
-            firsts = [(next(segment.batches(after), None), segment) for segment in self._found]
-            in_order = sorted(
-                ((first.sequence, segment) for first, segment in firsts if first),
-                key=lambda each: each[0],
-            )
+            in_order = self._by_first_batch(after)
             first_sequences = {sequence for sequence, _ in in_order}
             has_tables = after > 0
             needed: list[_Segment] = []
@@ -338,18 +336,30 @@ class CommitLog:
                     yield batch
             if after < closed_at:
                 self._report_lost(needed[-1].path if needed else self._path("*"), after, closed_at)
-            for _, segment in firsts:
-                if segment not in needed:
-                    segment.empty()
-                    self._spare.append(segment)
-            for segment in needed:
-                rewrite(segment.path, segment.size_bytes)
-            self._found = needed
-            while len(self._spare) < SPARE_MAX:
-                self._spare.append(self._new_segment())
-            self._remove_surplus()
-            self._segment = self._spare.pop()
-            self._segment.lengthen(AHEAD_BYTES)
+            self._prepare_appending(needed)
+
+    def _by_first_batch(self, after: int) -> list[tuple[int, _Segment]]:
+        """Return the found segments that have batches, in order, each with its first number."""
+        numbered = []
+        for segment in self._found:
+            if first := next(segment.batches(after), None):
+                numbered.append((first.sequence, segment))
+        return sorted(numbered, key=itemgetter(0))
+
+    def _prepare_appending(self, needed: list[_Segment]) -> None:
+        """Keep the ``needed`` segments, turn the others into spares, and start a new segment."""
+        for segment in self._found:
+            if segment not in needed:
+                segment.empty()
+                self._spare.append(segment)
+        for segment in needed:
+            rewrite(segment.path, segment.size_bytes)
+        self._found = needed
+        while len(self._spare) < SPARE_MAX:
+            self._spare.append(self._new_segment())
+        self._remove_surplus()
+        self._segment = self._spare.pop()
+        self._segment.lengthen(AHEAD_BYTES)
 
     @property
     def is_scattered(self) -> bool:
@@ -365,6 +375,7 @@ class CommitLog:
             self._spare.pop(0).path.unlink(missing_ok=True)
 
     def _check_receipt(self, batch: LoggedBatch, closed_at: int) -> None:
+        """Report a loss if ``batch`` is the receipt of a run that the tables do not have."""
         run = batch.sequence - 1
         if run > closed_at and RUN_RECEIPT in batch.changes[:1]:
             self.has_lost_run = True
@@ -521,15 +532,15 @@ def _encode_in_parts(changes: Sequence[RowChange]) -> list[bytes]:
     if max([len(change.value or b"") for change in changes], default=0) < LARGE_VALUE_BYTES:
         return [_encode(changes)]
     parts: list[bytes] = []
-    between = [_ARRAY.pack(0xDD, len(changes))]
+    since_last_large = [_ARRAY.pack(0xDD, len(changes))]
     for change in changes:
         if change.value is not None and _is_large(change):
             encoded = encode_in_segments(_encode, partial(_with_value, change), change.value)
-            parts += (b"".join((*between, encoded.before)), encoded.value)
-            between = [encoded.after]
+            parts += (b"".join((*since_last_large, encoded.before)), encoded.value)
+            since_last_large = [encoded.after]
         else:
-            between.append(_encode(change))
-    return [*parts, b"".join(between)]
+            since_last_large.append(_encode(change))
+    return [*parts, b"".join(since_last_large)]
 
 
 def _is_large(change: RowChange) -> bool:

@@ -115,27 +115,34 @@ class LoggedEngine:
             self._sequence = self._tables.sequence
             self._log = CommitLog(Path(path), is_synced=durability == "commit")
             opened.callback(self._log.close)
-            for batch in self._log.recover(self._sequence, self._tables.closed_at):
-                self._make_visible(batch.changes, self._hint_growth(batch.changes))
-                if batch.changes[:1] in ([RUN_START], [RUN_RECEIPT]):
-                    self.lacks_receipt = batch.changes[0] == RUN_START
-            if self._log.complete_until is not None:
-                # Rewind to the last batch before the loss, so that other nodes notice the loss.
-                self._sequence = self._log.complete_until
-            self._set_full()
-            if self._log.complete_until is not None:
-                # A power failure may leave gaps among unsynced batches, even on an intact disk.
-                was_synced = self._log.has_lost_run or self._sequence < self._tables.closed_at
-                if durability == "commit" or was_synced:
-                    self._tables.note_lost_batches(self._log.lost_batches)
-                # Empty the log now, because the numbers of its batches will be reused.
-                self._move_all()
-                self._tables.mark_closed(self._sequence)
-                self._tables.sync()
-            elif self._log.is_scattered:
-                with suppress(StorageError):  # If the disk is full, a later start does it.
-                    self._move_all()
+            self._recover()
             opened.pop_all()
+
+    def _recover(self) -> None:
+        """Read the batches that an earlier process has left in the log into the full memtable."""
+        for batch in self._log.recover(self._sequence, self._tables.closed_at):
+            self._make_visible(batch.changes, self._hint_growth(batch.changes))
+            if batch.changes[:1] in ([RUN_START], [RUN_RECEIPT]):
+                self.lacks_receipt = batch.changes[0] == RUN_START
+        if self._log.complete_until is not None:
+            # Rewind to the last batch before the loss, so that other nodes notice the loss.
+            self._sequence = self._log.complete_until
+        self._set_full()
+        if self._log.complete_until is not None:
+            self._recover_from_loss()
+        elif self._log.is_scattered:
+            with suppress(StorageError):  # If the disk is full, a later start does it.
+                self._move_all()
+
+    def _recover_from_loss(self) -> None:
+        # A power failure may leave gaps among unsynced batches, even on an intact disk.
+        was_synced = self._log.has_lost_run or self._sequence < self._tables.closed_at
+        if self._durability == "commit" or was_synced:
+            self._tables.note_lost_batches(self._log.lost_batches)
+        # Empty the log now, because the numbers of its batches will be reused.
+        self._move_all()
+        self._tables.mark_closed(self._sequence)
+        self._tables.sync()
 
     def _move_all(self) -> None:
         """Move all batches of the log into the tables."""
@@ -216,9 +223,11 @@ class LoggedEngine:
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         recent = self._recent.rows_of(space, partition)  # In the same order as `_newer`.
         full = self._full.rows_of(space, partition)
-        newer = recent.keys() & keys | full.keys() & keys
+        newer = (recent.keys() & keys) | (full.keys() & keys)
         older = [key for key in keys if key not in newer] if newer else keys
-        return newer | self._tables.stored_among(space, partition, older) if older else newer
+        if not older:
+            return newer
+        return newer | self._tables.stored_among(space, partition, older)
 
     def scan(
         self,
@@ -228,12 +237,13 @@ class LoggedEngine:
         limit: int,
         within: KeyRange = ALL_KEYS,
     ) -> RowPage:
-        left = within.after(start)
+        remaining = within.after(start)
         with self._visibility_lock:
             page = self._tables.scan(space, partition, start, limit, within)
             for newer in (self._full, self._recent):
-                page = overlaid(page, newer.next_rows(space, partition, left, limit), left)
-        return cut(page, limit, left)
+                newer_rows = newer.next_rows(space, partition, remaining, limit)
+                page = overlaid(page, newer_rows, remaining)
+        return cut(page, limit, remaining)
 
     def occupied(self, space: Space) -> set[int]:
         with self._visibility_lock:
@@ -297,7 +307,8 @@ class LoggedEngine:
         or an error can leave ``others`` and a part of the run without the rest. Nothing may rely
         on the run until `apply_with_receipt` has succeeded.
         """
-        address, keys = (Space.RECORDS, run[0].partition), list(map(_key_of, run))
+        address = Space.RECORDS, run[0].partition
+        keys = list(map(_key_of, run))
         with self._visibility_lock:
             logged = self._recent.logged_among(*address, keys)
             logged |= self._full.logged_among(*address, keys)
@@ -328,7 +339,9 @@ class LoggedEngine:
         with self._visibility_lock:
             last = self._tables.end_of_erasure(space, partition, keys, limit)
             for newer in (self._full, self._recent):
-                last = newer.next_rows(space, partition, keys.until(last), limit).end or last
+                newer_rows = newer.next_rows(space, partition, keys.until(last), limit)
+                if newer_rows.end:  # The memtable reaches the limit first.
+                    last = newer_rows.end
         return last
 
     def apply_erasure(self, erasure: Erasure, others: Sequence[RowChange]) -> None:
@@ -467,43 +480,56 @@ class LoggedEngine:
             if not self._full.batches:
                 if not self._recent.batches:
                     return False
-                if self.disk_space() is DiskSpace.ALL:
-                    self._log.prepare_segment()
-                with self._write_lock:
-                    self._log.begin_segment()
-                    self._set_full()
+                self._begin_checkpoint()
             if not self._moved_rows and self._durability != "commit":
                 # Otherwise, a power failure could leave a record without the rows derived from it.
                 self._log.sync_full()
             if not self._step:  # Otherwise, the previous step failed and is retried.
                 self._step = _next_step(self._to_move, rows)
             if self._step:
-                with self.scrub.following(self._step):
-                    self._tables.apply(self._step)
-                self._moved_rows += len(self._step)
-                for first in range(0, len(self._step), DROPPED_ROWS):
-                    with self._visibility_lock:
-                        self._full.drop_moved(self._step[first : first + DROPPED_ROWS])
-                self._step = []
-                # SQLite's own log stores whole pages, up to 8 KB per row. If it grew large, syncing
-                # it would delay the commits of every process that writes to this disk.
-                self._tables.checkpoint()
+                self._move_step()
                 return True
-            # Store the sequence number last. A restart before this point moves all rows again.
-            self._tables.sync(self._full_sequence)
-            self._log.drop_full()
-            self._moved_rows = 0
-            with self._visibility_lock:
-                self._full = Memtable()
-            self._is_compacting = self._tables.needs_compacting(has_room=self._has_room)
+            self._end_checkpoint()
             return self._is_compacting
+
+    def _begin_checkpoint(self) -> None:
+        """Switch to a new segment and a new memtable."""
+        if self._has_room:
+            self._log.prepare_segment()
+        with self._write_lock:
+            self._log.begin_segment()
+            self._set_full()
+
+    def _move_step(self) -> None:
+        """Move the rows of `_step` from the full memtable into the tables."""
+        with self.scrub.following(self._step):
+            self._tables.apply(self._step)
+        self._moved_rows += len(self._step)
+        for first in range(0, len(self._step), DROPPED_ROWS):
+            with self._visibility_lock:
+                self._full.drop_moved(self._step[first : first + DROPPED_ROWS])
+        self._step = []
+        # SQLite's own log stores whole pages, up to 8 KB per row. If it grew large, syncing it
+        # would delay the commits of every process that writes to this disk.
+        self._tables.checkpoint()
+
+    def _end_checkpoint(self) -> None:
+        """Drop the full segments and the full memtable, whose rows are all in the tables."""
+        # Store the sequence number last. A restart before this point moves all rows again.
+        self._tables.sync(self._full_sequence)
+        self._log.drop_full()
+        self._moved_rows = 0
+        with self._visibility_lock:
+            self._full = Memtable()
+        self._is_compacting = self._tables.needs_compacting(has_room=self._has_room)
 
     @property
     def _has_room(self) -> bool:
         return self.disk_space() is DiskSpace.ALL
 
     def _compact(self, rows: int) -> None:
-        is_idle, self._compacted_at = self._sequence == self._compacted_at, self._sequence
+        is_idle = self._sequence == self._compacted_at
+        self._compacted_at = self._sequence
         self._tables.compact(rows, has_room=self._has_room, is_idle=is_idle)
         self._tables.checkpoint()
         self._is_compacting = self._tables.needs_compacting(has_room=self._has_room)

@@ -94,9 +94,12 @@ class MemoryEngine:
         size_bytes = 0
         with self._lock:
             rows = self._rows[space]
-            left = within.after(start)
+            remaining = within.after(start)
             keys = rows.irange(
-                (partition, left.low), (partition, left.high), (True, False), within.is_reversed
+                (partition, remaining.low),
+                (partition, remaining.high),
+                inclusive=(True, False),
+                reverse=within.is_reversed,
             )
             for address in islice(keys, limit):
                 found.append((address[1], rows[address]))

@@ -103,7 +103,8 @@ class Memtable:
         """Return the part of a range in which rows may have been moved to the tables, if any."""
         if (moved := self._moved.get((space, partition))) is None:
             return None
-        part = KeyRange(max(keys.low, moved[0]), keys.high).until(moved[1])
+        first, last = moved
+        part = KeyRange(max(keys.low, first), keys.high).until(last)
         return part if part.low < part.high else None
 
     def next_rows(self, space: Space, partition: int, keys: KeyRange, limit: int) -> Newer:
@@ -146,15 +147,18 @@ class Memtable:
         order. Takes O(partitions + sample size).
         """
         taken: list[RowChange] = []
-        seen = 0
+        rows_so_far = 0
         stride = min(step, SAMPLE_STRIDE_MAX)
         for address, rows in self._rows.items():
             if address[0] is not space:
                 continue
-            count = (seen + len(rows)) // step - seen // step
-            seen += len(rows)
-            first = islice(rows, 0, (count - count // 2) * stride, stride)
-            last = islice(reversed(rows), 0, count // 2 * stride, stride)
+            # Rounding the running total, not each share, lets small partitions contribute too.
+            count = (rows_so_far + len(rows)) // step - rows_so_far // step
+            rows_so_far += len(rows)
+            from_end = count // 2
+            from_start = count - from_end
+            first = islice(rows, 0, from_start * stride, stride)
+            last = islice(reversed(rows), 0, from_end * stride, stride)
             taken += [RowChange(*address, key, rows[key]) for key in chain(first, last)]
         return taken
 
@@ -179,7 +183,8 @@ class Memtable:
         for address, changes in groupby(moved, attrgetter("space", "partition")):
             rows, in_order = self._rows[address], self._in_order.get(address)
             keys = [change.key for change in changes]
-            self._moved[address] = self._moved.get(address, keys)[0], keys[-1]
+            first_moved = self._moved[address][0] if address in self._moved else keys[0]
+            self._moved[address] = first_moved, keys[-1]
             for key in keys:
                 del rows[key]
                 if in_order is not None:

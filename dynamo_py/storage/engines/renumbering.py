@@ -39,14 +39,18 @@ class SumRenumbering:
         stored = reader.execute(_SUMS).fetchall()
         keys = [row[:2] for row in stored]
         if keys != self._checked_keys and keys[:2] == _FIRST_KEYS:
-            first, sums = stored[:2], stored[2:]
             with suppress(sqlite3.DatabaseError):  # A scrub attributes a bad page to its partition.
-                if not _are_plausible(reader, sums) and (corrected := _corrected(reader, sums)):
-                    insert = "INSERT INTO sums VALUES (?,?,?,?,?,?)"
-                    inserts = [(insert, row) for row in first + corrected]
-                    self._tables.execute([("DELETE FROM sums", ()), *inserts])
-                    log.warning("damaged partition numbers were corrected: check the disk")
+                self._correct(reader, first_rows=stored[:2], sums=stored[2:])
         self._checked_keys = keys
+
+    def _correct(self, reader: sqlite3.Connection, first_rows: list[Row], sums: list[Row]) -> None:
+        if _are_plausible(reader, sums):
+            return
+        if corrected := _corrected(reader, sums):
+            insert = "INSERT INTO sums VALUES (?,?,?,?,?,?)"
+            inserts = [(insert, row) for row in first_rows + corrected]
+            self._tables.execute([("DELETE FROM sums", ()), *inserts])
+            log.warning("damaged partition numbers were corrected: check the disk")
 
 
 def _are_plausible(reader: sqlite3.Connection, sums: Sequence[Row]) -> bool:
@@ -72,8 +76,9 @@ def _corrected(reader: sqlite3.Connection, sums: Sequence[Row]) -> list[Row]:
             f" FROM {table} GROUP BY partition"
         )
     ]
-    if any(sum(row[at] for row in counted) != sum(row[at] for row in sums) for at in (2, 3)):
+    if _grand_totals(counted) != _grand_totals(sums):
         return []
+    # A partition whose first four columns are unchanged keeps the result of its last scrub.
     unchanged = {row[:4]: row for row in sums}
     for number, partition, rows, _ in set(counted) - unchanged.keys():
         space = Space(number)
@@ -81,3 +86,8 @@ def _corrected(reader: sqlite3.Connection, sums: Sequence[Row]) -> list[Row]:
         if sum(is_intact_row(space, row) for row in found) != rows:
             return []
     return [unchanged.get(row, (*row, 0, 0)) for row in counted]
+
+
+def _grand_totals(sums: Sequence[Row]) -> tuple[int, int]:
+    """Return the number of rows and the sum of their checksums, over all partitions."""
+    return sum(rows for _, _, rows, *_ in sums), sum(checksums for _, _, _, checksums, *_ in sums)

@@ -146,7 +146,8 @@ class ScrubPosition:
             address = change.space, change.partition, change.key
             if address[:2] == self.part and change.key <= self.last_key:
                 if (old := tables.stored_checksum(*address)) is not None:
-                    self.rows, self.checksums = self.rows - 1, self.checksums - old
+                    self.rows -= 1
+                    self.checksums -= old
                 if change.value is not None:
                     self.rows += 1
                     self.checksums += checksum(*address, change.value)
@@ -254,7 +255,8 @@ class TableScrub:
             scan.rows += 1
             scan.checksums += stored_sum
             if not is_intact_row(space, row):
-                scan.bad_rows += not self._tables.is_replaced((space, part.partition, key))
+                if not self._tables.is_replaced((space, part.partition, key)):
+                    scan.bad_rows += 1
                 if type(value) is bytes:
                     if space is Space.RECORDS and has_flipped_key(space, row):
                         # Keep evidence, because a write of the wrong key would replace this row.
@@ -280,6 +282,7 @@ class TableScrub:
         return Integrity.DIFFERS if part.space == Space.META else Integrity.MALFORMED
 
     def _compare(self, reader: sqlite3.Connection, scan: ScrubPosition) -> Integrity:
+        """Return the verdict about a part that has been read, by comparing it with its sums."""
         query = f"SELECT coalesce(rows | 0, 0), coalesce(checksums | 0, 0) FROM sums {_OF_PART}"
         rows, checksums = reader.execute(query, scan.part).fetchone() or (0, 0)
         self._surplus.pop(scan.part, None)

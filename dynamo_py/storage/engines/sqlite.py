@@ -255,16 +255,12 @@ def _triggers(space: Space, table: str) -> Iterator[str]:
     """
     new_bytes = "length(NEW.key) + length(NEW.value)"
     placed_bytes = f"(SELECT length(value) FROM {LARGE_TABLE} WHERE id = NEW.value)"
+    placed_row_bytes = f"length(NEW.key) + {placed_bytes}"
+    # Each trigger has a name, a condition, the rows and bytes that it adds, and its statements.
     for name, condition, rows, bytes_, steps in (
         ("store", f"{space} AND NEW.value IS NOT NULL", 1, new_bytes, _STORE),
         ("store_large", f"-{space}", 1, new_bytes, _STORE_LARGE + _STORE),
-        (
-            "store_placed",
-            f"{PREWRITTEN_OFFSET + space}",
-            1,
-            f"length(NEW.key) + {placed_bytes}",
-            _STORE,
-        ),
+        ("store_placed", f"{PREWRITTEN_OFFSET + space}", 1, placed_row_bytes, _STORE),
         ("remove", f"{space} AND NEW.value IS NULL", 0, 0, _REMOVE),
     ):
         value = "NEW.value" if steps is _STORE else "last_insert_rowid()"
@@ -408,9 +404,13 @@ class SqliteTables:
             raise marked_damage(self._path, "a row has no key")
         damaged = []
         for its_partition, its_key, value, stored_sum in rows:
-            if value == 0 or _is_intact(value, space, its_partition, its_key, stored_sum):
+            is_too_large_to_check = value == 0
+            if is_too_large_to_check or _is_intact(
+                value, space, its_partition, its_key, stored_sum
+            ):
                 continue
-            origins = (partition, *(its_partition ^ 1 << bit for bit in range(PARTITION_BITS)))
+            # The row may belong to the searched partition, or to one that differs in a single bit.
+            origins = (partition, *(its_partition ^ (1 << bit) for bit in range(PARTITION_BITS)))
             if any(_is_intact(value, space, each, its_key, stored_sum) for each in origins):
                 raise marked_damage(self._path, "a row is in the wrong partition")
             if its_partition == partition and not self.is_replaced((space, partition, its_key)):
@@ -428,13 +428,14 @@ class SqliteTables:
         """Return several records, with one query per `READ_ROWS_MAX`. See `Engine.get_records`."""
         if suspects := self.suspect_partitions:
             addresses = [each for each in addresses if each[0] not in suspects]
-        is_trusted = is_for_write or not self.is_only_replica
+        trusts_misses = is_for_write or not self.is_only_replica
         if len(addresses) == 1:  # The query for a single row is cheaper.
             try:
                 return {addresses[0]: self.get(Space.RECORDS, *addresses[0], is_for_write)}
             except Damaged:
                 return {}
-        if is_trusted and len(addresses) >= RANGE_CHECKED_MIN and self._are_ranges_empty(addresses):
+        may_check_ranges = trusts_misses and len(addresses) >= RANGE_CHECKED_MIN
+        if may_check_ranges and self._are_ranges_empty(addresses):
             return dict.fromkeys(addresses)
         found: FoundRecords = {}
         space, size_bytes = Space.RECORDS, 0
@@ -449,7 +450,7 @@ class SqliteTables:
                     size_bytes += len(value)
                 else:
                     found.pop(address, None)
-        if not is_trusted and None in found.values():
+        if not trusts_misses and None in found.values():
             for address in [each for each, value in found.items() if value is None]:
                 if self._damaged_at(space, *address):
                     del found[address]
@@ -486,10 +487,10 @@ class SqliteTables:
             return set()
         # Pad to a power of two, so that only a few distinct statements have to stay prepared.
         padded_count = 1 << (len(keys) - 1).bit_length()
-        asked = [*keys, *[keys[-1]] * (padded_count - len(keys))]
+        padding = [keys[-1]] * (padded_count - len(keys))
         marks = ",".join("?" * padded_count)
         query = f"SELECT key, 0 FROM {TABLES[space]} WHERE partition = ? AND key IN ({marks})"
-        found = self._reader.rows_up_to(query, (partition, *asked), total_max=1)
+        found = self._reader.rows_up_to(query, (partition, *keys, *padding), total_max=1)
         return {key for key, _ in found}
 
     def scan(
@@ -502,50 +503,68 @@ class SqliteTables:
     ) -> RowPage:
         """Return a page of a partition's rows. See `Engine.scan`."""
         assert limit >= 1
-        left = within.after(start)
-        page = self._read_page(space, partition, left, limit)
-        outside = [key for key in page.damaged_keys if key not in left]
+        remaining = within.after(start)
+        page = self._read_page(space, partition, remaining, limit)
+        # Damaged keys that the page may not list, although they can have misled the search.
+        stray_keys = [key for key in page.damaged_keys if key not in remaining]
         if page.damaged_keys:
-            page = self._scan_with_damage(space, partition, left, left, limit)
-        elif page.rows and (max if left.is_reversed else min)(page.rows)[0] not in left:
+            page = self._scan_with_damage(space, partition, remaining, remaining, limit)
+        elif _starts_before(page, remaining):
             # SQLite tests only the end of a range, and an outdated page has intact rows.
             raise DamagedStore(f"{self._path} is damaged: its rows are out of order")
-        if page.next_start is None and left != (searched := _without_end(left)):
-            # SQLite stops at the first key beyond the range, even if damage has put it there.
-            rest = searched.after(page.rows[-1][0]) if page.rows else searched
-            if (misplaced := self._misplaced_key(space, partition, rest)) is not None:
-                longer = self._scan_with_damage(space, partition, searched, left, limit)
-                if len(longer.rows) > len(page.rows):
-                    page, outside = longer, [*outside, misplaced]
-        if self.is_only_replica and not (outside or page.damaged_keys):
-            outside = self._damaged_at_ends(space, partition, left, page)
-        if not outside:
+        if page.next_start is None:
+            page, misplaced_keys = self._past_false_end(space, partition, remaining, limit, page)
+            stray_keys += misplaced_keys
+        if self.is_only_replica and not (stray_keys or page.damaged_keys):
+            stray_keys = self._damaged_at_ends(space, partition, remaining, page)
+        if not stray_keys:
             return page
-        return RowPage(page.rows, (*outside, *page.damaged_keys), page.next_start)
+        return RowPage(page.rows, (*stray_keys, *page.damaged_keys), page.next_start)
 
-    def _read_page(self, space: Space, partition: int, left: KeyRange, limit: int) -> RowPage:
-        asked = partition, left.low, left.high, limit
-        if (
-            SMALL_PAGE_ROWS_MIN <= limit < SCAN_BYTES_MAX // INLINE_BYTES_MAX
-            and not left.is_reversed
-        ):
+    def _past_false_end(
+        self, space: Space, partition: int, remaining: KeyRange, limit: int, page: RowPage
+    ) -> tuple[RowPage, list[bytes]]:
+        """Return a scan's last page, or a longer page and the damaged key that had cut it short.
+
+        SQLite stops at the first key beyond the range, even if damage has put it there.
+        """
+        searched = _without_end(remaining)
+        if searched == remaining:
+            return page, []
+        rest = searched.after(page.rows[-1][0]) if page.rows else searched
+        misplaced = self._misplaced_key(space, partition, rest)
+        if misplaced is None:
+            return page, []
+        longer = self._scan_with_damage(space, partition, searched, remaining, limit)
+        if len(longer.rows) > len(page.rows):
+            return longer, [misplaced]
+        return page, []
+
+    def _read_page(self, space: Space, partition: int, remaining: KeyRange, limit: int) -> RowPage:
+        asked = partition, remaining.low, remaining.high, limit
+        # The cheaper query does not add up the sizes, so the limit alone must bound the page.
+        suits_small_scan = SMALL_PAGE_ROWS_MIN <= limit < SCAN_BYTES_MAX // INLINE_BYTES_MAX
+        if suits_small_scan and not remaining.is_reversed:
             small = self._reader.rows(_SCAN_SMALL[space], asked)
-            keys, values = [row[0] for row in small], [row[1] for row in small]
+            keys = [key for key, _, _ in small]
+            values = [value for _, value, _ in small]
+            stored_checksums = [stored_checksum for _, _, stored_checksum in small]
             with suppress(TypeError):  # A value is large, or damage has changed a type.
-                if checksums_of(space, partition, keys, values) == [row[2] for row in small]:
+                if checksums_of(space, partition, keys, values) == stored_checksums:
                     next_start = keys[-1] if len(keys) == limit else None
                     return RowPage(tuple(zip(keys, values, strict=True)), (), next_start)
-        query = _SCAN[left.is_reversed][space]
+        query = _SCAN[remaining.is_reversed][space]
         stored = self._reader.rows_up_to(query, asked, total_max=SCAN_BYTES_MAX)
         return _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
 
     def _damaged_at_ends(
-        self, space: Space, partition: int, left: KeyRange, page: RowPage
+        self, space: Space, partition: int, remaining: KeyRange, page: RowPage
     ) -> list[bytes]:
         """Return the damaged keys that may have made a page start too late or end too early."""
-        ends = [left.high if left.is_reversed else left.low]
+        ends = [remaining.high if remaining.is_reversed else remaining.low]
         if page.rows and page.next_start is None:
-            ends.append(page.rows[-1][0] + b"\0" * (not left.is_reversed))
+            last_key, _ = page.rows[-1]
+            ends.append(last_key if remaining.is_reversed else last_key + b"\0")
         return [key for end in ends for key in self._damaged_at(space, partition, end)]
 
     def _misplaced_key(self, space: Space, partition: int, within: KeyRange) -> bytes | None:
@@ -555,17 +574,17 @@ class SqliteTables:
         return None if rows == sorted(rows, reverse=within.is_reversed) else rows[0][0]
 
     def _scan_with_damage(
-        self, space: Space, partition: int, searched: KeyRange, left: KeyRange, limit: int
+        self, space: Space, partition: int, searched: KeyRange, remaining: KeyRange, limit: int
     ) -> RowPage:
-        """Return a page of the rows in ``left``, among which a damaged key may be out of order.
+        """Return a page of the ``remaining`` rows, among which a damaged key may be out of order.
 
         SQLite looks for them in ``searched``, which may be a wider range.
         """
         # Such a key can make SQLite start before the range. A unary plus makes it test every row.
-        query = _SCAN[left.is_reversed][space].replace(
+        query = _SCAN[remaining.is_reversed][space].replace(
             " ORDER", " AND +key >= ? AND +key < ? ORDER"
         )
-        bounds = partition, searched.low, searched.high, left.low, left.high
+        bounds = partition, searched.low, searched.high, remaining.low, remaining.high
         stored = self._reader.rows_up_to(query, (*bounds, limit), total_max=SCAN_BYTES_MAX)
         page = _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
         # Resuming from such a key would skip or repeat rows, so the page grows past it.
@@ -573,7 +592,7 @@ class SqliteTables:
             total_max = sum(row[-1] for row in stored) + 1
             longer = self._reader.rows_up_to(query, (*bounds, len(stored) + 1), total_max=total_max)
             keys = [row[0] for row in longer[-3:]]
-            if keys == sorted(keys, reverse=left.is_reversed):
+            if keys == sorted(keys, reverse=remaining.is_reversed):
                 break
             page = _checked_page(space, partition, longer, is_cut=len(longer) > len(stored))
             stored = longer
@@ -591,8 +610,9 @@ class SqliteTables:
         found = {each for (each,) in self._reader.rows(query, (int(space),)) if type(each) is int}
         if frozenset(found) != self._occupied.get(space):
             query = f"SELECT 1 FROM {TABLES[space]} WHERE partition > ? AND partition < ? LIMIT 1"
-            gaps = pairwise([-(2**32), *sorted(found), 2**32])
-            if any(self._reader.each_row((query, gap) for gap in gaps if gap[1] > gap[0] + 1)):
+            neighbours = pairwise([-(2**32), *sorted(found), 2**32])
+            gaps = [(low, high) for low, high in neighbours if high > low + 1]
+            if any(self._reader.each_row((query, gap) for gap in gaps)):
                 raise DamagedStore(f"the sums in {self._path} do not list all partitions")
             self._occupied[space] = frozenset(found)
         return found
@@ -628,7 +648,8 @@ class SqliteTables:
         """Estimate the result of `stats` after a set of changes. See `estimated_stats`."""
         lengths = [(_LENGTH[change.space], (change.partition, change.key)) for change in changes]
         # Use one snapshot, because a checkpoint may be writing these changes concurrently.
-        found = self._reader.each_row([*((_TOTAL, (space.value,)) for space in Space), *lengths])
+        total_queries = [(_TOTAL, (space.value,)) for space in Space]
+        found = self._reader.each_row([*total_queries, *lengths])
         totals = {}
         for space, total in zip(Space, found, strict=False):
             if total is None or not (type(total[0]) is type(total[1]) is int):
@@ -655,7 +676,9 @@ class SqliteTables:
         if rows[BATCHES] < 0:
             raise DamagedStore(f"{self._path} is damaged: its number of batches is negative")
         sizes = {space: size for space, _, size, _ in found}
-        return _Totals(rows.pop(BATCHES) // 2, sizes.pop(BATCHES), rows, sizes)
+        sequence = rows.pop(BATCHES) // 2  # See `_write_mark`.
+        closed_at = sizes.pop(BATCHES)
+        return _Totals(sequence, closed_at, rows, sizes)
 
     # --- writing: the writer thread -------------------------------------------------------
 
@@ -701,8 +724,8 @@ class SqliteTables:
         """Return whether there are many changes to inline rows of one space, in table order."""
         if len(changes) < BULK_MIN or (longest > INLINE_BYTES_MAX and self._has_large_table):
             return False
-        rows = list(map(_address_of, changes))
-        return rows[0][0] is rows[-1][0] and all(map(lt, rows, rows[1:]))
+        addresses = list(map(_address_of, changes))
+        return changes[0].space is changes[-1].space and all(map(lt, addresses, addresses[1:]))
 
     def _apply_in_bulk(self, changes: Sequence[RowChange]) -> None:
         """Apply changes that `_suits_bulk` accepts. Needs a transaction.
@@ -713,9 +736,11 @@ class SqliteTables:
         if any(each.has_large for each in replaced):  # Only the triggers remove large values.
             self._store(changes)
             return
+        # The parameters of two statements: four for each stored row, and two for each removed row.
         stored: list[object] = []
         removed: list[object] = []
-        space, size_bytes = changes[0].space, 0
+        space = changes[0].space
+        size_bytes = 0
         # One row per partition, because two could exceed the number of variables in a statement.
         sums = {each.partition: (-each.rows, -each.checksums) for each in replaced}
         for partition, its_changes in groupby(changes, _partition_of):
@@ -756,7 +781,7 @@ class SqliteTables:
         """Return, for each partition, the rows that sorted ``changes`` will replace or remove."""
         space = changes[0].space
         addresses = [(change.partition, change.key) for change in changes]
-        ranges: list[object] = []
+        ranges: list[object] = []  # Three parameters for each partition.
         for partition, its_addresses in groupby(addresses, itemgetter(0)):
             keys = [key for _, key in its_addresses]
             ranges += [partition, keys[0], keys[-1]]
@@ -818,19 +843,19 @@ class SqliteTables:
         with self._transaction():
             cursor = self._writer.execute(f"SELECT partition, key FROM {MOVED_TABLE}").fetchone()
             large: list[tuple[int, bytes]] = []
-            # Examining a row costs a tenth as much as storing it.
-            left = 10 * rows
+            # The unit is the cost of examining a row, which is a tenth of the cost of storing it.
+            budget = 10 * rows
             for partition, key, is_large, size_bytes in self._writer.execute(
                 "SELECT partition, key, typeof(value) = 'blob' AND length(value) > ?, length(value)"
                 " FROM records WHERE (partition, key) > (?, ?) ORDER BY partition, key",
                 (INLINE_BYTES_MAX, *cursor),
             ):
                 cursor = partition, key
-                left -= 1
+                budget -= 1
                 if is_large:
                     large.append(cursor)
-                    left -= 10 * (1 + size_bytes // ROW_BYTES)
-                if left <= 0:
+                    budget -= 10 * (1 + size_bytes // ROW_BYTES)
+                if budget <= 0:
                     break
             for row in large:
                 self._writer.execute(
@@ -838,11 +863,11 @@ class SqliteTables:
                     " checksum FROM records WHERE partition = ? AND key = ?",
                     row,
                 )
-            if left > 0:
+            if budget > 0:
                 self._writer.execute(f"DROP TABLE {MOVED_TABLE}")
             else:
                 self._writer.execute(f"UPDATE {MOVED_TABLE} SET partition = ?, key = ?", cursor)
-        self.has_large_to_move = left <= 0
+        self.has_large_to_move = budget <= 0
         self._invalidate()
 
     def sync(self, sequence: int | None = None) -> None:
@@ -917,8 +942,8 @@ class SqliteTables:
         with self._translating():
             (free,) = self._writer.execute("PRAGMA freelist_count").fetchone()
             (pages,) = self._writer.execute("PRAGMA page_count").fetchone()
-            (setting,) = self._writer.execute("PRAGMA auto_vacuum").fetchone()
-        return bool(setting) and free > FREE_PAGES + pages // 8
+            (auto_vacuum,) = self._writer.execute("PRAGMA auto_vacuum").fetchone()
+        return bool(auto_vacuum) and free > FREE_PAGES + pages // 8
 
     def shrink(self, pages: int) -> None:
         """Return up to ``pages`` free pages to the file system, effective after `checkpoint`."""
@@ -997,6 +1022,14 @@ def _without_end(within: KeyRange) -> KeyRange:
     return KeyRange(b"", within.high, True) if within.is_reversed else KeyRange(within.low)
 
 
+def _starts_before(page: RowPage, within: KeyRange) -> bool:
+    """Return whether the row that is first in scan order lies outside the range."""
+    if not page.rows:
+        return False
+    first_key, _ = max(page.rows) if within.is_reversed else min(page.rows)
+    return first_key not in within
+
+
 def _is_full(stored: Sequence[Sequence[Any]], limit: int) -> bool:
     return len(stored) == limit or sum(row[-1] for row in stored) >= SCAN_BYTES_MAX
 
@@ -1036,8 +1069,9 @@ def has_flipped_key(space: Space, row: Row) -> bool:
     effects = [crc32(value, 1 << bit) ^ base for bit in range(32)]
     number = int.from_bytes(key)
     for flipped in range(8 * len(key)):
-        start = checksum(space, partition, (number ^ 1 << flipped).to_bytes(len(key)), b"")
-        applied = (effect for bit, effect in enumerate(effects) if start >> bit & 1)
+        candidate_key = (number ^ (1 << flipped)).to_bytes(len(key))
+        start = checksum(space, partition, candidate_key, b"")
+        applied = (effect for bit, effect in enumerate(effects) if start & (1 << bit))
         if reduce(xor, applied, base) == stored_checksum:
             return True
     return False

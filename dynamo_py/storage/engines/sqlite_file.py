@@ -123,7 +123,12 @@ def _check_header(path: Path) -> None:
             header = file.read(100)
     except OSError:
         return  # The file does not exist yet, or SQLite will report the same error.
-    if len(header) == 100 and (max(header[18:20]) > 2 or int.from_bytes(header[44:48]) > 4):
+    if len(header) < 100:
+        return
+    # SQLite's file format defines only the versions 1 and 2, and the schema formats up to 4.
+    write_version, read_version = header[18:20]
+    schema_format = int.from_bytes(header[44:48])
+    if max(write_version, read_version) > 2 or schema_format > 4:
         raise DamagedStore(f"{path} is damaged: its header is not sound")
 
 
@@ -188,8 +193,11 @@ def _prepare(writer: sqlite3.Connection, path: Path, opens_malformed: bool) -> N
 def stored_schema(connection: sqlite3.Connection) -> dict[str, str]:
     """Return the file's definitions by name, in lower case, because SQLite ignores the case."""
     rows = connection.execute("SELECT CAST(name AS BLOB), CAST(sql AS BLOB) FROM sqlite_master")
-    texts = ([(column or b"").lower().decode(errors="replace") for column in row] for row in rows)
-    return {text[0]: text[1] for text in texts}
+    return {_lowered(name): _lowered(definition) for name, definition in rows}
+
+
+def _lowered(column: bytes | None) -> str:
+    return (column or b"").lower().decode(errors="replace")
 
 
 def check_schema(connection: sqlite3.Connection, path: Path, schema: Mapping[str, str]) -> None:
@@ -217,7 +225,9 @@ def _is_new(writer: sqlite3.Connection, path: Path) -> bool:
     if (application_id, version, len(tables)) == (0, 0, 0):
         return True
     is_ours = tables >= set(TABLES.values())
-    if (application_id == APPLICATION_ID) != is_ours or (is_ours and version >> 8):
+    has_our_id = application_id == APPLICATION_ID
+    is_plausible_version = 0 <= version < 256
+    if has_our_id != is_ours or (is_ours and not is_plausible_version):
         raise DamagedStore(f"{path} is damaged: its header does not fit its tables")
     if not is_ours:
         raise StorageError(f"{path} is a database of another program; it was left as it is")
@@ -320,9 +330,9 @@ def _allow_shrinking(writer: sqlite3.Connection) -> None:
 
     A file can shrink only if it was created with ``auto_vacuum``, or completely rewritten with it.
     """
-    (setting,) = writer.execute("PRAGMA auto_vacuum").fetchone()
+    (auto_vacuum,) = writer.execute("PRAGMA auto_vacuum").fetchone()
     (used_bytes,) = writer.execute("SELECT sum(bytes) FROM totals WHERE space > 0").fetchone()
-    if setting == 0 and used_bytes is not None and used_bytes <= REWRITTEN_BYTES_MAX:
+    if auto_vacuum == 0 and used_bytes is not None and used_bytes <= REWRITTEN_BYTES_MAX:
         writer.execute("PRAGMA auto_vacuum = INCREMENTAL")
         with suppress(sqlite3.OperationalError):  # The disk is full, or the file is being read.
             writer.execute("VACUUM")

@@ -77,7 +77,8 @@ class ReaderPool:
         """Read records, and return the small ones, each with its stored checksum."""
         found = []
         with self._connection() as connection:
-            for row in _listed(connection, _records_query(len(addresses)), [*chain(*addresses)]):
+            parameters = list(chain.from_iterable(addresses))
+            for row in _listed(connection, _records_query(len(addresses)), parameters):
                 match row.split(b" "):
                     case index, checksum, digits:
                         value = bytes.fromhex(digits.decode())

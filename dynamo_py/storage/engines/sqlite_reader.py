@@ -85,8 +85,10 @@ class SnapshotReader:
     def _large(self, value_id: int) -> object:
         """Return the large value with this id, or None. Call this only during a read."""
         found = self._cursor.execute(_LARGE, (value_id,)).fetchone()
-        if found is None or found[0] is not None:
-            return None if found is None else found[0]
+        if found is None:
+            return None
+        if found[0] is not None:
+            return found[0]
         # Read it as a blob, because a query would copy the value two more times.
         with self._connection.blobopen(LARGE_TABLE, "value", value_id, readonly=True) as blob:
             return blob.read()

@@ -57,34 +57,49 @@ def apply_range(writer: sqlite3.Connection, changes: Sequence[RowChange]) -> boo
     if len(keys) < len(changes) or not all(map(lt, keys, keys[1:])):
         return False
     values = [each.value for each in changes if each.value is not None]
+    if not values:
+        return _remove_all(writer, space, partition, keys)
+    if len(values) < len(keys):
+        return False
+    return _fill_empty(writer, space, partition, keys, values)
+
+
+def _fill_empty(
+    writer: sqlite3.Connection, space: Space, partition: int, keys: list[bytes], values: list[bytes]
+) -> bool:
+    """Insert sorted rows, or return False if their range already has a row."""
+    bounds = partition, keys[0], keys[-1]
+    if writer.execute(ANY_BETWEEN.format(table=TABLES[space]), bounds).fetchone():
+        return False
+    checksums = checksums_of(space, partition, keys, values)
+    try:
+        _insert(writer, space, partition, (keys, values, checksums))
+    except sqlite3.IntegrityError:  # A damaged key has hidden a row from both searches.
+        writer.execute("ROLLBACK")
+        writer.execute("BEGIN")
+        return False
+    _count(writer, (space, partition), len(keys), sum(checksums), sum(map(len, keys + values)))
+    return True
+
+
+def _remove_all(
+    writer: sqlite3.Connection, space: Space, partition: int, keys: list[bytes]
+) -> bool:
+    """Delete the range of sorted ``keys``. Return False unless it has exactly those small rows."""
     within = f"FROM {TABLES[space]} WHERE partition = ? AND key BETWEEN ? AND ?"
     bounds = partition, keys[0], keys[-1]
-    if values:
-        if (
-            len(values) < len(keys)
-            or writer.execute(ANY_BETWEEN.format(table=TABLES[space]), bounds).fetchone()
-        ):
-            return False
-        checksums = checksums_of(space, partition, keys, values)
-        try:
-            _insert(writer, space, partition, (keys, values, checksums))
-        except sqlite3.IntegrityError:  # A damaged key has hidden a row from both searches.
-            writer.execute("ROLLBACK")
-            writer.execute("BEGIN")
-            return False
-        rows, total, size_bytes = len(keys), sum(checksums), sum(map(len, keys + values))
-    else:
-        listed, has_large, total, size_bytes = writer.execute(
-            "SELECT CAST(group_concat(length(key), ',') || group_concat(key, '') AS BLOB),"
-            f" max(typeof(value) != 'blob'), -sum({STORED_CHECKSUM}),"
-            f" -sum(length(key) + length(value)) FROM (SELECT * {within} LIMIT ?)",
-            (*bounds, len(keys) + 1),
-        ).fetchone()
-        lengths = (b",%d" * len(keys) % tuple(map(len, keys)))[1:]
-        if has_large or listed != lengths + b"".join(keys):
-            return False
-        rows = -writer.execute(f"DELETE {within}", bounds).rowcount
-    _count(writer, (space, partition), rows, total, size_bytes)
+    # The stored keys come back as one value: their lengths with commas, followed by their bytes.
+    listed, has_large, checksums_change, bytes_change = writer.execute(
+        "SELECT CAST(group_concat(length(key), ',') || group_concat(key, '') AS BLOB),"
+        f" max(typeof(value) != 'blob'), -sum({STORED_CHECKSUM}),"
+        f" -sum(length(key) + length(value)) FROM (SELECT * {within} LIMIT ?)",
+        (*bounds, len(keys) + 1),
+    ).fetchone()
+    lengths = (b",%d" * len(keys) % tuple(map(len, keys)))[1:]
+    if has_large or listed != lengths + b"".join(keys):
+        return False
+    removed = writer.execute(f"DELETE {within}", bounds).rowcount
+    _count(writer, (space, partition), -removed, checksums_change, bytes_change)
     return True
 
 
@@ -92,7 +107,8 @@ def last_erased(
     reader: SnapshotReader, rest: Erasure, limit: int, inline_bytes_max: int
 ) -> bytes | None:
     """Return the key at which a range reaches ``limit`` rows or much data, if it does."""
-    within, keys = _ERASED.format(table=TABLES[rest.space]), rest.keys
+    within = _ERASED.format(table=TABLES[rest.space])
+    keys = rest.keys
     found = reader.rows(
         f"SELECT CAST(key AS BLOB) {within} ORDER BY key LIMIT 2 OFFSET ?",
         (rest.partition, keys.low, keys.high, limit - 1),
@@ -105,8 +121,10 @@ def last_erased(
         (rest.partition, keys.low, keys.until(last).high, inline_bytes_max),
         total_max=SCAN_BYTES_MAX,
     )
-    if sum(size for _, size in large) >= SCAN_BYTES_MAX and large[-1][0] and large[-1][0] in keys:
-        last = large[-1][0]
+    if sum(size for _, size in large) >= SCAN_BYTES_MAX:
+        last_large, _ = large[-1]
+        if last_large and last_large in keys:
+            last = last_large
     return last
 
 
@@ -119,18 +137,18 @@ def erase_range(writer: sqlite3.Connection, erasure: Erasure) -> bool:
     # Damage can make SQLite start in the previous partition. A unary plus makes it test every row.
     within = _ERASED.format(table=TABLES[space]) + " AND +partition = ?"
     bounds = partition, keys.low, keys.high, partition
-    rows, total, size_bytes, large = writer.execute(
+    rows, checksums, size_bytes, large_rows = writer.execute(
         f"SELECT count(*), total({STORED_CHECKSUM}), total(length(key) + length(value)),"
         f" count(*) FILTER (WHERE typeof(value) = 'integer') {within}",
         bounds,
     ).fetchone()
-    if large:
+    if large_rows:
         sizes = f"SELECT total(length(key)) + total({_SIZE}) {within}"
         (size_bytes,) = writer.execute(sizes, bounds).fetchone()
         ids = f"SELECT value {within} AND typeof(value) = 'integer'"
         writer.execute(f"DELETE FROM {LARGE_TABLE} WHERE id IN ({ids})", bounds)
     if rows:
-        _count(writer, (space, partition), -rows, -int(total), -int(size_bytes))
+        _count(writer, (space, partition), -rows, -int(checksums), -int(size_bytes))
     return bool(writer.execute(f"DELETE {within}", bounds).rowcount == rows)
 
 
@@ -153,7 +171,9 @@ def _insert(
     keys, values, checksums = columns
     cells: list[object] = [None] * (3 * len(keys))
     # The sqlite3 module searches for an adapter for each `bytes`, but not for a `bytearray`.
-    cells[0::3], cells[1::3], cells[2::3] = map(bytearray, keys), map(bytearray, values), checksums
+    cells[0::3] = map(bytearray, keys)
+    cells[1::3] = map(bytearray, values)
+    cells[2::3] = checksums
     for rows in INSERTED_ROWS:
         while len(cells) >= 3 * rows:
             writer.execute(_inserting(space, rows), [partition, *cells[: 3 * rows]])

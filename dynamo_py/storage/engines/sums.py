@@ -80,24 +80,35 @@ def prepare_sums(writer: sqlite3.Connection) -> None:
     for name, definition in SUMS_SCHEMA.items():
         if name not in stored_schema(writer):
             writer.execute(definition)
-    if writer.execute(f"SELECT rows = 0 FROM sums WHERE {_FOREIGN}").fetchone() != (1,):
-        writer.execute(f"DELETE FROM sums WHERE space != {NO_SPACE}")
-        for space, table in TABLES.items():
-            writer.execute(
-                f"{_INSERT} SELECT {space.value}, partition, count(*), sum({STORED_CHECKSUM})"
-                f" FROM {table} WHERE partition NOT NULL GROUP BY partition {_OR_ADD}"
-            )
-        writer.execute(adding(2), (NO_SPACE, FOREIGN_WRITES, 0, 0, NO_SPACE, LOST_BATCHES, 0, 0))
+    are_current = writer.execute(f"SELECT rows = 0 FROM sums WHERE {_FOREIGN}").fetchone() == (1,)
+    if are_current:
+        _correct_batch_number(writer)
     else:
-        is_checked = "checksums > 0 AND checksums = -scrubbed_ms"
-        stored = f"(SELECT checksums - 1 FROM sums WHERE {_FOREIGN} AND {is_checked})"
-        writer.execute(
-            f"UPDATE totals SET rows = coalesce(2 * {stored}, rows)"
-            f" WHERE space = {BATCHES} AND rows >> 1 IS NOT {stored}"
-        )
+        _compute_sums(writer)
+    # Of the two copies of the last batch at a run or a shutdown, keep the lower.
     closed = f"(SELECT checksums | 0 FROM sums WHERE {_LOST})"
     writer.execute(
         f"UPDATE totals SET bytes = {closed} WHERE space = {BATCHES} AND bytes > {closed}"
     )
     writer.execute(CLAIM_WRITES)
     writer.execute("COMMIT")
+
+
+def _compute_sums(writer: sqlite3.Connection) -> None:
+    writer.execute(f"DELETE FROM sums WHERE space != {NO_SPACE}")
+    for space, table in TABLES.items():
+        writer.execute(
+            f"{_INSERT} SELECT {space.value}, partition, count(*), sum({STORED_CHECKSUM})"
+            f" FROM {table} WHERE partition NOT NULL GROUP BY partition {_OR_ADD}"
+        )
+    writer.execute(adding(2), (NO_SPACE, FOREIGN_WRITES, 0, 0, NO_SPACE, LOST_BATCHES, 0, 0))
+
+
+def _correct_batch_number(writer: sqlite3.Connection) -> None:
+    """Make the `BATCHES` row agree with its copy in ``sums``, if that copy passes its check."""
+    is_checked = "checksums > 0 AND checksums = -scrubbed_ms"
+    stored = f"(SELECT checksums - 1 FROM sums WHERE {_FOREIGN} AND {is_checked})"
+    writer.execute(
+        f"UPDATE totals SET rows = coalesce(2 * {stored}, rows)"
+        f" WHERE space = {BATCHES} AND rows >> 1 IS NOT {stored}"
+    )

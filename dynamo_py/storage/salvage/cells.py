@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from dynamo_py.storage.salvage.pages import (
+    CELL_COUNT,
     INDEX_INTERIOR,
     INDEX_LEAF,
     TABLE_INTERIOR,
@@ -22,6 +23,11 @@ COLUMNS_MAX = 8
 _INTEGER_BYTES = {1: 1, 2: 2, 3: 3, 4: 4, 5: 6, 6: 8}
 _CONSTANTS = {0: None, 8: 0, 9: 1}
 _FIRST_BLOB = 12
+"""These three describe the types in a row's header: integers by their size, types that need no
+content, and the first type of blobs and texts, whose number encodes their size."""
+_PAGE_NUMBER_BYTES = 4
+_FIRST_FREE_BLOCK, _CELLS_START, _FRAGMENTED_BYTES = slice(1, 3), slice(5, 7), 7
+"""Fields of a B-tree page's header."""
 _LAYOUTS = {
     INDEX_LEAF: (INDEX_LEAF, INDEX_INTERIOR),
     INDEX_INTERIOR: (INDEX_INTERIOR, INDEX_LEAF),
@@ -54,7 +60,8 @@ def rows_of(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column]]]:
     for kind in _LAYOUTS.get(page[0], (INDEX_LEAF, INDEX_INTERIOR, TABLE_LEAF)):
         is_interior = kind == INDEX_INTERIOR
         offsets = cell_offsets(page, is_interior=is_interior)
-        cells = [Cell(number, each + 4 * is_interior, kind == TABLE_LEAF) for each in offsets]
+        child_bytes = _PAGE_NUMBER_BYTES if is_interior else 0
+        cells = [Cell(number, at + child_bytes, has_row_id=kind == TABLE_LEAF) for at in offsets]
         rows = [(cell, columns) for cell in cells if (columns := read_row(file, page, cell))]
         yield from rows
         if len(rows) == len(cells):
@@ -69,25 +76,27 @@ def _with_whole_list(page: bytes) -> bytes:
     """
     if page[0] not in (INDEX_LEAF, INDEX_INTERIOR, TABLE_LEAF):
         return page
-    child_bytes, start = 4 * (page[0] == INDEX_INTERIOR), int.from_bytes(page[5:7])
-    left = len(page) - start - _free_bytes(page)
+    child_bytes = _PAGE_NUMBER_BYTES if page[0] == INDEX_INTERIOR else 0
+    cells_start = int.from_bytes(page[_CELLS_START])
+    unlisted_bytes = len(page) - cells_start - _free_bytes(page)
     offsets: set[int] = set()
     with suppress(_Unreadable):
-        for at in range(8 + child_bytes, start, 2):
+        for at in range(8 + child_bytes, cells_start, 2):
             offset = int.from_bytes(page[at : at + 2])
-            if left <= 0 or offset < start or offset in offsets:
+            if unlisted_bytes <= 0 or offset < cells_start or offset in offsets:
                 break
             offsets.add(offset)
-            left -= _cell_end(page, offset + child_bytes) - offset
-        if left == 0 and len(offsets) > int.from_bytes(page[3:5]):
-            return page[:3] + len(offsets).to_bytes(2) + page[5:]
+            unlisted_bytes -= _cell_end(page, offset + child_bytes) - offset
+        if unlisted_bytes == 0 and len(offsets) > int.from_bytes(page[CELL_COUNT]):
+            return page[: CELL_COUNT.start] + len(offsets).to_bytes(2) + page[CELL_COUNT.stop :]
     return page
 
 
 def _free_bytes(page: bytes) -> int:
     """Return the size of the gaps between the cells: fragments, and an ascending list of blocks."""
-    total, last, at = page[7], 0, int.from_bytes(page[1:3])
-    while at > last:
+    total = page[_FRAGMENTED_BYTES]
+    last, at = 0, int.from_bytes(page[_FIRST_FREE_BLOCK])
+    while at > last:  # A block starts with the offset of the next block, and its own size.
         total += int.from_bytes(page[at + 2 : at + 4])
         last, at = at, int.from_bytes(page[at : at + 2])
     return total
@@ -95,17 +104,20 @@ def _free_bytes(page: bytes) -> int:
 
 def _cell_end(page: bytes, at: int) -> int:
     size_bytes, at = _varint(page, at)
-    if has_row_id := page[0] == TABLE_LEAF:
+    has_row_id = page[0] == TABLE_LEAF
+    if has_row_id:
         _, at = _varint(page, at)
     local = _local_bytes(len(page), size_bytes, has_row_id=has_row_id)
-    return at + local + 4 * (local < size_bytes)
+    has_overflow_page = local < size_bytes
+    return at + local + (_PAGE_NUMBER_BYTES if has_overflow_page else 0)
 
 
 def has_broken_list(page: bytes, cells: set[Cell]) -> bool:
     """Return whether a page may have more rows than the ``cells`` that `rows_of` has found."""
-    return page[0] not in _LAYOUTS or (
-        page[0] in (INDEX_LEAF, INDEX_INTERIOR) and len(cells) != int.from_bytes(page[3:5])
-    )
+    if page[0] not in _LAYOUTS:
+        return True
+    is_index_page = page[0] in (INDEX_LEAF, INDEX_INTERIOR)
+    return is_index_page and len(cells) != int.from_bytes(page[CELL_COUNT])
 
 
 def search_rows(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column]]]:
@@ -146,6 +158,7 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 def _local_bytes(usable: int, size_bytes: int, *, has_row_id: bool) -> int:
     """Return how much of a cell's content is on the cell's own page, which has ``usable`` bytes."""
+    # The formulas are those of SQLite's file format, in the section on B-tree pages.
     local_max = usable - 35 if has_row_id else (usable - 12) * 64 // 255 - 23
     if size_bytes <= local_max:
         return size_bytes
@@ -158,19 +171,24 @@ def _payload(file: PageFile, page: bytes, at: int, size_bytes: int, *, has_row_i
     """Return a cell's content, which may continue in a chain of overflow pages."""
     usable = file.page_bytes
     end = at + _local_bytes(usable, size_bytes, has_row_id=has_row_id)
-    parts, left = [page[at:end]], size_bytes - (end - at)
-    number, seen = int.from_bytes(page[end : end + 4]), set[int]()
-    while left > 0:
-        if number in seen or not 1 < number <= file.count:
+    parts = [page[at:end]]
+    missing_bytes = size_bytes - (end - at)
+    # The number of the next page follows the cell, and is at the start of each overflow page.
+    next_page = int.from_bytes(page[end : end + _PAGE_NUMBER_BYTES])
+    visited: set[int] = set()
+    while missing_bytes > 0:
+        if next_page in visited or not 1 < next_page <= file.count:
             raise _Unreadable
-        seen.add(number)
-        overflow = file.read(number)
-        parts.append(overflow[4 : 4 + left])
-        number, left = int.from_bytes(overflow[:4]), left - (usable - 4)
+        visited.add(next_page)
+        overflow = file.read(next_page)
+        parts.append(overflow[_PAGE_NUMBER_BYTES : _PAGE_NUMBER_BYTES + missing_bytes])
+        next_page = int.from_bytes(overflow[:_PAGE_NUMBER_BYTES])
+        missing_bytes -= usable - _PAGE_NUMBER_BYTES
     return b"".join(parts)
 
 
 def _columns(payload: bytes) -> list[Column]:
+    """Decode a row, which is a header with the type of each column, followed by their contents."""
     header_bytes, at = _varint(payload, 0)
     start = header_bytes
     columns: list[Column] = []
@@ -179,11 +197,15 @@ def _columns(payload: bytes) -> list[Column]:
         if kind in _CONSTANTS:
             columns.append(_CONSTANTS[kind])
             continue
-        if kind not in _INTEGER_BYTES and kind < _FIRST_BLOB:
+        if kind in _INTEGER_BYTES:
+            end = start + _INTEGER_BYTES[kind]
+            columns.append(int.from_bytes(payload[start:end], signed=True))
+        elif kind >= _FIRST_BLOB:
+            end = start + (kind - _FIRST_BLOB) // 2
+            columns.append(payload[start:end])
+        else:
             raise _Unreadable
-        end = start + (_INTEGER_BYTES.get(kind) or (kind - _FIRST_BLOB) // 2)
-        data, start = payload[start:end], end
-        columns.append(int.from_bytes(data, signed=True) if kind in _INTEGER_BYTES else data)
+        start = end
     if start != len(payload):
         raise _Unreadable
     return columns

@@ -11,7 +11,7 @@ the pointer map, the list of free pages, and the page's parent in its B-tree.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -27,6 +27,11 @@ SECTOR_BYTES = 4096
 _ROOT, _FREE, _FIRST_OVERFLOW, _LATER_OVERFLOW = 1, 2, 3, 4
 """The types of pages in the pointer map."""
 _MAP_ENTRY_BYTES = 5
+_PAGE_SIZE, _PAGE_COUNT = slice(16, 18), slice(28, 32)
+_FIRST_TRUNK, _LARGEST_ROOT = slice(32, 36), slice(52, 56)
+"""Fields of the file's header. The largest root page is 0 unless the file has a pointer map."""
+CELL_COUNT = slice(3, 5)
+"""The field of a B-tree page's header that holds the number of cells."""
 _LOCK_OFFSET = 2**30
 """SQLite does not use the page at this offset."""
 _WAL_MAGIC = 0x377F0682
@@ -76,33 +81,37 @@ class PageFile:
         return self._files[-1]
 
     def _read_header(self, file: int) -> None:
-        header, size_bytes = read_sectors(file, 0, 32), os.fstat(file).st_size
-        stated, count = int.from_bytes(header[16:18]), int.from_bytes(header[28:32])
+        header = read_sectors(file, 0, 32)
+        size_bytes = os.fstat(file).st_size
+        stated_page_bytes = int.from_bytes(header[_PAGE_SIZE])
+        stated_count = int.from_bytes(header[_PAGE_COUNT])
+        is_valid_size = stated_page_bytes >= 512 and stated_page_bytes.bit_count() == 1
         # No release writes pages of another size, so the file's length must confirm that size.
-        if stated >= 512 and stated.bit_count() == 1 and stated * count == size_bytes:
-            self.page_bytes = stated
-        self.count = -(-size_bytes // self.page_bytes)
+        if is_valid_size and stated_page_bytes * stated_count == size_bytes:
+            self.page_bytes = stated_page_bytes
+        self.count = (size_bytes + self.page_bytes - 1) // self.page_bytes  # Rounded up.
 
     def _read_log(self, file: int) -> None:
         """Find the committed frames of the log. Like SQLite, stop at the first invalid frame."""
         header = read_sectors(file, 0, _WAL_HEADER.size)
-        magic, _, page_bytes, _, salt, *stored = _WAL_HEADER.unpack(header)
-        order = ">" if magic & 1 else "<"
+        magic, _, page_bytes, _, salt, *stored_sums = _WAL_HEADER.unpack(header)
+        order = ">" if magic & 1 else "<"  # The lowest bit selects the checksums' byte order.
         sums = _log_checksum(order, header[:-8], [0, 0])
-        if (magic & ~1, page_bytes, stored) != (_WAL_MAGIC, self.page_bytes, sums):
+        if (magic & ~1, page_bytes, stored_sums) != (_WAL_MAGIC, self.page_bytes, sums):
             return
         frame_bytes = _FRAME_HEADER.size + page_bytes
         uncommitted: dict[int, tuple[int, int]] = {}
         for at in range(_WAL_HEADER.size, os.fstat(file).st_size, frame_bytes):
             frame = read_sectors(file, at, frame_bytes)
-            number, count, its_salt, *stored = _FRAME_HEADER.unpack_from(frame)
+            number, count, frame_salt, *stored_sums = _FRAME_HEADER.unpack_from(frame)
             sums = _log_checksum(order, frame[:8] + frame[_FRAME_HEADER.size :], sums)
-            if (its_salt, stored) != (salt, sums):
+            if (frame_salt, stored_sums) != (salt, sums):
                 return
             uncommitted[number] = file, at + _FRAME_HEADER.size
-            if count:
+            if count:  # Only the last frame of a transaction has the file's number of pages.
                 self._places |= uncommitted
-                self.count, uncommitted = count, {}
+                self.count = count
+                uncommitted = {}
 
     def read(self, number: int) -> bytes:
         """Return a page, which consists of zeros if it does not exist or cannot be read."""
@@ -128,7 +137,7 @@ def _log_checksum(order: str, data: bytes, sums: list[int]) -> list[int]:
 def cell_offsets(page: bytes, *, is_interior: bool) -> Iterator[int]:
     """Yield the offset of each cell of a B-tree page. A damaged page has arbitrary offsets."""
     start = 12 if is_interior else 8
-    end = start + 2 * int.from_bytes(page[3:5])
+    end = start + 2 * int.from_bytes(page[CELL_COUNT])
     # Like SQLite, ignore the bits that are too high for the page.
     offsets = (offset % len(page) for (offset,) in iter_unpack(">H", page[start:end]))
     return (offset for offset in offsets if offset >= start)
@@ -140,40 +149,57 @@ def pages_in_use(file: PageFile) -> list[int]:
     A page is omitted if two of the three structures agree that it does not.
     """
     maps = _map_pages(file)
-    mapped = bytearray(file.count + 1)
-    for number in maps:
-        types = file.read(number)[::_MAP_ENTRY_BYTES][: file.page_bytes // _MAP_ENTRY_BYTES]
-        types = types[: file.count - number]
-        mapped[number + 1 : number + 1 + len(types)] = types
-    doubts = bytearray(kind in (_FREE, _FIRST_OVERFLOW, _LATER_OVERFLOW) for kind in mapped)
+    page_types = _mapped_types(file, maps)
+    numbers = [number for number in range(2, file.count + 1) if number not in maps]
+
+    # For each page, count the structures which say that it belongs to no B-tree.
+    doubts = bytearray(kind in (_FREE, _FIRST_OVERFLOW, _LATER_OVERFLOW) for kind in page_types)
     for number in _listed_free(file):
         doubts[number] += 1
-    numbers = [number for number in range(2, file.count + 1) if number not in maps]
-    has_parent = bytearray(kind == _ROOT for kind in mapped)
+
+    has_parent = bytearray(kind == _ROOT for kind in page_types)
     parents = [number for number in numbers if not doubts[number]]
     while parents:
         for child in _children(file, parents.pop()):
             if 1 < child <= file.count and not has_parent[child]:
                 has_parent[child] = True
-                parents += [child] if doubts[child] == 1 else []
-    return [number for number in numbers if doubts[number] + (not has_parent[number]) < 2]
+                if doubts[child] == 1:  # It is now known to be in use, so its children count too.
+                    parents.append(child)
+    for number in numbers:
+        if not has_parent[number]:
+            doubts[number] += 1
+    return [number for number in numbers if doubts[number] < 2]
+
+
+def _mapped_types(file: PageFile, maps: Iterable[int]) -> bytearray:
+    """Return the type that the pointer map gives each page, by page number, or 0 for none."""
+    page_types = bytearray(file.count + 1)
+    entries_max = file.page_bytes // _MAP_ENTRY_BYTES
+    for number in maps:
+        # A map describes the pages that follow it. Each entry starts with the type.
+        types = file.read(number)[::_MAP_ENTRY_BYTES][:entries_max]
+        types = types[: file.count - number]
+        page_types[number + 1 : number + 1 + len(types)] = types
+    return page_types
 
 
 def _map_pages(file: PageFile) -> dict[int, None]:
     """Return the pages of the pointer map, in order. Only a file that can shrink has such a map."""
     first = file.read(2)
-    is_announced = any(file.read(1)[52:56]) and first[0] not in (INDEX_INTERIOR, INDEX_LEAF)
-    if not (is_announced or first.startswith(bytes([_ROOT, 0, 0, 0, 0]))):
+    is_announced = any(file.read(1)[_LARGEST_ROOT]) and first[0] not in (INDEX_INTERIOR, INDEX_LEAF)
+    looks_like_map = first.startswith(bytes([_ROOT, 0, 0, 0, 0]))
+    if not (is_announced or looks_like_map):
         return {}
-    unused = _LOCK_OFFSET // file.page_bytes + 1
+    lock_page = _LOCK_OFFSET // file.page_bytes + 1
     numbers = range(2, file.count, file.page_bytes // _MAP_ENTRY_BYTES + 1)
-    return dict.fromkeys(number + (number == unused) for number in numbers)
+    return dict.fromkeys(number + 1 if number == lock_page else number for number in numbers)
 
 
 def _listed_free(file: PageFile) -> set[int]:
     """Return the pages in the list of free pages, as far as that list is plausible."""
     free: set[int] = set()
-    trunk = int.from_bytes(file.read(1)[32:36])
+    # The list is a chain of trunk pages. Each has the next trunk, a count, and other free pages.
+    trunk = int.from_bytes(file.read(1)[_FIRST_TRUNK])
     while 1 < trunk <= file.count and trunk not in free:
         following, count, *leaves = (number for (number,) in iter_unpack(">I", file.read(trunk)))
         if count > len(leaves):
@@ -187,5 +213,6 @@ def _children(file: PageFile, number: int) -> list[int]:
     page = file.read(number)
     if page[0] not in (INDEX_INTERIOR, TABLE_INTERIOR):
         return []
+    # Each cell starts with a child's number, and the header has the last child's at offset 8.
     offsets = (8, *cell_offsets(page, is_interior=True))
     return [int.from_bytes(page[at : at + 4]) for at in offsets]

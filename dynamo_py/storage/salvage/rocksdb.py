@@ -25,26 +25,41 @@ def copy_rocksdb_rows(
         expected = {} if sums is None else {space: _total(sums, space) for space in Space}
         total = sum(each.rows for each in expected.values())
         tables = stack.enter_context(closing(RocksTables(new)))
-        step: list[RowChange] = []
-        doubts = step_bytes = 0
-        for count, (row, is_doubtful) in enumerate(source.rows()):
-            is_record = row.space is Space.RECORDS
-            doubts += is_doubtful and is_record
-            if not is_doubtful or (copies_unlisted and is_record):
-                step.append(row)
-                step_bytes += len(row.value or b"")
-            if len(step) >= STEP_ROWS or step_bytes >= SCAN_BYTES_MAX:
-                tables.apply(step)
-                step, step_bytes = [], 0
-                on_progress(min(1, count / total) if total else 0)
-        tables.apply(step)
+        doubts = _copy_tables(source, tables, total, on_progress, copies_unlisted=copies_unlisted)
         copied = {space: RowCount(*tables.total(space)) for space in Space}
         differs = head is None or sums is None or _contents(sums) != _contents(tables.sums)
         stored, closed_at = (head.sequence, head.closed_at) if head else (None, 0)
         sequence, batches, lost = replay_log(damaged, new, tables.apply, stored, closed_at)
         tables.sync(sequence)
-        lost += (sums or {}).get(WHOLE, PartSums()).rows
+        if sums and WHOLE in sums:
+            lost += sums[WHOLE].rows  # The batches that earlier starts have found to be lost.
         return CopiedRows(copied, expected, batches, lost, differs, doubts)
+
+
+def _copy_tables(
+    source: DamagedTables,
+    target: RocksTables,
+    expected_rows: int,
+    on_progress: Callable[[float], None],
+    *,
+    copies_unlisted: bool,
+) -> int:
+    """Copy the intact rows in steps, and return the number of doubtful records."""
+    step: list[RowChange] = []
+    doubts = step_bytes = 0
+    for count, (row, is_doubtful) in enumerate(source.rows()):
+        is_record = row.space is Space.RECORDS
+        if is_doubtful and is_record:
+            doubts += 1
+        if not is_doubtful or (copies_unlisted and is_record):
+            step.append(row)
+            step_bytes += len(row.value or b"")
+        if len(step) >= STEP_ROWS or step_bytes >= SCAN_BYTES_MAX:
+            target.apply(step)
+            step, step_bytes = [], 0
+            on_progress(min(1, count / expected_rows) if expected_rows else 0)
+    target.apply(step)
+    return doubts
 
 
 def _clone(store: Path, parent: Path, stack: ExitStack) -> Path:
@@ -68,4 +83,9 @@ def _total(sums: Mapping[StorePart, PartSums], space: Space) -> RowCount:
 
 
 def _contents(sums: Mapping[StorePart, PartSums]) -> dict[StorePart, tuple[int, ...]]:
-    return {part: each[:3] for part, each in sums.items() if each.rows and part != WHOLE}
+    """Return the totals of each part that has rows, without the results of its scrubs."""
+    return {
+        part: (each.rows, each.checksums, each.size_bytes)
+        for part, each in sums.items()
+        if each.rows and part != WHOLE
+    }

@@ -126,7 +126,8 @@ class _Copier:
         match_totals = copied == expected and not self._unlisted
         differs = self._has_two_versions or not self._match_sums(match_totals)
         batches, lost_batches = self._replay_log(damaged, new)
-        lost_batches += self._sums.get((NO_SPACE, LOST_BATCHES), (0, 0))[0]
+        lost_earlier, _ = self._sums.get((NO_SPACE, LOST_BATCHES), (0, 0))
+        lost_batches += lost_earlier
         return CopiedRows(copied, expected, batches, lost_batches, differs, len(self._broken_pages))
 
     def _has_sums(self) -> bool:
@@ -138,13 +139,17 @@ class _Copier:
         """Return whether the copy matches the recorded sums, or ``default`` if there are none."""
         if not self._has_sums():
             return default
-        recorded = {part: sums for part, sums in self._sums.items() if part[0] and sums[0]}
+        recorded = {
+            (space, partition): (rows, checksums)
+            for (space, partition), (rows, checksums) in self._sums.items()
+            if space != NO_SPACE and rows
+        }
         return recorded == self._tables.sums()
 
     def _copy_pages(self, on_progress: Callable[[float], None]) -> None:
         for number in pages_in_use(self._file):
             cells = dict(rows_of(self._file, number))
-            rows = (self._examine(*found) for found in cells.items())
+            rows = (self._examine(cell, columns) for cell, columns in cells.items())
             self._add([row for row in rows if row is not None])
             if has_broken_list(self._file.read(number), set(cells)):
                 self._broken_pages.append(number)
@@ -156,7 +161,8 @@ class _Copier:
         for _, columns in search_rows(self._file, number):
             match columns:
                 case [int(partition), bytes(key), bytes() | int() as stored, int(stored_sum)]:
-                    for value in [stored] if isinstance(stored, bytes) else self._large(stored):
+                    candidates = [stored] if isinstance(stored, bytes) else self._large(stored)
+                    for value in candidates:
                         if checksum(Space.RECORDS, partition, key, value) == stored_sum:
                             versions[partition, key].append(value)
         changes = []
@@ -171,6 +177,8 @@ class _Copier:
 
     def _examine(self, cell: Cell, columns: list[Column]) -> RowChange | None:
         """Return the cell's row if it is intact and complete, and note the other useful cells."""
+        # The types of the columns identify the table. The cases are: a row with its value, a row
+        # that refers to a large value, a large value, a row of ``totals``, and a row of ``sums``.
         match columns, cell.has_row_id:
             case [int(partition), bytes(key), bytes(value), int(stored_sum)], False:
                 return _verified(partition, key, value, stored_sum)
@@ -182,7 +190,9 @@ class _Copier:
                 self._totals[space] = RowCount(rows, size_bytes)
             case [int(space), int(partition), int(rows), int(checksums), int(check), int()], False:
                 self._sums[space, partition] = rows, checksums
-                if (space, partition) == (NO_SPACE, FOREIGN_WRITES) and checksums == -check > 0:
+                # This row has the number of the next batch, and its negation as a check.
+                has_next_batch = (space, partition) == (NO_SPACE, FOREIGN_WRITES)
+                if has_next_batch and checksums > 0 and checksums == -check:
                     self._checked_sequence = checksums - 1
         return None
 
@@ -228,11 +238,19 @@ class _Copier:
 
     def _replay_log(self, damaged: Path, new: Path) -> tuple[int, int]:
         """Return the numbers of applied and of lost batches."""
-        stored = max(0, self._totals[BATCHES].rows // 2) if BATCHES in self._totals else None
+        stored = None
+        closed_marks = []
+        if BATCHES in self._totals:
+            doubled_sequence, closed_at = self._totals[BATCHES]
+            stored = max(0, doubled_sequence // 2)
+            closed_marks.append(closed_at)
         if self._has_sums() and self._checked_sequence is not None:
             stored = self._checked_sequence
-        marks = self._totals.get(BATCHES), self._sums.get((NO_SPACE, LOST_BATCHES))
-        closed_at = min((mark[1] for mark in marks if mark), default=0)
+        if (NO_SPACE, LOST_BATCHES) in self._sums:
+            _, closed_at = self._sums[NO_SPACE, LOST_BATCHES]
+            closed_marks.append(closed_at)
+        # The number is a lower bound, so the lower copy holds even if the other is damaged.
+        closed_at = min(closed_marks, default=0)
         sequence, batches, lost = replay_log(damaged, new, self._write, stored, closed_at)
         self._tables.sync(sequence)
         return batches, lost
@@ -253,11 +271,13 @@ def replay_log(
     for path in segment_paths(damaged):
         copy_readable(path, new.with_name(new.name + path.name.removeprefix(damaged.name)))
     with closing(CommitLog(new, is_synced=False)) as log:
-        sequence, batches = max(stored or 0, log.first_sequence() - 1), 0
+        sequence = max(stored or 0, log.first_sequence() - 1)
+        batches = 0
         skipped = 0 if stored is None else sequence - stored
         for batch in log.recover(sequence, closed_at):
             write(list(last_changes(batch.changes).values()))
-            sequence, batches = batch.sequence, batches + 1
+            sequence = batch.sequence
+            batches += 1
     for path in segment_paths(new):
         path.unlink()
     return sequence, batches, skipped + log.lost_batches

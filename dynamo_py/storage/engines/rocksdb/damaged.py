@@ -39,7 +39,8 @@ class DamagedTables:
             return
         self.head()  # The sums of another format cannot be decoded.
         with suppress(DamagedStore):
-            if tables.lacks_file(self._database, sums := tables.stored_sums(self._database)):
+            sums = tables.stored_sums(self._database)
+            if tables.lacks_file(self._database, sums):
                 self._database = self._rebuilt
             else:
                 self._sums = sums
@@ -63,14 +64,18 @@ class DamagedTables:
         for stored_key, row, is_doubtful in self._stored_rows():
             if not row:
                 continue
-            part, key = tables.part_at(stored_key), stored_key[tables.PART.size :]
-            (stored_sum, length), value = tables.ROW.unpack_from(row), row[tables.ROW.size :]
+            part = tables.part_at(stored_key)
+            key = stored_key[tables.PART.size :]
+            stored_sum, length = tables.ROW.unpack_from(row)
+            value = row[tables.ROW.size :]
             if length > tables.INLINE_BYTES_MAX:
                 value = b"".join(map(self._piece, tables.pieces_of(stored_key, length)))
-            if checksum(space := Space(part.space), part.partition, key, value) == stored_sum:
+            space = Space(part.space)
+            if checksum(space, part.partition, key, value) == stored_sum:
                 yield RowChange(space, part.partition, key, value), is_doubtful
 
     def _stored_rows(self) -> Iterator[tuple[bytes, bytes | None, bool]]:
+        """Yield each stored key, its row, and whether the row is doubtful."""
         start = b""
         while start < tables.LARGE:
             with suppress(DamagedStore):
@@ -78,6 +83,7 @@ class DamagedTables:
                     yield key, row, False
                     start = key + b"\0"
                 return
+            # The scan has met a damaged block.
             gap = KeyRange(start, min(self._end_of_gap(start), tables.LARGE))
             for key, row in self._rebuilt.rows(gap):
                 try:
@@ -97,7 +103,8 @@ class DamagedTables:
             key = prefix + bytes([byte])
             return key > start and (not error or self._seek_error(key) != error)
 
-        error, last = self._seek_error(start), b""
+        error = self._seek_error(start)
+        last = b""
         for _ in range(KEY_BYTES_MAX):
             byte = bisect_left(range(256), True, key=partial(is_beyond, last))
             if byte == 0 or last >= tables.LARGE:
@@ -125,4 +132,6 @@ class DamagedTables:
 
 
 def _sought(database: RocksDatabase, key: bytes) -> bytes | None:
-    return dict(database.page(KeyRange(key, key + b"\0"), 1)[0]).get(key)
+    """Like `RocksDatabase.get`, but find the key with a seek."""
+    rows, _ = database.page(KeyRange(key, key + b"\0"), 1)
+    return dict(rows).get(key)

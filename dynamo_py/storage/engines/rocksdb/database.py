@@ -142,7 +142,8 @@ class RocksDatabase:
             if mode != "write":
                 self._db = self._open_checked()
                 return
-            if self._last_synced() or any(self.path.glob("*.sst")):
+            has_existed = self._last_synced() or any(self.path.glob("*.sst"))
+            if has_existed:  # Check it with a read-only instance, which changes no file.
                 self._db = self._open_checked()
                 try:
                     if check is not None:
@@ -219,7 +220,8 @@ class RocksDatabase:
         # The lower bound stays unset, because rocksdict 0.3.29 takes it for an upper bound.
         options.set_iterate_upper_bound(keys.high)
         rows: list[tuple[bytes, bytes]] = []
-        size_bytes, low = 0, keys.low
+        size_bytes = 0
+        low = keys.low
         with self._translating():
             cursor = self._db.iter(options)
             advance = cursor.prev if keys.is_reversed else cursor.next
@@ -229,7 +231,8 @@ class RocksDatabase:
                 else:
                     cursor.seek(low)
                 while cursor.valid() and (key := cursor.key()) >= low:
-                    rows.append((key, value := cursor.value()))
+                    value = cursor.value()
+                    rows.append((key, value))
                     size_bytes += len(value)
                     if len(rows) == limit or size_bytes >= SCAN_BYTES_MAX:
                         return rows, True
@@ -255,6 +258,7 @@ class RocksDatabase:
             for last, value in self.rows(keys):
                 yield last, value
             return
+        # The page that failed may start with intact rows, so read them one at a time.
         while rows := self.page(keys.after(last), 1)[0]:
             yield rows[0]
             last = rows[0][0]
@@ -302,7 +306,8 @@ class RocksDatabase:
                 try:
                     self._db.write(batch, self._without_waiting)
                 except Exception as error:
-                    if not str(error).startswith("Result incomplete"):
+                    is_stalled = str(error).startswith("Result incomplete")
+                    if not is_stalled:
                         self._must_reopen = _needs_reopening(str(error))
                         raise self._translated(error) from error
                 else:
@@ -366,12 +371,12 @@ class RocksDatabase:
         if "No space left" in text or "quota exceeded" in text:
             return DiskFull(f"no room left to write {path}: free some space on its disk")
         # RocksDB reports any file that it cannot open during its start as corruption.
-        is_passing = _lacks_descriptors(text) or "Permission denied" in text
+        is_transient = _lacks_descriptors(text) or "Permission denied" in text
         is_bad_sector = "While pread" in text and os.strerror(errno.EIO) in text
         is_damage = is_bad_sector or text.startswith("Corruption") or "No such file" in text
         # In a footer or a manifest, damage can also look like an unknown version or setting.
         is_damage |= self._mode == "read" and not text.startswith("IO error")
-        if is_damage and not is_passing:
+        if is_damage and not is_transient:
             if is_open and self._mode == "write":
                 return marked_damage(path, text)
             return DamagedStore(f"{path} is damaged: check its disk ({text})")

@@ -72,26 +72,35 @@ class RocksScrub:
 
     def _continue(self, part: StorePart) -> Integrity | None:
         """Verify more rows of a part. Return None if some remain."""
-        tables, sums = self._tables, self._sums(part)
+        tables = self._tables
+        sums = self._sums(part)
         if self._position is None or self._position.part != part:
             self._position = ScrubPosition(part)
             tables.database.forget_blocks()
-        position, place = self._position, (Space(part.space), part.partition)
-        row_weight = 1 + max(0, sums.size_bytes) // max(1, sums.rows) // ROW_BYTES
-        wanted = *place, ALL_KEYS.after(position.last_key), max(1, self._left // row_weight)
-        tables.warm(*wanted)
-        page, checksums = tables.summed_page(*wanted)
+        position = self._position
+        space, partition = Space(part.space), part.partition
+        average_row_bytes = max(0, sums.size_bytes) // max(1, sums.rows)
+        row_weight = 1 + average_row_bytes // ROW_BYTES
+        keys = ALL_KEYS.after(position.last_key)
+        limit = max(1, self._left // row_weight)
+        tables.warm(space, partition, keys, limit)
+        page, checksums = tables.summed_page(space, partition, keys, limit)
+
         rows = len(page.rows) + len(page.damaged_keys)
         self.rows_read += rows
         self._left -= rows * row_weight
         position.rows += rows
         position.checksums += checksums
-        position.bad_rows += sum(not tables.is_replaced((*place, key)) for key in page.damaged_keys)
+        for key in page.damaged_keys:
+            if not tables.is_replaced((space, partition, key)):
+                position.bad_rows += 1
         if page.next_start is not None:
             position.last_key = page.next_start
             return None
+
         self._surplus.pop(part, None)
-        if any(surplus := (position.rows - sums.rows, position.checksums - sums.checksums)):
+        surplus = position.rows - sums.rows, position.checksums - sums.checksums
+        if surplus != (0, 0):
             self._surplus[part] = surplus
             return Integrity.DIFFERS
         return Integrity.BAD_ROWS if position.bad_rows else Integrity.INTACT

@@ -233,7 +233,8 @@ class RocksTables:
         for address, key, row in zip(addresses, keys, self.database.get_many(keys), strict=True):
             if row is None:
                 continue
-            if (length := ROW.unpack_from(row)[1]) > INLINE_BYTES_MAX:
+            _, length = ROW.unpack_from(row)
+            if length > INLINE_BYTES_MAX:  # A large value is only loaded into the caches.
                 pieces = [*pieces_of(key, length)]
                 for first in range(0, len(pieces), FETCHED_PIECES):
                     self.database.get_many(pieces[first : first + FETCHED_PIECES])
@@ -262,7 +263,8 @@ class RocksTables:
     ) -> tuple[RowPage, int]:
         """Return a page of a scan, and the sum of the checksums that are stored with its rows."""
         assert limit >= 1
-        rows, damaged, key = [], [], b""
+        rows, damaged = [], []
+        key = b""
         checksums = size_bytes = 0
         with self._lock:
             stored, is_cut = self.database.page(_stored_range(space, partition, keys), limit)
@@ -320,16 +322,18 @@ class RocksTables:
             for change, (stored_key, old) in zip(its_changes, replaced, strict=False):
                 key, value = change.key, change.value
                 assert key, "keys are not empty"
-                if old is not None:
+                if old is not None:  # Remove the old row, with the pieces of its value.
                     sum_, length = ROW.unpack_from(old)
-                    rows, checksums = rows - 1, checksums - sum_
+                    rows -= 1
+                    checksums -= sum_
                     size_bytes -= len(key) + length
                     written[stored_key] = None
                     if length > INLINE_BYTES_MAX:
                         written.update(dict.fromkeys(pieces_of(stored_key, length)))
                 if value is not None:
                     sum_, length = checksum(space, partition, key, value), len(value)
-                    rows, checksums = rows + 1, checksums + sum_
+                    rows += 1
+                    checksums += sum_
                     size_bytes += len(key) + length
                     if length > INLINE_BYTES_MAX:
                         for piece, at in pieces_of(stored_key, length).items():
@@ -338,8 +342,10 @@ class RocksTables:
                     written[stored_key] = ROW.pack(sum_, length) + value
             if rows or checksums or size_bytes:
                 part = StorePart(space, partition)
-                if (before := sums.get(part) or self.sums.get(part)) is None:
-                    before, written[_prefix(*part)] = PartSums(), b""
+                before = sums.get(part) or self.sums.get(part)
+                if before is None:  # A new part starts with an empty row.
+                    before = PartSums()
+                    written[_prefix(*part)] = b""
                 sums[part] = before.plus(rows, checksums, size_bytes)
         self._write(written, sums)
 
@@ -358,10 +364,12 @@ class RocksTables:
 
     def _count(self, sums: Mapping[StorePart, PartSums]) -> None:
         for part, new in sums.items():
-            old, self.sums[part] = self.sums.get(part, PartSums()), new
+            old = self.sums.get(part, PartSums())
+            self.sums[part] = new
             self._checksums += new.checksums - old.checksums
             if part != WHOLE:
-                rows, size_bytes = self._totals[space := Space(part.space)]
+                space = Space(part.space)
+                rows, size_bytes = self._totals[space]
                 size_bytes += new.size_bytes - old.size_bytes
                 self._totals[space] = rows + new.rows - old.rows, size_bytes
         self._peak_bytes = max(self._peak_bytes, self._size_bytes)
@@ -406,6 +414,11 @@ class RocksTables:
             sum_, length = ROW.unpack_from(row) if row else (0, 0)
             size_bytes = len(key) - PART.size + length
             counted[part] = counted.get(part, PartSums()).plus(bool(row), sum_, size_bytes)
-            large += pieces_of(key, length) if length > INLINE_BYTES_MAX else ()
-        assert counted == {p: PartSums(*s[:3]) for p, s in self.sums.items() if p != WHOLE}
+            if length > INLINE_BYTES_MAX:
+                large += pieces_of(key, length)
+        assert counted == {
+            part: PartSums(sums.rows, sums.checksums, sums.size_bytes)
+            for part, sums in self.sums.items()
+            if part != WHOLE
+        }
         assert sorted(large) == [key for key, _ in self.database.rows(with_prefix(LARGE))]
